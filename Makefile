@@ -70,7 +70,12 @@ test-long: $(VENV)/.dev $(VENV)/.terminal  ## the exhaustive runs
 test-tpm: $(VENV)/.dev  ## nodes whose keys are in a TPM, in a Debian 13 root that the first run makes; needs root
 	VENV=$(VENV) tests/tpm/run
 
-rack-setup: $(VENV)/.dev  ## install the Debian packages of test-rack, and build its ramdisk and image; needs root
+build/sushy/.installed: $(VENV)/.uv requirements/sushy.lock
+	$(UV) venv --quiet --allow-existing --python $(BIN)/python build/sushy
+	$(UV) pip install --quiet --python build/sushy --require-hashes -r requirements/sushy.lock
+	@touch $@
+
+rack-setup: $(VENV)/.dev build/sushy/.installed  ## install the programs of test-rack, and build its ramdisk and image; needs root
 	$(BIN)/python -m tests.rack.builds --install
 
 test-rack: $(VENV)/.dev  ## deploy and wipe machines with real firmware in QEMU; ONLY= one part; needs root
@@ -123,6 +128,7 @@ lock:  ## recompile the hash locks from the ranges in pyproject.toml
 	$$compile pyproject.toml --group build -o requirements/runtime.lock; \
 	$$compile pyproject.toml --group dev -o requirements/dev.lock; \
 	$$compile requirements/fuzz.in -o requirements/fuzz.lock; \
+	$$compile requirements/sushy.in -o requirements/sushy.lock; \
 	$$compile requirements/mutation.in --constraint requirements/dev.lock -o requirements/mutation.lock
 
 clean:  ## remove the environment and all caches

@@ -159,10 +159,12 @@ def check(options: argparse.Namespace) -> int:
         raise refuse(Reason.NOT_JOINED, f"this node has no identity in {config.state_dir}: join it with `bcd join`")
     if identity is not None:
         tpm_tls.prepare(identity.key)  # not every OpenSSL can use a key in a TPM
+    optional = {}
     if identity is not None and config.boot.configured:
-        from bettercompute.daemon.site.host import check_host
+        from bettercompute.daemon.site.host import IPMITOOL_MISSING, check_host, find_ipmitool
 
         check_host(config.boot, role=identity.record.role)
+        optional["ipmitool"] = find_ipmitool() or IPMITOOL_MISSING
     # Import these modules to detect an incomplete installation.
     parts = {Agent.__module__, *(name for name, _ in handler_modules())}
     facts = {
@@ -170,6 +172,7 @@ def check(options: argparse.Namespace) -> int:
         "node": "" if identity is None else identity.record.node_id,
         "configuration": str(options.config),
         "parts": len(parts),
+        **optional,
     }
     if options.json:
         _print_json(facts)

@@ -4,18 +4,28 @@ from __future__ import annotations
 
 import os
 import shutil
+from typing import Final
 
 from bettercompute.daemon.boot_settings import BootSettings
 from bettercompute.pki.identity import ROLE_SITE
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.system import environment
 
-__all__ = ["check_host", "search_path"]
+__all__ = ["IPMITOOL_MISSING", "check_host", "find_ipmitool", "search_path"]
+
+IPMITOOL_MISSING: Final = (
+    "the site agent lacks ipmitool, which IPMI and consoles need: on Debian, `apt install ipmitool`"
+)
 
 
 def search_path() -> str:
     """Return where programs are looked for. dnsmasq is in a folder that a user's PATH lacks."""
     return f"{environment().get('PATH', os.defpath)}:/usr/local/sbin:/usr/sbin:/sbin"
+
+
+def find_ipmitool() -> str | None:
+    """Return its path. A site whose BMCs all speak Redfish may do without it."""
+    return shutil.which("ipmitool", path=search_path())
 
 
 def check_host(settings: BootSettings, *, role: str) -> None:

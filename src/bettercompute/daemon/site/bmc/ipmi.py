@@ -10,14 +10,13 @@ import asyncio
 import contextlib
 import os
 import re
-import shutil
 from collections.abc import Iterator
 from typing import Final
 
 from bettercompute.daemon.commands.programs import ProgramOutput
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed, ProgramOutcome
 from bettercompute.daemon.site.bmc.port import AUTH, BAD_ANSWER, BUSY, REFUSED, SILENCE_S, UNREACHABLE, Switch
-from bettercompute.daemon.site.host import search_path
+from bettercompute.daemon.site.host import IPMITOOL_MISSING, find_ipmitool, search_path
 from bettercompute.metal.bmc_address import BmcAddress
 from bettercompute.metal.bmc_identity import BmcIdentity
 from bettercompute.text.quoting import shown
@@ -39,8 +38,11 @@ _CONTROLS: Final = {Switch.OFF: 0, Switch.ON: 1, Switch.SOFT_OFF: 5}
 _FLAGS_EXPIRY, _NEVER_BY_TIMEOUT = 3, 0x08
 _FLAGS, _VALID, _EFI, _DEVICE, _NETWORK = 5, 0x80, 0x20, 0x3C, 0x04
 
+# Table 22-35. Not every BMC takes the request's form with 20 bytes.
+_SET_PASSWORD, _NEW_PASSWORD_BYTES = 2, 16
+
 _USER_BYTES_MAX: Final = 16
-_PASSWORD_BYTES_SHORT, _PASSWORD_BYTES_MAX = 16, 20
+_PASSWORD_BYTES_MAX: Final = 20
 # ipmitool reads a password only up to the first of these characters.
 _PASSWORD: Final = re.compile(rb"[^\0\t\r\n]{1,%d}" % _PASSWORD_BYTES_MAX)
 
@@ -54,7 +56,7 @@ _OUTPUT_BYTES_MAX: Final = 64 * 1024
 _FAILURES: Final = (
     (BUSY, re.compile(r".*(insufficient resources|rsp=0x(c0|c3|d1|d2|d5)\)).*")),
     (AUTH, re.compile(r".*RAKP \d (HMAC is invalid|message (indicates an error|has invalid)).*")),
-    (REFUSED, re.compile(r".*(rsp=0x|Error in open session response|Set Session Privilege Level to|SOL payload).*")),
+    (REFUSED, re.compile(r".*(rsp=0x|open session response|not support IPMI v2|Privilege Level to|SOL payload).*")),
     (UNREACHABLE, re.compile(r".*(Address lookup for|Unable to establish|Unable to send RAW|No response).*")),
 )
 
@@ -137,14 +139,15 @@ class IpmiBmc:
 
     async def set_password(self, password: bytes) -> None:
         """Change the account's password."""
+        if len(password) > _NEW_PASSWORD_BYTES or not _PASSWORD.fullmatch(password):
+            raise HandlerFailed(REFUSED, f"IPMI sets a password of 1 to {_NEW_PASSWORD_BYTES} bytes on one line")
         accounts = self._printed(await self._run("-c", "user", "list", admin=True))
         account = re.search(rf"^([0-9]{{1,2}}),{re.escape(self._user)},", accounts, re.MULTILINE)
         if account is None:
             raise HandlerFailed(REFUSED, f"{self._address.url} does not list {shown(self._user)} among its accounts")
-        size, long = (
-            (_PASSWORD_BYTES_MAX, 0x80) if len(password) > _PASSWORD_BYTES_SHORT else (_PASSWORD_BYTES_SHORT, 0)
+        request = (
+            _SET_USER_PASSWORD + bytes([int(account[1]), _SET_PASSWORD]) + password.ljust(_NEW_PASSWORD_BYTES, b"\0")
         )
-        request = _SET_USER_PASSWORD + bytes([int(account[1]) | long, 2]) + password.ljust(size, b"\0")
         with _pipe_with(" ".join(_raw(request)).encode() + b"\n") as script:
             self._printed(await self._run("exec", f"/dev/fd/{script}", admin=True, inherited=(script,)))
 
@@ -205,9 +208,9 @@ class IpmiBmc:
         inherited: tuple[int, ...] = (),
         timeout_s: float = SILENCE_S,
     ) -> ProgramOutcome:
-        program = shutil.which("ipmitool", path=search_path())
+        program = find_ipmitool()
         if program is None:
-            raise HandlerFailed("no-ipmitool", "the site agent needs ipmitool: on Debian, `apt install ipmitool`")
+            raise HandlerFailed("no-ipmitool", IPMITOOL_MISSING)
         with _pipe_with(self._password) as password:
             return await self._context.run_program(
                 (
