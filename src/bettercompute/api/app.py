@@ -27,6 +27,7 @@ from bettercompute.api import (
     instance_views,
     instances,
     kinds,
+    machine_bmcs,
     machine_rollouts,
     machines,
     moves,
@@ -141,6 +142,7 @@ def create_app(context: ApiContext) -> FastAPI:
         backups.router,
         moves.router,
         machines.router,
+        machine_bmcs.router,
         machine_rollouts.router,
     ):
         app.include_router(part)

@@ -44,6 +44,9 @@ _PHRASES = {
     "instance.rescue": "switched the rescue system of instance {}",
     "instance.set": "changed instance {}",
     "machine.cancel": "cancelled the workflow of machine {}",
+    "machine.console": "opened the serial console of machine {}",
+    "machine.power": "asked the BMC of machine {}",
+    "machine.rotate": "began to change the BMC password of machine {}",
 }
 
 router = APIRouter(prefix="/v1/audit", tags=["audit"])

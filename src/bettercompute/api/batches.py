@@ -16,14 +16,13 @@ from fastapi import APIRouter, Depends, Query, Request
 from pydantic import BaseModel, StringConstraints
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.commands import check_output_access
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.fields import Id
 from bettercompute.api.id_prefixes import BatchId
 from bettercompute.api.paging import AfterId, Page
 from bettercompute.api.schemas import OutputShape, next_offset, output_shapes, progress_json, rfc3339
 from bettercompute.delivery.commands import TERMINAL
-from bettercompute.protocol.kinds import KINDS
-from bettercompute.services import scripts
 from bettercompute.services.commands.targets import BATCH_NODES_MAX
 from bettercompute.services.commands.unknown import no_batch
 from bettercompute.store import commands
@@ -291,7 +290,7 @@ async def get_output(
     offsets = {name: int(offset) for name, _, offset in (item.rpartition(":") for item in command)}
     outputs = await commands.output_of_batch(context.database, batch_id=batch_id, from_offsets=offsets)
     for kind in {item.kind for item in outputs}:
-        scripts.check_script_access(KINDS.get(kind), caller)
+        check_output_access(kind, caller)
     return BatchOutput(
         items=[
             CommandOutput(

@@ -15,7 +15,7 @@ from bettercompute.api.id_prefixes import CommandId, FilteredBatchId, FilteredNo
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, SelectorText, command_state
 from bettercompute.api.schemas import CommandShape, OutputShape, command_shape, message_json, next_offset, output_shapes
 from bettercompute.delivery import selectors
-from bettercompute.protocol.kinds import KINDS
+from bettercompute.protocol.kinds import BMC_CONSOLE_KIND, KINDS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_BIGINT, MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import rollouts, scripts
@@ -272,12 +272,19 @@ async def get_output(
     command = await commands.get(context.database, command_id=command_id)
     if command is None:
         raise no_command(command_id)
-    scripts.check_script_access(KINDS.get(command.kind), caller)
+    check_output_access(command.kind, caller)
     pieces = await commands.output(context.database, command_id=command_id, from_offset=from_offset)
     return Output(
         items=output_shapes(pieces, from_offset=from_offset),
         next_offset=next_offset(pieces, from_offset=from_offset),
     )
+
+
+def check_output_access(kind: str, caller: Principal) -> None:
+    """Refuse a caller who may not read what commands of this kind write."""
+    scripts.check_script_access(KINDS.get(kind), caller)
+    if kind == BMC_CONSOLE_KIND and caller.role is not Role.ADMIN:
+        raise refuse(Reason.ACCESS_DENIED, "a serial console may show a customer's data, so only admins read it")
 
 
 @router.post("/commands/{command_id}/cancel")

@@ -61,8 +61,10 @@ class MachineEntry(Body):
     agent: LowerText | None = None
     """The site agent that boots it. Default: the one that it has, or else the only one that its site has now."""
     bmc: _Value | None = None
+    """`HOST`, `redfish+https://HOST[:PORT]` or `ipmi://HOST[:PORT]`."""
     bmc_user: _Value | None = None
     bmc_password: _Value | None = Field(default=None, repr=False)
+    """The password, or a `vault://` reference to it."""
     labels: dict[_Value, _Value | None] = Field(default_factory=dict)
     """Its node gets them when it is deployed. Others stay, and null removes one."""
     variables: dict[_Value, _Value | None] = Field(default_factory=dict)
@@ -160,6 +162,10 @@ class MachineShape(BaseModel):
     """`new`, `inspected`, `deployed`, `wiped`, or `failed` if writing began and did not finish."""
     image: str
     tenant: str | None = None
+    """The customer whose data its disks may hold."""
+    power: str = ""
+    """`on` or `off`, as its BMC said at `power_at`. Empty: it was never asked."""
+    power_at: str | None = None
     node_state: str | None
     """The state of the node with its name, if there is one."""
     in_ramdisk: bool
@@ -205,6 +211,10 @@ class MachineDetails(MachineShape):
     bmc: str
     bmc_user: str
     has_password: bool
+    bmc_certificate_sha256: str = ""
+    """Of the pinned certificate, in hexadecimal. Empty: none is pinned."""
+    rotation_open: bool = False
+    """A rotation has not been confirmed, so both passwords are kept."""
     ramdisk_node: str
     """Its id as a node while it runs the ramdisk."""
     created_at: str | None
@@ -428,6 +438,9 @@ async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[Mac
                 labels=dict(machine.labels),
                 state=machine.state,
                 image=machine.image,
+                tenant=machine.tenant or None,
+                power=machine.power,
+                power_at=rfc3339(machine.power_at_ms),
                 node_state=states.get(machine.name),
                 in_ramdisk=states.get(machine.ramdisk_id) == "connected",
                 step=latest.step if latest and is_running else "",
@@ -460,6 +473,8 @@ async def _details(queries: Queries, name: str) -> MachineDetails:
         bmc=machine.bmc,
         bmc_user=machine.bmc_user,
         has_password=bool(machine.bmc_password_ref),
+        bmc_certificate_sha256=machine.bmc_certificate_sha256.hex(),
+        rotation_open=bool(machine.bmc_next_password_ref),
         ramdisk_node=machine.ramdisk_id,
         created_at=rfc3339(machine.created_at_ms),
         created_by=machine.created_by,

@@ -7,8 +7,9 @@ from collections.abc import Callable, Mapping
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
-from bettercompute.controllers import attestation, instance_workflows, instances, node_spec, outbox, rollouts
+from bettercompute.controllers import attestation, bmcs, instance_workflows, instances, node_spec, outbox, rollouts
 from bettercompute.controllers.attestation import AttestationController
+from bettercompute.controllers.bmcs import BmcController
 from bettercompute.controllers.expiry import ExpiryController
 from bettercompute.controllers.fleet_metrics import FleetMetricsController
 from bettercompute.controllers.instance_workflows import InstanceWorkflowsController
@@ -60,6 +61,7 @@ class Worker:
                 RolloutController(context),
                 InstancesController(context),
                 InstanceWorkflowsController(context),
+                BmcController(context),
             ]
         metrics = (
             [] if registry is None else [FleetMetricsController(database, registry=registry, authorities=authorities)]
@@ -114,4 +116,5 @@ class Worker:
         self.controllers.poke(outbox.NAME)
         self.controllers.poke(rollouts.NAME)
         self.controllers.poke(instance_workflows.NAME)
+        self.controllers.poke(bmcs.NAME)
         self.controllers.poke(attestation.NAME)

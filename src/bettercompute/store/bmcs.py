@@ -8,18 +8,21 @@ from dataclasses import asdict, dataclass
 from bettercompute.store.database import Queries, Transaction
 
 __all__ = [
+    "Due",
     "Watched",
     "addresses",
     "drop_rotations",
+    "due",
     "forget",
+    "is_in_workflow",
     "password_among",
     "pin",
+    "set_next_refused",
     "set_passwords",
     "set_power",
     "unwatch",
     "watch",
     "watched",
-    "with_ended_commands",
 ]
 
 
@@ -30,6 +33,16 @@ class Watched:
     command_id: str
     machine: str
     accepts_certificate: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Due:
+    """A remembered command that needs the controller."""
+
+    command_id: str
+    machine: str
+    overtaken: bool
+    """It would still switch off a machine whose workflow has begun. False: it has ended."""
 
 
 async def pin(transaction: Transaction, *, name: str, bmc: str, sha256: bytes, replace: bool) -> None:
@@ -52,6 +65,11 @@ async def set_passwords(transaction: Transaction, *, name: str, password_ref: st
     await transaction.execute(
         "bmcs.set_passwords", name=name, password_ref=password_ref, next_password_ref=next_password_ref
     )
+
+
+async def set_next_refused(transaction: Transaction, *, name: str, reference: str, refused: bool) -> None:
+    """Store whether the last login was with the old password, if the rotation to `reference` is still open."""
+    await transaction.execute("bmcs.set_next_refused", name=name, reference=reference, refused=refused)
 
 
 async def drop_rotations(transaction: Transaction, *, names: Sequence[str]) -> None:
@@ -85,6 +103,11 @@ async def watched(queries: Queries, *, names: Sequence[str]) -> list[Watched]:
     return [Watched(**dict(row)) for row in await queries.fetch("bmcs.watched", names=list(names))]
 
 
-async def with_ended_commands(queries: Queries, *, page_size: int) -> list[str]:
-    """Return the machine of each of the first remembered commands that have ended."""
-    return [row["machine"] for row in await queries.fetch("bmcs.ended", page_size=page_size)]
+async def due(queries: Queries, *, page_size: int) -> list[Due]:
+    """Return the first remembered commands that have ended or are overtaken."""
+    return [Due(**dict(row)) for row in await queries.fetch("bmcs.due", page_size=page_size)]
+
+
+async def is_in_workflow(queries: Queries, *, name: str) -> bool:
+    """Return whether a workflow runs on the machine. One that waits for its turn does not count."""
+    return await queries.fetch_one("bmcs.in_workflow", name=name) is not None

@@ -90,6 +90,7 @@ class MachineSummary(NewMachine):
     """Empty: none is pinned."""
     bmc_next_password_ref: str = ""
     """The password that a rotation may have set. Empty: none is open."""
+    bmc_next_password_refused: bool = False
     power: str = ""
     """`on` or `off`, as its BMC said at `power_at_ms`. Empty: it was never asked."""
     power_at_ms: int | None = None

@@ -46,7 +46,9 @@ def add(
         typer.Option("--var", metavar="KEY=VALUE", help="Replaces ${KEY} in --network-config; may be repeated."),
     ] = None,
     serial: Annotated[str | None, typer.Option(help="Its serial number. No machine with another is written.")] = None,
-    bmc: Annotated[str | None, typer.Option(metavar="ADDRESS", help="Its BMC. It is stored, but not yet used.")] = None,
+    bmc: Annotated[
+        str | None, typer.Option(metavar="ADDRESS", help="Its BMC: HOST for Redfish, or ipmi://HOST.")
+    ] = None,
     bmc_user: Annotated[str | None, typer.Option(help="The account on its BMC.")] = None,
     bmc_password_file: Annotated[
         str | None, typer.Option(metavar="FILE", help="Holds that account's password; - is standard input.")

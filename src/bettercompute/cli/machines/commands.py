@@ -12,7 +12,7 @@ from bettercompute.cli import confirmation, output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances.changes import remove_each, send_each
 from bettercompute.cli.instances.options import expand
-from bettercompute.cli.machines import adding, workflows
+from bettercompute.cli.machines import adding, bmc, workflows
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.rollout_watch import describe_step
@@ -67,6 +67,8 @@ def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, filtered:
             "mac",
             "site",
             Column(name="state", state=True),
+            "tenant",
+            "power",
             "image",
             Column(name="node", state=True),
             "step",
@@ -80,6 +82,8 @@ def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, filtered:
                 machine["mac"],
                 machine["site"],
                 machine["state"],
+                machine.get("tenant"),
+                machine.get("power"),
                 machine["image"],
                 "ramdisk" if machine["in_ramdisk"] else machine["node_state"],
                 _step(machine),
@@ -89,7 +93,20 @@ def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, filtered:
             )
             for machine in machines
         ),
-        order=("name", "state", "step", "boot_step", "reason", "node", "mac", "image", "site", "labels"),
+        order=(
+            "name",
+            "state",
+            "step",
+            "boot_step",
+            "reason",
+            "node",
+            "tenant",
+            "power",
+            "mac",
+            "image",
+            "site",
+            "labels",
+        ),
         wide=wide,
         empty="no machine matches" if filtered else "no machines: `better-compute machines add --file LIST` adds them",
     )
@@ -124,6 +141,8 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
         {
             "machine": found["name"],
             "state": found["state"],
+            "tenant": found.get("tenant"),
+            "power": f"{found['power']}, {dated(found['power_at'])}" if found.get("power") else None,
             "image": found["image"],
             "node": found["node_state"],
             "ramdisk": f"{found['ramdisk_node']} (connected)" if found["in_ramdisk"] else None,
@@ -133,7 +152,8 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
             "serial": found["serial"],
             "bmc": found["bmc"],
             "bmc user": found["bmc_user"],
-            "bmc password": "stored" if found["has_password"] else None,
+            "bmc password": _password_state(found),
+            "bmc certificate": found.get("bmc_certificate_sha256"),
             "labels": _pairs(found["labels"]),
             "variables": _pairs(found["variables"]),
         }
@@ -151,6 +171,12 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
             },
             title=workflow["type"],
         )
+
+
+def _password_state(machine: dict[str, Any]) -> str | None:
+    if machine.get("rotation_open"):
+        return f"two are stored, until this succeeds: better-compute machines rotate {machine['name']}"
+    return "stored" if machine["has_password"] else None
 
 
 def _hardware_facts(machine: dict[str, Any]) -> dict[str, object]:
@@ -187,6 +213,9 @@ def _pairs(values: Mapping[str, str]) -> str:
 app.command()(workflows.inspect)
 app.command()(workflows.deploy)
 app.command()(workflows.wipe)
+app.command()(bmc.power)
+app.command()(bmc.console)
+app.command()(bmc.rotate)
 
 
 @app.command()

@@ -7,11 +7,13 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from bettercompute.metal import bmc_address
+from bettercompute.pki import attestation
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import KINDS
-from bettercompute.store import bmcs, machines
+from bettercompute.protocol.kinds import BMC_ROTATE_KIND, KINDS
+from bettercompute.services.secrets import machines as machine_secrets
+from bettercompute.store import bmcs, certificates, commands, machines
 from bettercompute.store.commands import Command
-from bettercompute.store.database import Transaction
+from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.machines import Machine
 
 __all__ = ["address_of", "contact_of", "note", "target_of"]
@@ -34,11 +36,15 @@ def target_of(machine: Machine) -> messages.site.BmcTarget | None:
         return None
     hardware = machine.hardware or messages.NodeInventory()
     ports = {port.permanent_mac_address for port in hardware.network.interfaces if port.pci_address}
+    # The agent tries `next_password_ref` first. A BMC counts wrong logins, so that is the one that worked last.
+    first, second = machine.bmc_next_password_ref, machine.bmc_password_ref
+    if first and machine.bmc_next_password_refused:
+        first, second = second, first
     return messages.site.BmcTarget(
         url=address.url,
         user=machine.bmc_user,
-        password_ref=machine.bmc_password_ref,
-        next_password_ref=machine.bmc_next_password_ref,
+        password_ref=second,
+        next_password_ref=first,
         certificate_sha256=machine.bmc_certificate_sha256,
         machine=messages.MachineGuard(
             uuid=hardware.system.uuid,
@@ -59,7 +65,7 @@ def contact_of(kind: str, result: bytes | None) -> messages.site.BmcContact:
 
 
 async def note(transaction: Transaction, name: str, command: Command, *, accepts_certificate: bool = False) -> None:
-    """Pin the first certificate and store the power that an ended command has found, whether it succeeded or not."""
+    """Store what an ended command has learned, also a failed one. For a rotation the caller holds `machines.lock`."""
     machine = await machines.get(transaction, name=name)
     address = None if machine is None else address_of(machine.bmc)
     if machine is None or address is None or address.url != command.payload["bmc"]["url"]:
@@ -73,3 +79,36 @@ async def note(transaction: Transaction, name: str, command: Command, *, accepts
         await bmcs.set_power(
             transaction, name=name, bmc=machine.bmc, power=contact.power, command_id=command.command_id
         )
+    await _note_login(transaction, machine, command, contact.password_reference)
+
+
+async def _note_login(transaction: Transaction, machine: Machine, command: Command, worked: str) -> None:
+    """A gateway can forge a result that is not signed, so such a result only says which password to try first."""
+    old, new = machine.bmc_password_ref, machine.bmc_next_password_ref
+    tried = {command.payload["bmc"].get(field, "") for field in ("password_ref", "next_password_ref")}
+    if not new or tried != {old, new} or worked not in tried:
+        return
+    if command.kind == BMC_ROTATE_KIND and await _is_signed(transaction, command):
+        await bmcs.set_passwords(transaction, name=machine.name, password_ref=worked, next_password_ref="")
+        await machine_secrets.delete_referenced(transaction, tried - {worked})
+    else:
+        await bmcs.set_next_refused(transaction, name=machine.name, reference=new, refused=worked == old)
+
+
+async def _is_signed(queries: Queries, command: Command) -> bool:
+    """The stored verdict would not do, because a gateway can change a result after it."""
+    signed = await commands.signed_body(queries, command_id=command.command_id)
+    chains = [
+        certificate.chain
+        for certificate in await certificates.of_node(queries, node_id=command.node_id)
+        if certificate.not_after_ms > command.created_at_ms
+        and (certificate.revoked_at_ms is None or certificate.revoked_at_ms > command.created_at_ms)
+    ]
+    verdict = attestation.verify_update(
+        command_id=command.command_id,
+        state=command.state,
+        result=command.result or b"",
+        signature=(signed.update_signature if signed else None) or b"",
+        keys=attestation.public_keys(chains),
+    )
+    return verdict.attestation is attestation.Attestation.VERIFIED

@@ -16,15 +16,17 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.attestors.discovery import discovered_node_id
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import lookup
+from bettercompute.services.machines import bmc_commands, bmcs, lookup
 from bettercompute.services.machines.agents import agent_of, why_none
 from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
 from bettercompute.services.machines.occupants import check_names
 from bettercompute.services.secrets import machines as machine_secrets
+from bettercompute.services.secrets.references import check_allowed
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.store import audit, machines
+from bettercompute.store import bmcs as stored_bmcs
 from bettercompute.store.database import Queries, Transaction
-from bettercompute.store.machines import Agent, NewMachine
+from bettercompute.store.machines import Agent, MachineSummary, NewMachine
 from bettercompute.text.quoting import shown
 
 __all__ = ["Added", "Entry", "add", "remove"]
@@ -37,6 +39,8 @@ _RAMDISK_ID: Final = re.compile("m-[a-z2-7]{16}")
 _VARIABLE: Final = re.compile("[a-z_][a-z0-9_]{0,62}")
 # A workflow has been planned with these.
 _IDENTITY: Final = ("mac_address", "site", "agent_id", "serial")
+_BMC: Final = ("bmc", "bmc_user", "bmc_password_ref")
+_VAULT_SCHEME: Final = "vault://"
 _SAID: Final = tuple(NewMachine.__dataclass_fields__)
 
 
@@ -82,6 +86,7 @@ async def add(
     """Add or update all of the machines, or refuse them all."""
     _check_list(entries)
     await machines.lock(transaction)
+    await bmc_commands.note_ended(transaction, [entry.name for entry in entries])
     agents = await machines.agents(transaction)
     stored = {one.name: one for one in await machines.summaries(transaction, names=[entry.name for entry in entries])}
     passwords = {
@@ -96,21 +101,29 @@ async def add(
     for entry in entries:
         try:
             machine = _merged(entry, stored.get(entry.name), agents=agents, default_site=default_site)
+            if entry.name in passwords:
+                reference = _password_reference(entry.name, passwords[entry.name], allowed=context.allowed_references)
+                machine = replace(machine, bmc_password_ref=reference)
         except Refused as refused:
             raise refuse(Reason.BAD_REQUEST, f"machine {shown(entry.name)}: {refused.message}") from None
-        if entry.name in passwords:
-            reference = machine_secrets.reference(_password_name(entry.name)) if passwords[entry.name] else ""
-            machine = replace(machine, bmc_password_ref=reference)
         wanted.append(machine)
     changes = {machine.name: _changes(stored.get(machine.name), machine) for machine in wanted}
     changed = [machine for machine in wanted if changes[machine.name] or passwords.get(machine.name)]
     await _check_addresses(transaction, wanted)
     moved = [machine for machine in changed if changes[machine.name].keys() & _IDENTITY]
     exchanged = await _check_moved(transaction, moved, stored)
+    readdressed = [machine for machine in changed if _place(machine) != _place(stored.get(machine.name))]
+    await _check_bmcs(transaction, readdressed, changed=changed)
+    # Commands that exist already name the BMC as it was.
+    outdated = [one.name for one in changed if one.name in stored and changes[one.name].keys() & {*_BMC, *_IDENTITY}]
+    await lookup.check_idle(transaction, outdated)
     if not dry_run:
+        replaced = [name for name in passwords if name in stored]
+        await bmc_commands.withdraw(context, transaction, [*outdated, *replaced], asked_by=asked_by)
         await machines.put(transaction, changed, created_by=asked_by)
+        await stored_bmcs.forget(transaction, names=[*(machine.name for machine in readdressed), *exchanged])
         await machines.forget_hardware(transaction, names=exchanged)
-        await _store_passwords(transaction, secrets, passwords)
+        await _store_passwords(transaction, secrets, passwords, stored)
         for action, is_known in (("machine.add", False), ("machine.update", True)):
             details = {
                 f"machine/{one.name}": changes[one.name] | {"new_password": bool(passwords.get(one.name))}
@@ -133,10 +146,13 @@ async def remove(context: ServiceContext, name: str, *, asked_by: str) -> None:
     """Remove a machine and its password. Its node and its erasures stay."""
     async with context.database.transaction() as transaction:
         await machines.lock(transaction)
+        await bmc_commands.note_ended(transaction, [name])
         machine = await lookup.find(transaction, name)
         await lookup.check_idle(transaction, [name])
+        _check_not_rented([machine])
+        await bmc_commands.withdraw(context, transaction, [name], asked_by=asked_by)
         await machines.delete(transaction, name=name)
-        await machine_secrets.delete(transaction, name=_password_name(name))
+        await machine_secrets.delete_referenced(transaction, [machine.bmc_password_ref, machine.bmc_next_password_ref])
         await context.record(
             transaction,
             actor=asked_by,
@@ -176,6 +192,8 @@ def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent],
         said["agent_id"] = of_site[0] if len(of_site) == 1 else ""
     machine = NewMachine(**said)
     _check_values(machine, password=entry.bmc_password or "")
+    if entry.bmc:
+        machine = replace(machine, bmc=_canonical(entry.bmc))
     if (
         machine.agent_id
         and (machine.agent_id, site) != (before.agent_id, before.site)
@@ -220,6 +238,58 @@ def _check_values(machine: NewMachine, *, password: str) -> None:
         raise refuse(Reason.BAD_REQUEST, "bmc has a login in it, which all could read: use bmc_user and bmc_password")
 
 
+def _canonical(text: str) -> str:
+    address = bmcs.address_of(text)
+    if address is None:
+        raise refuse(Reason.BAD_REQUEST, "bmc must be HOST, redfish+https://HOST[:PORT] or ipmi://HOST[:PORT]")
+    return address.url
+
+
+def _password_reference(name: str, password: str, *, allowed: Sequence[str]) -> str:
+    if password.startswith(_VAULT_SCHEME):
+        check_allowed(password, allowed)
+        return password
+    if password.startswith(("secret://", "env://")):
+        raise refuse(Reason.BAD_REQUEST, "bmc_password takes the password itself, or a vault:// reference")
+    return machine_secrets.reference(_password_name(name)) if password else ""
+
+
+def _place(machine: NewMachine | None) -> tuple[str, str] | None:
+    """Return the site and the address of a machine's BMC. Sites may use the same private addresses."""
+    address = None if machine is None else bmcs.address_of(machine.bmc)
+    return None if machine is None or address is None else (machine.site, address.url)
+
+
+async def _check_bmcs(queries: Queries, readdressed: Sequence[NewMachine], *, changed: Sequence[NewMachine]) -> None:
+    """Refuse two machines with one BMC, also if one of them reaches it by Redfish and the other by IPMI."""
+    if not (sites := sorted({machine.site for machine in readdressed if machine.bmc})):
+        return
+    places = await stored_bmcs.addresses(queries, sites=sites) | {one.name: (one.site, one.bmc) for one in changed}
+    moving = {machine.name for machine in readdressed}
+    holders: dict[tuple[str, str], str] = {}
+    problems = {}
+    for name in sorted(places, key=lambda name: (name in moving, name)):
+        site, text = places[name]
+        if address := bmcs.address_of(text):
+            holder = holders.setdefault((site, address.url.partition("://")[2]), name)
+            if holder != name and name in moving:
+                problems[name] = f"{address.url} is the BMC of {holder}"
+    refuse_each("bmc-taken", problems, cure="correct the address of one of them")
+
+
+def _check_not_rented(found: Sequence[MachineSummary]) -> None:
+    """Otherwise the hardware could be added again as a new machine, with the customer's data on it."""
+    refuse_each(
+        "not-wiped",
+        {
+            machine.name: f"its disks may hold data of the tenant {machine.tenant}"
+            for machine in found
+            if machine.tenant
+        },
+        cure="first run `better-compute machines wipe NAME --interrupt`",
+    )
+
+
 def _changes(before: NewMachine | None, after: NewMachine) -> dict[str, Any]:
     if before is None:
         return {name: value for name in _SAID if (value := getattr(after, name))}
@@ -239,7 +309,9 @@ async def _check_addresses(queries: Queries, wanted: Sequence[NewMachine]) -> No
     refuse_each("mac-taken", problems, cure="correct it, or first run `better-compute machines remove` on the other")
 
 
-async def _check_moved(queries: Queries, moved: Sequence[NewMachine], stored: Mapping[str, NewMachine]) -> list[str]:
+async def _check_moved(
+    queries: Queries, moved: Sequence[NewMachine], stored: Mapping[str, MachineSummary]
+) -> list[str]:
     """Check the machines that are new or change their identity. Return the names that now mean other hardware."""
     names = [machine.name for machine in moved]
     await lookup.check_idle(queries, names)
@@ -249,6 +321,7 @@ async def _check_moved(queries: Queries, moved: Sequence[NewMachine], stored: Ma
         for machine in moved
         if machine.name in inspections and not _still_fits(inspections[machine.name], stored[machine.name], machine)
     ]
+    _check_not_rented([stored[name] for name in exchanged])
     for name in exchanged:
         del inspections[name]
     await check_names(queries, moved, inspections=inspections)
@@ -263,13 +336,24 @@ def _still_fits(inspection: messages.NodeInventory, before: NewMachine, after: N
     return after.mac_address in addresses and after.serial.casefold() in serials
 
 
-async def _store_passwords(transaction: Transaction, secrets: SecretStore | None, passwords: Mapping[str, str]) -> None:
-    if values := {_password_name(name): password.encode() for name, password in passwords.items() if password}:
+async def _store_passwords(
+    transaction: Transaction,
+    secrets: SecretStore | None,
+    passwords: Mapping[str, str],
+    stored: Mapping[str, MachineSummary],
+) -> None:
+    values = {
+        _password_name(name): password.encode()
+        for name, password in passwords.items()
+        if password and not password.startswith(_VAULT_SCHEME)
+    }
+    if values:
         assert secrets is not None, "passwords were refused without a store"
         await machine_secrets.put_many(transaction, secrets, values)
-    for name, password in passwords.items():
-        if not password:
-            await machine_secrets.delete(transaction, name=_password_name(name))
+    replaced = [stored[name] for name in passwords if name in stored]
+    before = {reference for one in replaced for reference in (one.bmc_password_ref, one.bmc_next_password_ref)}
+    await machine_secrets.delete_referenced(transaction, sorted(before - set(map(machine_secrets.reference, values))))
+    await stored_bmcs.drop_rotations(transaction, names=[one.name for one in replaced])
 
 
 def _password_name(name: str) -> str:

@@ -6,7 +6,7 @@ commands of internal kinds, whose payloads no operator can choose.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.secrets.references import MACHINE_PREFIX, STORED_SCHEME
@@ -14,7 +14,7 @@ from bettercompute.services.secrets.stored import VALUE_BYTES_MAX, SecretStore
 from bettercompute.store import secrets
 from bettercompute.store.database import Transaction
 
-__all__ = ["delete", "put", "put_many", "reference"]
+__all__ = ["delete", "delete_referenced", "put", "put_many", "reference"]
 
 
 def reference(name: str) -> str:
@@ -38,3 +38,10 @@ async def put_many(transaction: Transaction, store: SecretStore, values: Mapping
 async def delete(transaction: Transaction, *, name: str) -> None:
     """Delete a secret, if it exists."""
     await secrets.delete(transaction, name=MACHINE_PREFIX + name)
+
+
+async def delete_referenced(transaction: Transaction, references: Iterable[str]) -> None:
+    """Delete the secrets of machines that these references name. Others, such as those in Vault, are skipped."""
+    for text in references:
+        if text.startswith(reference("")):
+            await secrets.delete(transaction, name=text.removeprefix(STORED_SCHEME))

@@ -12,7 +12,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.access import Caller, check_login
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.secrets.references import StoredReference, check_allowed, parse_reference
-from bettercompute.store import nodes, secrets
+from bettercompute.store import bmcs, nodes, secrets
 from bettercompute.store.database import Queries
 from bettercompute.text.quoting import shown
 
@@ -98,6 +98,8 @@ async def check_node_access(
         reference = parse_reference(text)
         if isinstance(reference, StoredReference):
             names.append(reference.name)
+    if len(names) < len(references) and (password := await bmcs.password_among(queries, references=references)):
+        raise refuse(Reason.ACCESS_DENIED, f"{password} is the password of a BMC, which only `machines` commands use")
     found = {secret.name: secret for secret in await secrets.get_many(queries, names=names)}
     for name in names:
         if name not in found:

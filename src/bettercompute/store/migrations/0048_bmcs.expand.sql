@@ -4,6 +4,8 @@ ALTER TABLE machines
   ADD COLUMN bmc_certificate_sha256 bytea NOT NULL DEFAULT '',
   -- A reference to the password that a rotation may have set. Empty: none is open.
   ADD COLUMN bmc_next_password_ref text COLLATE "C" NOT NULL DEFAULT '',
+  -- The BMC took the old password at the last login, so that one is tried first.
+  ADD COLUMN bmc_next_password_refused boolean NOT NULL DEFAULT false,
   -- `on` or `off`, as the BMC said at power_at. Empty: it was never asked.
   ADD COLUMN power text COLLATE "C" NOT NULL DEFAULT '',
   ADD COLUMN power_at timestamptz,

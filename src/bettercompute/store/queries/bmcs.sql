@@ -17,7 +17,13 @@ UPDATE machines SET bmc_certificate_sha256 = '', power = '', power_at = NULL WHE
 
 -- name: bmcs.set_passwords
 -- other: under machines.lock
-UPDATE machines SET bmc_password_ref = :password_ref, bmc_next_password_ref = :next_password_ref WHERE name = :name;
+UPDATE machines SET bmc_password_ref = :password_ref, bmc_next_password_ref = :next_password_ref,
+                    bmc_next_password_refused = false
+ WHERE name = :name;
+
+-- name: bmcs.set_next_refused
+-- other: one statement; only while that rotation is open
+UPDATE machines SET bmc_next_password_refused = :refused WHERE name = :name AND bmc_next_password_ref = :reference;
 
 -- name: bmcs.drop_rotations
 -- other: under machines.lock
@@ -44,8 +50,16 @@ DELETE FROM bmc_commands WHERE command_id = ANY (:command_ids::text[]);
 SELECT command_id, machine, accepts_certificate FROM bmc_commands
  WHERE machine = ANY (:names::text[]) ORDER BY command_id;
 
--- name: bmcs.ended
+-- name: bmcs.due
 -- other: read; a command that retention has deleted counts as ended
-SELECT b.machine FROM bmc_commands b
- WHERE NOT EXISTS (SELECT FROM commands c WHERE c.id = b.command_id AND c.finished_at IS NULL)
+SELECT b.command_id, b.machine, coalesce(c.state < 5, false) AS overtaken
+  FROM bmc_commands b LEFT JOIN LATERAL (SELECT * FROM commands WHERE id = b.command_id LIMIT 1) c ON true
+ WHERE c.id IS NULL OR c.state >= 5
+    OR (c.kind = 'bmc.power' AND c.payload ->> 'action' <> 'POWER_ACTION_ON' AND c.cancel_requested_at IS NULL
+        AND EXISTS (SELECT FROM workflows w
+                     WHERE w.subject = b.machine AND w.agent_id IS NOT NULL AND w.state = 'running'))
  ORDER BY b.command_id LIMIT :page_size;
+
+-- name: bmcs.in_workflow
+-- other: read
+SELECT FROM workflows WHERE subject = :name AND agent_id IS NOT NULL AND state = 'running' LIMIT 1;

@@ -5,7 +5,8 @@
 SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels::text AS labels,
        variables::text AS variables, state, image, hardware, to_ms(inspected_at) AS inspected_at_ms,
        to_ms(created_at) AS created_at_ms, created_by, image_disks::text AS image_disks,
-       bmc_certificate_sha256, bmc_next_password_ref, power, to_ms(power_at) AS power_at_ms, tenant
+       bmc_certificate_sha256, bmc_next_password_ref, bmc_next_password_refused, power,
+       to_ms(power_at) AS power_at_ms, tenant
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.set_state
@@ -29,7 +30,8 @@ SELECT pg_advisory_xact_lock(hashtextextended('machines', 1));
 SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels::text AS labels,
        variables::text AS variables, state, image, to_ms(inspected_at) AS inspected_at_ms,
        to_ms(created_at) AS created_at_ms, created_by,
-       bmc_certificate_sha256, bmc_next_password_ref, power, to_ms(power_at) AS power_at_ms, tenant
+       bmc_certificate_sha256, bmc_next_password_ref, bmc_next_password_refused, power,
+       to_ms(power_at) AS power_at_ms, tenant
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.choose

@@ -1,0 +1,82 @@
+"""`/v1/machines/NAME/power`, `/rotate` and `/console`: commands for a machine's BMC. See docs/bmc.md."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Annotated, Literal
+
+from fastapi import APIRouter, Depends
+from pydantic import BaseModel
+
+from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.fields import Body, NodeId
+from bettercompute.api.idempotent import Once
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.machines import bmc_commands
+from bettercompute.store.database import Transaction
+
+__all__ = ["router"]
+
+_Operator = Annotated[Principal, Depends(require(Role.OPERATOR))]
+_Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
+
+router = APIRouter(prefix="/v1/machines", tags=["machines"])
+
+
+class PowerRequest(Body):
+    """What a BMC is to do."""
+
+    action: Literal["status", "on", "off", "soft-off", "cycle"]
+    accept_certificate: bool = False
+    """Pin the certificate that the BMC shows now, and send it the password. Only for admins."""
+    interrupt: bool = False
+    """Also switch off a machine that has instances or bookings, or that runs its own site agent."""
+
+
+class BmcCommand(BaseModel):
+    """A command for the machine's site agent. `GET /v1/commands/{command_id}` has its result."""
+
+    command_id: str
+    batch_id: str
+    approvals_required: int
+    agent: str
+    agent_connected: bool
+    gives_up_after_ms: int
+    """The time until it has expired or timed out."""
+
+
+@router.post("/{name}/power", status_code=201)
+async def power(name: NodeId, request: PowerRequest, context: Context, caller: _Operator, once: Once) -> BmcCommand:
+    """Read or switch a machine's power. While its workflow runs, only `status` and `on` are taken."""
+    if request.accept_certificate and caller.role is not Role.ADMIN:
+        raise refuse(
+            Reason.ACCESS_DENIED, "only an admin may accept a certificate, because its holder gets the password"
+        )
+
+    async def work(transaction: Transaction) -> BmcCommand:
+        sent = await bmc_commands.power(context, transaction, name, **request.model_dump(), asked_by=caller.name)
+        return BmcCommand(**asdict(sent))
+
+    return await once(BmcCommand, work)
+
+
+@router.post("/{name}/rotate", status_code=201)
+async def rotate(name: NodeId, context: Context, caller: _Admin, once: Once) -> BmcCommand:
+    """Give the account on a machine's BMC a new password, which nobody is shown."""
+
+    async def work(transaction: Transaction) -> BmcCommand:
+        sent = await bmc_commands.rotate(context, transaction, name, secrets=context.secrets, asked_by=caller.name)
+        return BmcCommand(**asdict(sent))
+
+    return await once(BmcCommand, work)
+
+
+@router.post("/{name}/console", status_code=201)
+async def console(name: NodeId, context: Context, caller: _Admin, once: Once) -> BmcCommand:
+    """Begin a command whose output is the machine's serial console, for 10 minutes or until it is cancelled."""
+
+    async def work(transaction: Transaction) -> BmcCommand:
+        return BmcCommand(**asdict(await bmc_commands.console(context, transaction, name, asked_by=caller.name)))
+
+    return await once(BmcCommand, work)

@@ -1,0 +1,42 @@
+"""The controller of the commands for BMCs that people have asked for: it notes their results."""
+
+from __future__ import annotations
+
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines import bmc_commands
+from bettercompute.services.workflow_types.work import cancel_commands
+from bettercompute.store import bmcs, machines
+from bettercompute.store.database import Transaction
+
+__all__ = ["NAME", "BmcController"]
+
+NAME = "bmcs"
+# Also runs when a notification reports the end of a command.
+_INTERVAL_MS = 5_000
+_BATCH = 100
+
+
+class BmcController:
+    """Notes one page of results in each run, and cancels the commands that a workflow has overtaken."""
+
+    name = NAME
+    interval_ms = _INTERVAL_MS
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._context = context
+
+    async def reconcile(self) -> bool:
+        """Return whether there may be more."""
+        watched = await bmcs.due(self._context.database, page_size=_BATCH)
+
+        async def work(transaction: Transaction) -> None:
+            await machines.lock(transaction)
+            await bmc_commands.note_ended(transaction, [one.machine for one in watched])
+            # Else a late approval could cut the power while disks are written.
+            overtaken = [one.command_id for one in watched if one.overtaken]
+            why = "a workflow of the machine has begun"
+            await cancel_commands(self._context, transaction, overtaken, asked_by=NAME, why=why)
+
+        if watched:
+            await self._context.database.retrying(work)
+        return len(watched) == _BATCH

@@ -1,0 +1,247 @@
+"""The commands for a BMC that people ask for outside a workflow. Their results are noted although nobody waits."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from bettercompute.delivery.commands import IN_FLIGHT, TERMINAL
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import BMC_CONSOLE_KIND, BMC_POWER_KIND, BMC_ROTATE_KIND, BMC_STATUS_KIND, MINUTE_MS
+from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.commands import planned
+from bettercompute.services.commands.planned import PlannedCommand
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines import agents, bmcs, lookup
+from bettercompute.services.machines.lookup import refuse_each
+from bettercompute.services.secrets import machines as machine_secrets
+from bettercompute.services.secrets.references import STORED_SCHEME
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.services.workflow_types.work import cancel_commands
+from bettercompute.store import bmcs as stored_bmcs
+from bettercompute.store import commands, machines
+from bettercompute.store.commands import Command
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.machines import Machine
+
+__all__ = ["Sent", "console", "note_ended", "power", "rotate", "withdraw"]
+
+_ACTIONS: Final[Mapping[str, messages.site.PowerAction.ValueType]] = {
+    "on": messages.site.POWER_ACTION_ON,
+    "off": messages.site.POWER_ACTION_OFF,
+    "soft-off": messages.site.POWER_ACTION_SOFT_OFF,
+    "cycle": messages.site.POWER_ACTION_CYCLE,
+}
+# An agent that comes back tomorrow must not switch a machine off then.
+_NOT_AFTER_MS: Final = 10 * MINUTE_MS
+# What the password rules of BMCs ask for: each kind of character, a letter first, and no character twice in a row.
+_PASSWORD: Final = re.compile(r"(?=.*[a-z])(?=.*[A-Z])(?=.*[0-9])(?=.*[_-])(?!.*(.)\1)[A-Za-z].*")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sent:
+    """A command for a machine's site agent."""
+
+    command_id: str
+    batch_id: str
+    approvals_required: int
+    agent: str
+    agent_connected: bool
+    gives_up_after_ms: int
+
+
+async def power(
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    *,
+    action: str,
+    accept_certificate: bool,
+    interrupt: bool,
+    asked_by: str,
+) -> Sent:
+    """Read or switch a machine's power. `action` is `status`, `on`, `off`, `soft-off` or `cycle`."""
+    machine = await _locked(transaction, name)
+    if action not in {"status", "on"}:
+        await _check_may_go_down(transaction, machine, interrupt=interrupt)
+    target = _target(machine)
+    if accept_certificate:
+        target.ClearField("certificate_sha256")
+    kind = BMC_STATUS_KIND if action == "status" else BMC_POWER_KIND
+    payload: messages.ProtoMessage = (
+        messages.site.BmcStatusPayload(bmc=target)
+        if action == "status"
+        else messages.site.BmcPowerPayload(bmc=target, action=_ACTIONS[action])
+    )
+    sent = await _send(context, transaction, machine, kind, payload, asked_by=asked_by, accepts=accept_certificate)
+    details = {"action": action, "accept_certificate": accept_certificate, "command_id": sent.command_id}
+    await context.record(transaction, actor=asked_by, action="machine.power", target=f"machine/{name}", details=details)
+    return sent
+
+
+async def console(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> Sent:
+    """Begin a command whose live output is the machine's serial console."""
+    machine = await _locked(transaction, name)
+    payload = messages.site.BmcConsolePayload(bmc=_target(machine))
+    sent = await _send(context, transaction, machine, BMC_CONSOLE_KIND, payload, asked_by=asked_by)
+    await _record(context, transaction, "machine.console", name, sent, asked_by=asked_by)
+    return sent
+
+
+async def rotate(
+    context: ServiceContext, transaction: Transaction, name: str, *, secrets: SecretStore | None, asked_by: str
+) -> Sent:
+    """Store a new password, and have the BMC take it. An open rotation is finished, so there are never three."""
+    machine = await _locked(transaction, name)
+    _target(machine)
+    if secrets is None:
+        raise refuse(Reason.CONFLICT, "this api process stores no secrets: ask another")
+    if not machine.bmc_password_ref.startswith(STORED_SCHEME):
+        raise refuse(Reason.CONFLICT, f"the BMC password of {name} is in Vault, which is only read: change it there")
+    await lookup.check_idle(transaction, [name])  # the commands of a workflow may be signed already
+    _refuse_rotating([one for one in await _open(transaction, [name]) if one[1].kind == BMC_ROTATE_KIND])
+    reference = machine.bmc_next_password_ref or await machine_secrets.put(
+        transaction, secrets, name=f"bmc-rotated.{context.world.ids.uuid7()}", value=_new_password(context)
+    )
+    await stored_bmcs.set_passwords(
+        transaction, name=name, password_ref=machine.bmc_password_ref, next_password_ref=reference
+    )
+    target = _target(replace(machine, bmc_next_password_ref=reference, bmc_next_password_refused=False))
+    payload = messages.site.BmcRotatePayload(bmc=target)
+    sent = await _send(context, transaction, machine, BMC_ROTATE_KIND, payload, asked_by=asked_by)
+    await _record(context, transaction, "machine.rotate", name, sent, asked_by=asked_by)
+    return sent
+
+
+async def note_ended(transaction: Transaction, names: Sequence[str]) -> None:
+    """Note the results of those commands for these machines that have ended. The caller holds `machines.lock`."""
+    watched = await stored_bmcs.watched(transaction, names=names)
+    found = await _commands(transaction, watched)
+    ended = [one for one in watched if one.command_id not in found or found[one.command_id].state in TERMINAL]
+    for one in ended:
+        if command := found.get(one.command_id):
+            await bmcs.note(transaction, one.machine, command, accepts_certificate=one.accepts_certificate)
+    if ended:
+        await stored_bmcs.unwatch(transaction, command_ids=[one.command_id for one in ended])
+
+
+async def withdraw(context: ServiceContext, transaction: Transaction, names: Sequence[str], *, asked_by: str) -> None:
+    """Cancel the commands for machines whose BMC changes or goes. Refuses while a password is being set."""
+    waiting = await _open(transaction, names)
+    _refuse_rotating(
+        [
+            (name, command)
+            for name, command in waiting
+            if command.kind == BMC_ROTATE_KIND and command.state in IN_FLIGHT and not command.overdue
+        ]
+    )
+    if command_ids := [command.command_id for _, command in waiting]:
+        why = "the machine was changed or removed"
+        await cancel_commands(context, transaction, command_ids, asked_by=asked_by, why=why)
+        await stored_bmcs.unwatch(transaction, command_ids=command_ids)
+
+
+async def _locked(transaction: Transaction, name: str) -> Machine:
+    await machines.lock(transaction)
+    await note_ended(transaction, [name])  # the controller may be a moment behind the client
+    return await lookup.find(transaction, name)
+
+
+async def _commands(queries: Queries, watched: Sequence[stored_bmcs.Watched]) -> dict[str, Command]:
+    found = await commands.get_many(queries, command_ids=[one.command_id for one in watched]) if watched else []
+    return {command.command_id: command for command in found}
+
+
+async def _open(queries: Queries, names: Sequence[str]) -> list[tuple[str, Command]]:
+    """Return the commands whose results are not noted, each with its machine's name."""
+    watched = await stored_bmcs.watched(queries, names=names)
+    found = await _commands(queries, watched)
+    return [(one.machine, found[one.command_id]) for one in watched if one.command_id in found]
+
+
+def _refuse_rotating(rotations: Sequence[tuple[str, Command]]) -> None:
+    refuse_each(
+        "busy",
+        {name: f"the command {command.command_id} is changing its BMC password" for name, command in rotations},
+        cure="wait for its end; `better-compute commands why ID` says what it waits for",
+    )
+
+
+def _target(machine: Machine) -> messages.site.BmcTarget:
+    target = bmcs.target_of(machine)
+    if target is None:
+        parts = {
+            "--bmc": bmcs.address_of(machine.bmc),
+            "--bmc-user": machine.bmc_user,
+            "--bmc-password-file": machine.bmc_password_ref,
+        }
+        missing = " and ".join(option for option, value in parts.items() if not value)
+        problem = "it needs the address, the user and the password of its BMC"
+        refuse_each("no-bmc", {machine.name: problem}, cure=f"run `better-compute machines add NAME` with {missing}")
+    assert target is not None, "a machine without one was refused"
+    return target
+
+
+async def _check_may_go_down(queries: Queries, machine: Machine, *, interrupt: bool) -> None:
+    name = machine.name
+    if await stored_bmcs.is_in_workflow(queries, name=name):
+        await lookup.check_idle(queries, [name])
+    node_ids = [occupant.node_id for occupant in await machines.occupants(queries, names=[name])]
+    problems = {}
+    if machine.agent_id in node_ids:
+        problems[name] = f"it runs its own site agent {machine.agent_id}, so nothing could switch it on again"
+    elif hosts := await machines.hosting(queries, node_ids=node_ids):
+        problems[name] = f"its node {min(hosts)} has instances or bookings"
+    refuse_each("in-use", {} if interrupt else problems, cure="add --interrupt to switch it all the same")
+
+
+async def _send(
+    context: ServiceContext,
+    transaction: Transaction,
+    machine: Machine,
+    kind: str,
+    payload: messages.ProtoMessage,
+    *,
+    asked_by: str,
+    accepts: bool = False,
+) -> Sent:
+    known = await machines.agents(transaction)
+    agent = agents.agent_of(machine, known)
+    if agent is None:
+        refuse_each("no-agent", {machine.name: agents.why_none(machine, known)})
+    assert agent is not None, "a machine without one was refused"
+    required = await planned.approvals_required(transaction, [kind])
+    not_after_in_ms = DEFAULT_NOT_AFTER_MS if required else _NOT_AFTER_MS
+    wanted = PlannedCommand(node_id=agent.node_id, kind=kind, payload=payload)
+    command_id = await planned.send(context, transaction, wanted, asked_by=asked_by, not_after_in_ms=not_after_in_ms)
+    await stored_bmcs.watch(
+        transaction, stored_bmcs.Watched(command_id=command_id, machine=machine.name, accepts_certificate=accepts)
+    )
+    [command] = await commands.get_many(transaction, command_ids=[command_id])
+    return Sent(
+        command_id=command_id,
+        batch_id=command.batch_id or "",
+        approvals_required=required,
+        agent=agent.node_id,
+        agent_connected=agent.connected,
+        gives_up_after_ms=not_after_in_ms + command.timeout_ms,
+    )
+
+
+async def _record(
+    context: ServiceContext, transaction: Transaction, action: str, name: str, sent: Sent, *, asked_by: str
+) -> None:
+    details = {"command_id": sent.command_id}
+    await context.record(transaction, actor=asked_by, action=action, target=f"machine/{name}", details=details)
+
+
+def _new_password(context: ServiceContext) -> bytes:
+    """Return 16 characters, the most that every BMC takes."""
+    while True:
+        password = base64.urlsafe_b64encode(context.world.ids.random_bytes(12))
+        if _PASSWORD.fullmatch(password.decode()):
+            return password
