@@ -80,6 +80,7 @@ class IpmiBmc:
         self._user = user
         self._password = b""
         self._cipher_suite = _CIPHER_SUITE
+        self._displaced, self._left = asyncio.Event(), asyncio.Event()
         self._console_until = asyncio.get_running_loop().time() + context.timeout_ms / 1000 - _CONSOLE_MARGIN_S
 
     async def log_in(self, password: bytes) -> None:
@@ -151,9 +152,25 @@ class IpmiBmc:
         with _pipe_with(" ".join(_raw(request)).encode() + b"\n") as script:
             self._printed(await self._run("exec", f"/dev/fd/{script}", admin=True, inherited=(script,)))
 
-    async def console(self) -> None:
-        """Send the serial console as live output, until the command is cancelled or has nearly timed out."""
-        # A BMC has one console, and keeps it for a viewer that has vanished. This fails if it is free.
+    async def console(self, viewers: dict[BmcAddress, IpmiBmc]) -> None:
+        """Send the serial console as live output, until the command is cancelled or has nearly timed out.
+
+        A BMC has one console, which goes to the newest of the agent's `viewers`. The older one must have left by then,
+        because ipmitool closes the console when it ends, even if that is another viewer's by now.
+        """
+        older, viewers[self._address] = viewers.get(self._address), self
+        try:
+            if older is not None:
+                older._displaced.set()
+                await older._left.wait()
+            await self._watch()
+        finally:
+            self._left.set()
+            if viewers.get(self._address) is self:
+                del viewers[self._address]
+
+    async def _watch(self) -> None:
+        # The BMC keeps its console for a viewer that has vanished. This fails if it is free.
         await self._run("sol", "deactivate", admin=True)
         keys, keyboard = os.pipe()
         display, screen = os.pipe()
@@ -174,16 +191,22 @@ class IpmiBmc:
             os.close(keys)
             os.close(screen)
             await showing
+        if self._displaced.is_set():
+            raise HandlerFailed("console-closed", "a BMC has one console, and a newer `machines console` has taken it")
         if ended_by_us:
             return
         if outcome.exit_code == 0 or b"closed by BMC" in outcome.stderr:
-            raise HandlerFailed("console-closed", f"{self._address.url} has closed its console: it has one viewer")
+            raise HandlerFailed("console-closed", f"{self._address.url} has closed its console: open it again")
         raise self._failure(outcome)
 
     async def _wait_for_end(self) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(self._console_until):
-                await self._context.cancelled.wait()
+        left_s = self._console_until - asyncio.get_running_loop().time()
+        ends = [asyncio.ensure_future(end.wait()) for end in (self._context.cancelled, self._displaced)]
+        try:
+            await asyncio.wait(ends, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for end in ends:
+                end.cancel()
 
     async def _show(self, display: ProgramOutput) -> None:
         with contextlib.closing(display):
