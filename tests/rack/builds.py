@@ -21,6 +21,7 @@ from tests.rack.guest import OVMF_CODE
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / "build/rack"
 BUILD_RELEASE, BUILD_RAMDISK = ROOT / "packaging/build-release", ROOT / "packaging/build-ramdisk"
+SUSHY_PYTHON = ROOT / "build/sushy/bin/python"
 
 # A program or a file of each Debian package that the rack needs.
 NEEDED = {
@@ -30,10 +31,12 @@ NEEDED = {
     "e2fsprogs": "mke2fs",
     "gdisk": "sgdisk",
     "iproute2": "ip",
+    "ipmitool": "ipmitool",
     "ipxe-qemu": "/usr/lib/ipxe/qemu/efi-virtio.rom",
     "mmdebstrap": "mmdebstrap",
     "mtools": "mcopy",
     "nftables": "nft",
+    "openipmi": "ipmi_sim",
     "ovmf": OVMF_CODE,
     "qemu-system-x86": "qemu-system-x86_64",
     "qemu-utils": "qemu-img",
@@ -108,6 +111,8 @@ def main():
         subprocess.run(["apt-get", "install", "--yes", "--no-install-recommends", *packages], check=True)
     elif packages:
         sys.exit(f"error: the rack needs the Debian packages {', '.join(packages)}: run `make rack-setup`")
+    if not SUSHY_PYTHON.exists():
+        sys.exit("error: the rack needs sushy-tools: run `make rack-setup`")
     image()
     ramdisk()
 

@@ -46,13 +46,18 @@ class Guest:
     def file_of(self, disk):
         return self.folder / f"{disk.serial}.raw"
 
-    def power_on(self):
-        """Cut the power, if it is on, and start."""
+    @property
+    def powered(self):
+        return self._process is not None and self._process.poll() is None
+
+    def power_on(self, *, network_once=False):
+        """Cut the power, if it is on, and start. Only SeaBIOS knows `network_once`, which a restart ends."""
         self.power_off()
         self.forget_console()
+        options = (*self._options(), *(("-boot", "once=n") if network_once else ()))
         with (self.folder / "qemu.log").open("ab") as log:
             self._process = subprocess.Popen(
-                self.network.command("qemu-system-x86_64", *self._options()), stdout=log, stderr=log
+                self.network.command("qemu-system-x86_64", *options), stdout=log, stderr=log
             )
 
     def power_off(self):
@@ -76,10 +81,11 @@ class Guest:
         self._console_from = (self.folder / "console.log").stat().st_size
 
     def until(self, found, *, what):
-        """Return the first truthy answer of `found`. It fails at once if QEMU has ended."""
+        """Return the first truthy answer of `found`. It fails at once if QEMU has failed."""
 
         def asked():
-            assert not self._process.poll(), (self.folder / "qemu.log").read_text()
+            process = self._process  # a BMC's thread may take it away
+            assert not (process and process.poll()), (self.folder / "qemu.log").read_text()
             return found()
 
         return until(asked, what=what, timeout_s=BOOT_S)

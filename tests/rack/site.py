@@ -81,8 +81,8 @@ class Site:
         self._stack.callback(guest.remove)
         return guest
 
-    def add(self, guest):
-        self.run("machines", "add", guest.name, "--mac", guest.macs[0], "--serial", guest.serial)
+    def add(self, guest, *options):
+        self.run("machines", "add", guest.name, "--mac", guest.macs[0], "--serial", guest.serial, *options)
 
     def machine(self, guest):
         """Return the guest's row of `machines list`."""

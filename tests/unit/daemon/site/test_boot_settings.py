@@ -77,3 +77,13 @@ def test_a_host_that_cannot_serve_is_told_at_once(tmp_path, monkeypatch, capsys,
     join(load(path), role=role)
     assert bcd.run([command, "--config", str(path)]) == 2
     assert sentence in capsys.readouterr().err
+
+
+def test_check_names_a_missing_ipmitool_and_passes(tmp_path, monkeypatch, capsys):
+    for program in ("qemu-img", "zstd"):
+        (tmp_path / program).touch(0o755)
+    monkeypatch.setattr(host, "search_path", lambda: str(tmp_path))
+    path = written(tmp_path, '[boot]\ninterface = "eth1"')
+    join(load(path), role="site")
+    assert bcd.run(["check", "--config", str(path)]) == 0
+    assert "apt install ipmitool" in capsys.readouterr().out

@@ -161,13 +161,17 @@ class IpmiBmc:
         older, viewers[self._address] = viewers.get(self._address), self
         try:
             if older is not None:
-                older._displaced.set()
-                await older._left.wait()
+                await older.leave_console()
             await self._watch()
         finally:
             self._left.set()
             if viewers.get(self._address) is self:
                 del viewers[self._address]
+
+    async def leave_console(self) -> None:
+        """End `console`, and return when it has ended."""
+        self._displaced.set()
+        await self._left.wait()
 
     async def _watch(self) -> None:
         # The BMC keeps its console for a viewer that has vanished. This fails if it is free.
