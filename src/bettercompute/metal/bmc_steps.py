@@ -15,7 +15,9 @@ __all__ = ["SECURE_BOOT", "check_off", "clean_up", "cycle", "hear", "leaves_off"
 SECURE_BOOT: Final = "its BMC says that Secure Boot is on, which refuses iPXE: switch it off"
 
 # Only a person can mend these, and a few more logins would lock the account.
-_REFUSALS: Final = frozenset({"bmc-auth", "wrong-machine", "bmc-certificate-changed", "ipmi-disabled"})
+_REFUSALS: Final = frozenset(
+    {"bmc-auth", "wrong-machine", "machine-not-recognized", "bmc-certificate-changed", "ipmi-disabled"}
+)
 _POWER_CHECKS_MAX: Final = 5
 _POWER_CHECK_PAUSE_MS: Final = 2 * SECOND_MS
 

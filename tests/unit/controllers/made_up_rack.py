@@ -54,6 +54,9 @@ class MadeUpMachine:
     installed: bool = False
     on: bool = True
     network_first: bool = True
+    override: bool = False
+    """Its BMC makes the next boot one from the network."""
+    tenant_controlled: bool = False
     root: str = "/dev/md127p1"
     key: object = None
     story: list[str] = field(default_factory=list)
@@ -138,6 +141,15 @@ class MadeUpRack:
                 await machines.set_hardware(transaction, name=machine.name, hardware=machine.inventory)
                 await machines.set_state(transaction, name=machine.name, state=machines.MachineState.INSPECTED)
 
+    async def give_bmcs(self):
+        """Give each machine a BMC, switch it off, and put its disk first in its boot order."""
+        await self.database.query(
+            "UPDATE machines SET bmc = 'redfish+https://' || name || '.test', bmc_user = 'u', bmc_password_ref = $1",
+            "vault://bmcs#password",
+        )
+        for machine in self.machines.values():
+            machine.on = machine.network_first = False
+
     # What operators do and see
 
     async def begin(self, action, *names, max_concurrency="10", max_failures="0", canary="", **asked):
@@ -220,8 +232,9 @@ class MadeUpRack:
     async def connect(self, node_id, *, role="node", machine=None, capabilities=()):
         claims = {"mac_addresses": [machine.mac]} if machine else {}
         attestor = "discovery" if role == "ramdisk" else "join-token"
+        rented = role == "node" and machine is not None and machine.tenant_controlled
         node = nodes.JoinedNode(
-            node_id=node_id, site=SITE, role=role, tenant_controlled=False, attestor=attestor, hardware_claims=claims
+            node_id=node_id, site=SITE, role=role, tenant_controlled=rented, attestor=attestor, hardware_claims=claims
         )
         async with self.database.transaction() as transaction:
             await nodes.insert_joined(transaction, node)
@@ -259,7 +272,8 @@ class MadeUpRack:
         return True
 
     async def _boot(self, machine):
-        if machine.network_first and self.agent_up and machine.mac in self.leases:
+        from_network, machine.override = machine.network_first or machine.override, False
+        if from_network and self.agent_up and machine.mac in self.leases:
             await self._boot_ramdisk(machine, self.leases[machine.mac].workflow_id)
         elif machine.installed and await self._redeem(machine):
             machine.runs = "node"
@@ -271,7 +285,7 @@ class MadeUpRack:
             if not await machine_workflows.is_credential(self.database, machine.credential):
                 return False
             async with self.database.transaction() as transaction:
-                await tokens.redeem(
+                token = await tokens.redeem(
                     transaction,
                     secret_sha256=machine.credential,
                     csr_sha256=secrets.token_bytes(32),
@@ -281,7 +295,7 @@ class MadeUpRack:
                     source="tests",
                     attestor="provisioned",
                 )
-            machine.credential = b""
+            machine.credential, machine.tenant_controlled = b"", token.tenant_controlled
         return True
 
     async def _boot_ramdisk(self, machine, workflow_id):
@@ -341,6 +355,8 @@ class MadeUpRack:
 
     async def _succeed(self, command, payload):
         kind, result, key = command["kind"], b"", None
+        if hasattr(payload, "bmc"):
+            return await self._end(command, SUCCEEDED, result=await self._ask_bmc(kind, payload))
         for machine in self.machines.values():
             if command["node_id"] not in {machine.name, machine.ramdisk_id}:
                 continue
@@ -352,12 +368,28 @@ class MadeUpRack:
                 wiped = [messages.WipedDisk(serial=disk.serial) for disk in payload.disks]
                 result = messages.DiskWipeResult(level=payload.level, disks=wiped).SerializeToString()
                 machine.installed &= all(disk.serial != machine.disks[0] for disk in wiped)
+            elif kind == "deploy.image" and not payload.with_bcd:
+                machine.installed = False
             elif kind == "deploy.image":
                 machine.credential, machine.installed = secrets.token_bytes(32), True
                 result = messages.DeployImageResult(credential_sha256=machine.credential).SerializeToString()
             else:
                 await self.restart(machine)
+                machine.on = getattr(payload, "method", None) != messages.LEAVE_METHOD_POWER_OFF
         return await self._end(command, SUCCEEDED, result=result, key=key)
+
+    async def _ask_bmc(self, kind, payload):
+        [machine] = [each for each in self.machines.values() if each.mac in payload.bmc.machine.mac_addresses]
+        machine.story.append(kind)
+        result = KINDS[kind].result()
+        if kind == "bmc.power":
+            result.power_before = "on" if machine.on else "off"
+            await self.restart(machine)
+            machine.on, machine.override = True, payload.network_boot
+        elif kind == "boot.cleanUp":
+            machine.override = False
+        result.contact.power, result.contact.certificate_sha256 = "on" if machine.on else "off", bytes(32)
+        return result.SerializeToString()
 
     async def _end(self, command, state, *, reason="", result=b"", key=None):
         covered = command_update_input(command_id=command["id"], state=state, result=result)

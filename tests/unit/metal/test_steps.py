@@ -33,6 +33,7 @@ INSPECT = Order(action=WorkflowType.INSPECT, name="m1", agent_id="agent")
 DEPLOY = replace(INSPECT, action=WorkflowType.DEPLOY, disk_bytes=1 << 30)
 REDEPLOY = replace(DEPLOY, interrupt=True)
 WIPE = replace(INSPECT, action=WorkflowType.WIPE, wipe_ms=360 * MINUTE, all_disks=True, interrupt=True)
+RENT = replace(REDEPLOY, bmc=True, tenant="a", with_bcd=False)
 
 IDLE, SERVING, AWAY = Agent(connected=True), Agent(connected=True, serves=True), Agent(connected=False, serves=True)
 SENT, DONE = Command(state=CommandState.RUNNING), Command(state=CommandState.SUCCEEDED)
@@ -64,18 +65,28 @@ class Story:
         self.seen = replace(self.seen, now_ms=self.seen.now_ms + minutes * MINUTE, **changes)
         told = []
         while isinstance(decision := next_step(self.order, self.progress, self.seen), GoTo):
-            told += [effect.name for effect in decision.effects if effect is not Effect.CANCEL_COMMAND]
+            told += [effect.name for effect in decision.effects if effect not in UNTOLD]
             told += [decision.progress.step] if decision.progress.step is not self.progress.step else []
             self.progress = decision.progress
-            if SENDING & set(decision.effects):
-                self.seen = replace(self.seen, command=SENT)
+            for effect in SENDING & set(decision.effects):
+                self.seen = replace(self.seen, command=replace(SENT, kind=FOR_BMC.get(effect, "")))
         self.message = decision.message
         if isinstance(decision, End):
             told += [*(effect.name for effect in decision.effects), decision.reason or decision.state]
         return " ".join(told)
 
 
-SENDING = {Effect.REBOOT_NODE, Effect.RESTART_RAMDISK, Effect.WIPE, Effect.WRITE, Effect.LEAVE_RAMDISK}
+UNTOLD = {Effect.CANCEL_COMMAND, Effect.NOTE_BMC}
+FOR_BMC = {Effect.CYCLE_POWER: "bmc.power", Effect.CLEAN_UP: "boot.cleanUp", Effect.READ_POWER: "bmc.status"}
+SENDING = {
+    *FOR_BMC,
+    Effect.POWER_OFF,
+    Effect.REBOOT_NODE,
+    Effect.RESTART_RAMDISK,
+    Effect.WIPE,
+    Effect.WRITE,
+    Effect.LEAVE_RAMDISK,
+}
 
 
 def writing(order):
@@ -250,13 +261,88 @@ def test_a_written_machine_is_led_out_of_each_ramdisk_even_without_its_agent():
     assert then(minutes=28) == "node-not-joined"
 
 
+def cycled(power_before="on", **more):
+    return replace(DONE, kind="bmc.power", power_before=power_before, **more)
+
+
+def not_cycled(reason):
+    return replace(failed(reason), kind="bmc.power")
+
+
+def cycling(order, **seen):
+    """Return the story of a machine whose BMC was just asked to boot it."""
+    story = Story(replace(order, bmc=True), Step.BOOT, **seen)
+    assert story() == ""
+    assert story(agent=SERVING) == "CYCLE_POWER"
+    return story
+
+
+def test_a_bmc_is_asked_three_times_and_the_failure_names_secure_boot():
+    then = cycling(REDEPLOY, system=node())
+    assert then(command=not_cycled("bmc-unreachable")) == "CYCLE_POWER"
+    assert then(command=cycled(secure_boot=True)) == ""  # the old node's session has not timed out
+    assert then(minutes=20, system=None) == "CYCLE_POWER"
+    assert then(command=cycled()) == ""
+    assert then(system=node("from its disk")) == "ramdisk-not-joined"
+    assert "Secure Boot is on" in then.message
+    assert then.progress.override
+
+
+@pytest.mark.parametrize("reason", ["bmc-auth", "wrong-machine", "bmc-certificate-changed"])
+def test_a_bmc_that_has_refused_is_not_asked_again_even_to_clean_up(reason):
+    then = cycling(DEPLOY)
+    assert (then(command=not_cycled(reason)), then.progress.override) == (reason, False)
+    then = cycling(DEPLOY)
+    assert then(cancellation="cancelled by ben", agent=IDLE) == "start"
+    assert then(command=not_cycled(reason)) == "cancelled"
+
+
+def test_a_signed_cycle_is_tried_once():
+    assert cycling(replace(DEPLOY, held=True, reboots_max=1))(command=not_cycled("bmc-busy")) == "bmc-busy"
+
+
+def test_a_ramdisk_that_the_cycle_may_have_ended_gets_no_image():
+    then = cycling(DEPLOY)
+    assert then(system=ramdisk(), findings=SAME) == ""
+    assert then(command=cycled(), system=replace(ramdisk(), predates_command=True)) == ""
+    assert then(system=ramdisk("second")) == "WRITE write"
+
+
+def test_an_inspection_ends_when_the_bmc_has_seen_the_machine_off_again():
+    then = cycling(INSPECT)
+    assert then(command=cycled("off"), system=ramdisk(), findings=SAME) == "ACCEPT_HARDWARE start CLEAN_UP"
+    assert then(agent=IDLE) == ""
+    assert then(command=DONE) == "POWER_OFF"
+    assert then(command=DONE) == "READ_POWER"
+    assert then(command=replace(DONE, power="on")) == ""
+    assert then(minutes=1) == "READ_POWER"
+    assert then(command=replace(DONE, power="off")) == "succeeded"
+
+
+def test_a_machine_that_a_broken_cycle_has_left_off_was_not_found_off():
+    then = cycling(INSPECT)
+    assert then(command=not_cycled("interrupted")) == "CYCLE_POWER"
+    assert then(command=cycled("off"), system=ramdisk(), findings=SAME) == "ACCEPT_HARDWARE start CLEAN_UP"
+    assert then(agent=AWAY, minutes=2) == "LEAVE_RAMDISK"
+
+
+def test_a_tenant_is_set_after_the_wipe_and_inherits_no_node():
+    then = cycling(replace(RENT, wipe_ms=MINUTE), system=node(), old_node_connected=True)
+    assert then(command=cycled(), system=ramdisk(), findings=SAME) == "WIPE wipe"
+    assert then(command=VERIFIED) == "RECORD_ERASURE HAND_OVER WRITE write"
+    assert then(command=VERIFIED) == "REVOKE_NODE"
+    assert then(old_node_connected=False, agent=IDLE) == "FORGET_NODE ADMIT_SYSTEM start CLEAN_UP"
+    assert then(command=DONE) == "LEAVE_RAMDISK"
+    assert then(command=DONE) == "succeeded"
+
+
 def everything():
     """Yield each order in each step with all that it may see there."""
     systems = [None, node(), ramdisk(), ramdisk(kind=SystemKind.OTHER_RAMDISK)]
     commands = [None, SENT, DONE, VERIFIED, failed("journal-lost")]
     findings = [None, SAME, Findings(differences=("changed",))]
     for order, step, agent, system, command, found, stop in itertools.product(
-        (INSPECT, REDEPLOY, WIPE),
+        (INSPECT, REDEPLOY, WIPE, replace(WIPE, bmc=True), RENT),
         Step,
         (None, IDLE, SERVING),
         systems,
@@ -274,7 +360,7 @@ def test_disks_are_written_only_from_the_own_ramdisk_with_the_inspected_hardware
     for order, progress, seen in everything():
         decision = next_step(order, progress, seen)
         effects = set() if isinstance(decision, Wait) else set(decision.effects)
-        if Effect.REBOOT_NODE in effects:
+        if effects & {Effect.REBOOT_NODE, Effect.CYCLE_POWER}:
             assert (order.interrupt, seen.agent, seen.cancellation, seen.void) == (True, SERVING, "", None)
         if effects & {Effect.WIPE, Effect.WRITE}:
             writes += 1

@@ -1,0 +1,128 @@
+"""Workflows on machines with a BMC, and a tenant's stay, over a real database."""
+
+import pytest
+
+from bettercompute.errors import Refused
+from bettercompute.services.machines import planning
+from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
+from bettercompute.store import approvers, erasures, machines, nodes, tokens
+from tests.unit.controllers.made_up_rack import MadeUpRack
+
+DEPLOYMENT = ["bmc.power", "deploy.image", "boot.cleanUp", "boot.kexec"]
+CLEARED_FIRST = ["bmc.power", "disk.wipe", "deploy.image", "boot.cleanUp", "boot.kexec"]
+
+
+@pytest.fixture
+async def rack(database, tmp_path):
+    """One inspected machine that is off, and boots its disk first."""
+    rack = await MadeUpRack.build(database, tmp_path, count=1)
+    await rack.assume_inspected()
+    await rack.give_bmcs()
+    return rack
+
+
+async def stored(rack):
+    return await machines.get(rack.database, name="m1")
+
+
+async def warning(rack, action, **asked):
+    request = MachineRequest(action=action, names=["m1"], interrupt=True, **asked)
+    async with rack.database.transaction() as transaction:
+        return (await planning.plan(rack.context, transaction, request))[0].warning
+
+
+async def test_an_inspection_leaves_the_power_as_it_was_and_a_failure_leaves_no_override(rack):
+    machine = rack.machines["m1"]
+    await rack.do("inspect")
+    assert machine.story == ["bmc.power", "boot.cleanUp", "boot.kexec", "bmc.status"]
+    row = await stored(rack)
+    assert (machine.on, row.power, row.bmc_certificate_sha256) == (False, "off", bytes(32))
+    machine.on, machine.disks[1] = True, "replaced"
+    await rack.do("deploy")
+    assert (await rack.outcome(), machine.story) == (("inspected", "hardware-changed"), ["bmc.power", "boot.cleanUp"])
+    await rack.do("inspect")
+    assert (await rack.outcome(), machine.on) == (("inspected", "succeeded"), True)
+    rack.fails["bmc.power"] = "bmc-auth"
+    await rack.do("inspect")
+    assert (await rack.outcome(), machine.story, await rack.open_commands()) == (("inspected", "bmc-auth"), [], [])
+
+
+async def test_only_a_wipe_that_erases_all_disks_frees_a_machine(rack):
+    machine = rack.machines["m1"]
+    await rack.do("deploy", "m1", tenant="a")
+    assert (await rack.outcome(), machine.story) == (("deployed", "succeeded"), DEPLOYMENT)
+    assert not rack.payloads["deploy.image"].with_bcd
+    assert await tokens.list_page(rack.database, page_size=9) == []
+    for part in ({"disks": ["small-1"], "wipe_level": WipeLevel.PURGE}, {"wipe_level": WipeLevel.SIGNATURES}):
+        assert "stays rented to a" in await warning(rack, Action.WIPE, **part)
+        await rack.do("wipe", "m1", interrupt=True, **part)
+        for tenant in ("b", ""):
+            with pytest.raises(Refused, match="not-wiped: m1: its disks may hold data of a"):
+                await rack.begin("deploy", "m1", tenant=tenant)
+    with pytest.raises(Refused, match="in-use: m1: it is rented to a"):
+        await rack.begin("wipe", "m1", wipe_level=WipeLevel.CLEAR)
+    await rack.do("wipe", "m1", wipe_level=WipeLevel.CLEAR, interrupt=True)
+    assert (await rack.outcome(), machine.on, (await stored(rack)).tenant) == (("wiped", "succeeded"), False, "")
+    assert [one.tenant for one in await erasures.page(rack.database, machine="m1", before=None, page_size=9)] == [
+        *"aaa"
+    ]
+    await rack.do("deploy", "m1", tenant="b")
+    assert (machine.story, (await stored(rack)).tenant) == (DEPLOYMENT, "b")
+
+
+async def test_our_data_is_cleared_before_a_tenant_comes_even_at_the_second_try(rack):
+    await rack.do("deploy", "m1")
+    said = await warning(rack, Action.DEPLOY, image="demo", disks=["smallest"], tenant="a")
+    assert "first cleared from small-1; a can read what your system has left on large-1" in said
+    rack.fails["disk.wipe"] = "erase-failed"
+    await rack.do("deploy", "m1", tenant="a", interrupt=True)
+    assert (await rack.outcome(), (await stored(rack)).tenant) == (("failed", "erase-failed"), "")
+    await rack.do("wipe", "m1", wipe_level=WipeLevel.SIGNATURES, interrupt=True)
+    await rack.do("deploy", "m1", tenant="a")
+    assert (await rack.outcome(), rack.machines["m1"].story) == (("deployed", "succeeded"), CLEARED_FIRST)
+    await rack.do("deploy", "m1", tenant="a", interrupt=True)
+    assert rack.machines["m1"].story == DEPLOYMENT
+
+
+async def test_a_tenants_node_cannot_keep_its_machine_from_being_taken_back(rack):
+    await rack.do("deploy", "m1", tenant="a", with_bcd=True)
+    [token] = await tokens.list_page(rack.database, page_size=9)
+    assert (await rack.outcome(), token.tenant_controlled, token.labels) == (("deployed", "succeeded"), True, {})
+    await rack.database.query("UPDATE nodes SET hardware_claims = '{}' WHERE node_id = 'm1'")
+    rack.stalls.add("disk.wipe")
+    await rack.do("wipe", "m1", wipe_level=WipeLevel.CLEAR, interrupt=True)
+    await rack.connect("m1")  # a copy of it, from elsewhere
+    await rack.play()
+    rack.stalls.clear()
+    await rack.play()
+    assert await rack.database.query("SELECT FROM nodes WHERE node_id = 'm1' AND revoked_at IS NOT NULL")
+    await rack.disconnect("m1")  # as the gateway does with a revoked node
+    await rack.play()
+    assert (await rack.outcome(), await nodes.get(rack.database, node_id="m1")) == (("wiped", "succeeded"), None)
+
+
+async def test_approvers_sign_the_cycle_with_the_rest_and_the_old_node_is_forgotten(rack):
+    await rack.do("deploy", "m1")
+    await rack.database.query(
+        "INSERT INTO approver_sets (epoch, approver_keys, threshold, tiers, unbatched_per_hour, state, proposed_by) "
+        "VALUES (1, $1, 1, '{2}', 0, 'current', 'anna')",
+        [bytes(91)],
+    )
+    rollout_id = await rack.do("deploy", "m1", tenant="a", interrupt=True)
+    assert (sorted(await rack.open_commands()), rack.leases) == (["bmc.power", "deploy.image", "disk.wipe"], {})
+    async with rack.database.transaction() as transaction:
+        await approvers.decide_batch(transaction, batch_id=rollout_id, state=approvers.APPROVED, decided_by="ben")
+    await rack.play()
+    assert (await rack.outcome(), rack.machines["m1"].story) == (("deployed", "succeeded"), CLEARED_FIRST)
+    assert await nodes.get(rack.database, node_id="m1") is None
+
+
+async def test_a_tenant_needs_a_name_and_a_bmc(rack):
+    await rack.database.query("UPDATE machines SET bmc_user = ''")
+    for asked, says in (
+        ({"tenant": "a"}, "no-bmc: m1"),
+        ({"tenant": "a b"}, "cannot name a tenant"),
+        ({"with_bcd": True}, "needs --tenant"),
+    ):
+        with pytest.raises(Refused, match=says):
+            await rack.begin("deploy", "m1", **asked)
