@@ -51,19 +51,21 @@ class Guest:
         return self._process is not None and self._process.poll() is None
 
     def power_on(self, *, network_once=False):
-        """Cut the power, if it is on, and start. Only SeaBIOS knows `network_once`, which a restart ends."""
+        """Cut the power, if it is on, and start. With `network_once` the network comes first until a restart."""
         self.power_off()
         self.forget_console()
-        options = (*self._options(), *(("-boot", "once=n") if network_once else ()))
+        command = self.network.command("qemu-system-x86_64", *self._options(network_once=network_once))
         with (self.folder / "qemu.log").open("ab") as log:
-            self._process = subprocess.Popen(
-                self.network.command("qemu-system-x86_64", *options), stdout=log, stderr=log
-            )
+            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log)
+        if network_once:
+            # QEMU 7.2 ignores `-boot once`. Firmware learns of a changed order only at a reset.
+            self._process.stdin.write(b"qom-set /machine/peripheral/nic0 bootindex -1\n")
+            self._process.stdin.flush()
 
     def power_off(self):
         if self._process is not None:
             self._process.terminate()
-            self._process.wait()
+            self._process.communicate()
             self._process = None
 
     def remove(self):
@@ -94,12 +96,12 @@ class Guest:
         """Wait until the console has shown a text."""
         self.until(lambda: text in self.console(), what=f"{text!r} on the console")
 
-    def _options(self):
+    def _options(self, *, network_once):
         # Newer processors are slower to emulate: they hash with vector instructions, and isolate page tables.
         yield from ("-nodefaults", "-machine", "q35,graphics=off", "-accel", "tcg", "-cpu", "qemu64", "-m", "2G")
         yield from ("-display", "none", "-uuid", self.uuid, "-smbios", f"type=1,serial={self.serial}")
         yield from ("-chardev", f"file,id=console,path={self.folder}/console.log,append=on")
-        yield from ("-serial", "chardev:console", "-device", "virtio-rng-pci")
+        yield from ("-serial", "chardev:console", "-device", "virtio-rng-pci", "-monitor", "stdio")
         if self.firmware == "uefi":
             yield from ("-drive", f"if=pflash,format=raw,readonly=on,file={OVMF_CODE}")
             yield from ("-drive", f"if=pflash,format=raw,file={self.folder}/variables.fd")
@@ -107,9 +109,9 @@ class Guest:
         for number, mac in enumerate(self.macs):
             # Without QEMU's option ROM, which is iPXE, OVMF boots by its own PXE, as a server does.
             rom = ",romfile=" if self.firmware == "uefi" or number else ""
-            order = ",bootindex=0" if self.network_first and not number else ""
+            order = ",bootindex=0" if (self.network_first or network_once) and not number else ""
             yield from ("-netdev", f"tap,id=card{number},ifname=port{number},script=no,downscript=no")
-            yield from ("-device", f"virtio-net-pci,netdev=card{number},mac={mac}{rom}{order}")
+            yield from ("-device", f"virtio-net-pci,id=nic{number},netdev=card{number},mac={mac}{rom}{order}")
         for number, disk in enumerate(self.disks, 1):
             order = f",bootindex={number}" if self.network_first else ""
             drive = f"if=none,id=disk{number},format=raw,cache=unsafe,discard=unmap,file={self.file_of(disk)}"
