@@ -57,6 +57,7 @@ SYSTEM = {
         "unit/api/test_foreign_text.py",
         "unit/api/test_machines.py",
         "unit/controllers/test_machine_rollouts.py",
+        "unit/controllers/test_tenants.py",
         "unit/daemon/test_identity.py",
         "unit/services/test_bcd_joins.py",
         "unit/services/test_rotation_files.py",

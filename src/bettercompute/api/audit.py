@@ -44,6 +44,8 @@ _PHRASES = {
     "instance.rescue": "switched the rescue system of instance {}",
     "instance.set": "changed instance {}",
     "machine.cancel": "cancelled the workflow of machine {}",
+    "machine.hand-over": "handed machine {} to a tenant",
+    "machine.take-back": "took machine {} back from its tenant",
     "machine.console": "opened the serial console of machine {}",
     "machine.power": "asked the BMC of machine {}",
     "machine.rotate": "began to change the BMC password of machine {}",

@@ -261,6 +261,8 @@ class ErasureShape(BaseModel):
     mac_addresses: list[str]
     level: str
     disks: list[ErasedDisk]
+    tenant: str | None
+    """The customer who had the machine."""
     asked_by: str
     started_at: str | None
     ended_at: str | None
@@ -507,6 +509,7 @@ def _erasure(erasure: Erasure) -> ErasureShape:
         mac_addresses=list(result.machine.mac_addresses),
         level=reading.level,
         disks=[ErasedDisk(**{name: getattr(disk, name) for name in ErasedDisk.model_fields}) for disk in result.disks],
+        tenant=erasure.tenant or None,
         asked_by=erasure.asked_by,
         started_at=rfc3339(erasure.started_at_ms),
         ended_at=rfc3339(erasure.ended_at_ms),

@@ -91,7 +91,7 @@ async def test_a_tenants_node_cannot_keep_its_machine_from_being_taken_back(rack
     await rack.database.query("UPDATE nodes SET hardware_claims = '{}' WHERE node_id = 'm1'")
     rack.stalls.add("disk.wipe")
     await rack.do("wipe", "m1", wipe_level=WipeLevel.CLEAR, interrupt=True)
-    await rack.connect("m1")  # a copy of it, from elsewhere
+    await rack.connect("m1", machine=rack.machines["m1"])  # a copy of it, from elsewhere
     await rack.play()
     rack.stalls.clear()
     await rack.play()

@@ -243,7 +243,7 @@ def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide 
             output.print_json(record)
         return
     output.print_table(
-        (Column(name="ended", show=local), "level", "disk", "model", "method", "by", "signature"),
+        (Column(name="ended", show=local), "level", "disk", "model", "method", "by", "signature", "tenant"),
         (
             (
                 record["ended_at"],
@@ -253,11 +253,12 @@ def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide 
                 disk["method"],
                 record["asked_by"],
                 "verified" if record["verified"] else "INVALID",
+                record["tenant"] or "",
             )
             for record in records
             for disk in record["disks"]
         ),
-        order=("ended", "disk", "level", "signature", "method", "by", "model"),
+        order=("ended", "disk", "level", "tenant", "signature", "method", "by", "model"),
         wide=wide,
         empty=f"no wipe of {machine} is recorded",
     )

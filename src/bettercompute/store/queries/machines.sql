@@ -96,10 +96,10 @@ SELECT n.node_id, t.report FROM nodes n JOIN node_status t ON t.node_id = n.node
  WHERE n.role = 'site' AND n.revoked_at IS NULL;
 
 -- name: machines.claimants
--- other: read; the nodes that named one of these hardware addresses when they joined
+-- other: read; the nodes that named one of these hardware addresses when they joined. A tenant's node could name any
 SELECT lower(claimed) AS mac_address, n.node_id, n.state = 'connected' AS connected
   FROM nodes n CROSS JOIN jsonb_array_elements_text(n.hardware_claims -> 'mac_addresses') AS claimed
- WHERE lower(claimed) = ANY (:mac_addresses::text[])
+ WHERE lower(claimed) = ANY (:mac_addresses::text[]) AND NOT n.tenant_controlled
  ORDER BY mac_address, n.node_id;
 
 -- name: machines.occupants
@@ -110,7 +110,7 @@ WITH candidate AS (
    UNION
   SELECT m.name, n.node_id
     FROM nodes n CROSS JOIN jsonb_array_elements_text(n.hardware_claims -> 'mac_addresses') AS claimed
-    JOIN machines m ON m.mac_address = lower(claimed) AND m.ramdisk_id <> n.node_id
+    JOIN machines m ON m.mac_address = lower(claimed) AND m.ramdisk_id <> n.node_id AND NOT n.tenant_controlled
    WHERE m.name = ANY (:names::text[]))
 SELECT m.name, n.node_id, n.state = 'connected' AS connected, own.name IS NOT NULL AS deployed
   FROM candidate JOIN machines m ON m.name = candidate.name JOIN nodes n ON n.node_id = candidate.node_id
