@@ -15,7 +15,18 @@ from websockets.asyncio.client import connect
 from bettercompute.daemon.access import OPS, AccessSettings
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import IMAGE_KIND, LEAVE_KIND, PREPARE_KIND, SNAPSHOT_KIND, WIPE_KIND
+from bettercompute.protocol.kinds import (
+    BMC_CONSOLE_KIND,
+    BMC_POWER_KIND,
+    BMC_ROTATE_KIND,
+    BMC_STATUS_KIND,
+    CLEAN_UP_KIND,
+    IMAGE_KIND,
+    LEAVE_KIND,
+    PREPARE_KIND,
+    SNAPSHOT_KIND,
+    WIPE_KIND,
+)
 from bettercompute.protocol.powers import HOST_INSTANCES, POWERS, Consent, Token, Way
 from bettercompute.server.keys import worker_signing
 from bettercompute.services import site_section, specs
@@ -38,6 +49,14 @@ MACHINE_KINDS = {
     LEAVE_KIND: ("inspect", "ramdisk"),
     WIPE_KIND: ("wipe", "ramdisk"),
     IMAGE_KIND: ("deploy", "ramdisk"),
+    CLEAN_UP_KIND: ("inspect", "agent"),
+}
+# The route that sends each kind to a site agent, and its body.
+BMC_KINDS = {
+    BMC_STATUS_KIND: ("power", {"action": "status"}),
+    BMC_POWER_KIND: ("power", {"action": "off"}),
+    BMC_ROTATE_KIND: ("rotate", {}),
+    BMC_CONSOLE_KIND: ("console", {}),
 }
 
 
@@ -97,7 +116,8 @@ class Thief:
             "daemon.upgrade": (name, release),
             "daemon.downgrade": (name, release),
         }.get(name, (name, {"script": {"argv": ["true"]}, "driver": {"driver": "a", "method": "b"}}.get(name[:6], {})))
-        made = await self.call("POST", "/v1/commands", {"kind": kind, "payload": payload, "nodes": ["host"]})
+        nodes = ["agent" if name == "site.httpProxy" else "host"]
+        made = await self.call("POST", "/v1/commands", {"kind": kind, "payload": payload, "nodes": nodes})
         if name == SNAPSHOT_KIND:
             assert made is None, "only a backup or a move sends it"
             made = await self.snapshot_of_a_backup()
@@ -105,6 +125,9 @@ class Thief:
             assert made is None, "only the workflows of machines send it"
             action, node_id = MACHINE_KINDS[name]
             made = await self.internal(name, node_id) if await self.may_begin(action) else None
+        elif name in BMC_KINDS:
+            assert made is None, "only the routes of machines send it"
+            made = await self.internal(name, "agent") if await self.may_ask_bmc(*BMC_KINDS[name]) else None
         if made is None:
             return False
         path = f"/v1/commands/{made['commands'][0]['id']}"
@@ -133,6 +156,11 @@ class Thief:
         request = {"action": action, "machines": ["absent"], "dry_run": True}
         request |= {"image": "demo"} if action == "deploy" else {}
         answer = await self.fleet.call("POST", "/v1/rollouts/machines", request, token=self.token)
+        assert answer.status_code == 403 or "absent" in answer.text, answer.text
+        return self.credential.forges or answer.status_code != 403
+
+    async def may_ask_bmc(self, route, body):
+        answer = await self.fleet.call("POST", f"/v1/machines/absent/{route}", body, token=self.token)
         assert answer.status_code == 403 or "absent" in answer.text, answer.text
         return self.credential.forges or answer.status_code != 403
 

@@ -84,7 +84,7 @@ class ScopeShape(BaseModel):
     body: str
     """The serialized CommandBody that the node will get, in base64."""
     machine: str = ""
-    """The name of the machine, if the node is its ramdisk. No signature covers it."""
+    """The name of the machine, if the node is its ramdisk or the payload names its BMC. No signature covers it."""
 
 
 class ApproveRequest(Body):

@@ -1,4 +1,4 @@
-"""Describe to an approver what a deployment or a wipe does to each machine. No field of a payload is left out."""
+"""Describe to an approver what a batch does to each machine. No field of a payload is left out."""
 
 from __future__ import annotations
 
@@ -23,11 +23,16 @@ def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
         for node_id, payload in machine.commands:
             rest = MessageToDict(payload, preserving_proto_field_name=True)
             if isinstance(payload, messages.DiskWipePayload | messages.DeployImagePayload):
-                if (identity := _identity(node_id, payload.machine)) not in told:
+                if (identity := _identity(f"ramdisk {node_id}", payload.machine)) not in told:
                     told.add(identity)
                     yield f"    is       {identity}"
                 yield _deed(payload)
                 for name in ("machine", "disks", "level", "image_sha256", "hostname", "with_bcd"):
+                    rest.pop(name, None)
+            elif isinstance(payload, messages.site.BmcPowerPayload | messages.site.BmcRotatePayload):
+                yield from _by_bmc(node_id, payload)
+                rest = {f"bmc {name}": value for name, value in rest.pop("bmc", {}).items()} | rest
+                for name in ("action", "network_boot", "bmc url", "bmc machine"):
                     rest.pop(name, None)
             else:
                 yield f"    restart  node {node_id}"
@@ -38,9 +43,19 @@ def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
                 yield f"             {text if first == machine.name else f'{name} as for {first}'}"
 
 
-def _identity(node_id: str, guard: messages.MachineGuard) -> str:
+def _by_bmc(node_id: str, payload: messages.site.BmcPowerPayload | messages.site.BmcRotatePayload) -> Iterator[str]:
+    bmc = _identity(f"BMC {payload.bmc.url} at agent {node_id}", payload.bmc.machine)
+    yield f"    is       {bmc}"
+    if isinstance(payload, messages.site.BmcRotatePayload):
+        yield "    rotate   the password of its BMC"
+    else:
+        action = str(MessageToDict(payload).get("action", "unspecified")).removeprefix("POWER_ACTION_")
+        yield f"    power    {action.lower().replace('_', '-')}{', and boot from the network' * payload.network_boot}"
+
+
+def _identity(place: str, guard: messages.MachineGuard) -> str:
     facts = {"serial": guard.serial, "UUID": guard.uuid, "address": " or ".join(guard.mac_addresses)}
-    return ", ".join([f"ramdisk {node_id}", *(f"{name} {value}" for name, value in facts.items() if value)])
+    return ", ".join([place, *(f"{name} {value}" for name, value in facts.items() if value)])
 
 
 def _deed(payload: messages.DiskWipePayload | messages.DeployImagePayload) -> str:

@@ -17,12 +17,21 @@ from bettercompute.errors import Refused
 from bettercompute.pki import quorum
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import has_unknown_fields
-from bettercompute.protocol.kinds import IMAGE_KIND, KINDS, WIPE_KIND, CommandKind, unpack_payload
+from bettercompute.protocol.kinds import (
+    BMC_POWER_KIND,
+    BMC_ROTATE_KIND,
+    IMAGE_KIND,
+    KINDS,
+    WIPE_KIND,
+    CommandKind,
+    unpack_payload,
+)
 from bettercompute.protocol.statuses import Reason, refuse
 
 # A batch with one of the first is a deployment or a wipe. Only that may mix kinds.
 _DISK_KINDS = frozenset({WIPE_KIND, IMAGE_KIND})
-_MACHINE_KINDS = _DISK_KINDS | {"node.reboot"}
+_BMC_KINDS = frozenset({BMC_POWER_KIND, BMC_ROTATE_KIND})
+_MACHINE_KINDS = _DISK_KINDS | {"node.reboot", BMC_POWER_KIND}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +43,7 @@ class OfferedCommand:
     kind: str
     body: bytes
     machine: str = ""
-    """The machine whose ramdisk the node is. It only groups the commands: their payloads identify the hardware."""
+    """The machine that it acts on. It only groups the commands: their payloads identify the hardware."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,7 +76,7 @@ class Review:
     """The longest timeout of any command."""
     kinds: tuple[CommandKind, ...] = ()
     machines: tuple[MachineReview, ...] = ()
-    """All commands by machine, if the batch writes to disks."""
+    """All commands by machine, if the batch writes to disks or is for BMCs."""
 
 
 def review(*, batch_id: str, scope_root: bytes, not_after_ms: int, commands: Sequence[OfferedCommand]) -> Review:
@@ -106,7 +115,7 @@ def review(*, batch_id: str, scope_root: bytes, not_after_ms: int, commands: Seq
         not_before_ms=min(body.not_before_ms for body in bodies),
         timeout_ms=max(body.timeout_ms for body in bodies),
         kinds=kinds,
-        machines=_by_machine(commands, bodies) if of_machines else (),
+        machines=_by_machine(commands, bodies) if of_machines or names <= _BMC_KINDS else (),
     )
 
 

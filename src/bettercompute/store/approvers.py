@@ -79,7 +79,7 @@ class ScopedCommand:
     kind: str
     body: bytes
     machine: str = ""
-    """The machine whose ramdisk the node is. It is no part of the leaf."""
+    """The machine whose ramdisk the node is, or whose BMC the payload names. It is no part of the leaf."""
 
 
 async def current(queries: Queries) -> StoredSet | None:

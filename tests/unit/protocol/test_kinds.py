@@ -34,6 +34,12 @@ PUBLISHED = {
     "disk.wipe": ("bulk", False, False, True, True, "ramdisk"),
     "deploy.image": ("bulk", False, False, True, True, "ramdisk"),
     "boot.kexec": ("control", True, False, False, False, "ramdisk"),
+    "boot.cleanUp": ("control", True, False, False, False, "site"),
+    "bmc.status": ("control", True, False, False, False, "site"),
+    "bmc.power": ("control", False, False, False, True, "site"),
+    "bmc.rotate": ("control", False, False, True, True, "site"),
+    "bmc.console": ("script", True, False, False, False, "site"),
+    "site.httpProxy": ("control", False, False, False, True, "site"),
 }
 
 

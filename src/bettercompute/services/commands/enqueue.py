@@ -158,6 +158,8 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
         senders, cure = (
             ("backups and moves", "run `better-compute instances backup INSTANCE`")
             if kind.name == SNAPSHOT_KIND
+            else ("the routes of machines", "use `better-compute machines power`, `rotate` or `console`")
+            if kind.name.startswith("bmc.")
             else ("the workflows of machines", "use `better-compute machines inspect`, `deploy` or `wipe`")
         )
         raise refuse(Reason.ACCESS_DENIED, f"only {senders} send {kind.name}: {cure}")

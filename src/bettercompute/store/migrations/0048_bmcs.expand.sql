@@ -22,3 +22,4 @@ CREATE TABLE bmc_commands (
   accepts_certificate boolean NOT NULL
 );
 CREATE INDEX bmc_commands_of_machine ON bmc_commands (machine);
+CREATE INDEX machines_vault_passwords ON machines (bmc_password_ref) WHERE bmc_password_ref LIKE 'vault://%';

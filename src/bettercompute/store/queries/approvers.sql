@@ -104,6 +104,8 @@ SELECT id AS command_id FROM commands WHERE batch_id = :batch_id AND state = 1 O
 -- name: approvers.scope
 -- other: read by an approver, who computes the Merkle root from it; in the order of the leaves
 SELECT c.id AS command_id, c.node_id, c.kind, c.body,
-       coalesce((SELECT m.name FROM machines m WHERE m.ramdisk_id = c.node_id), '') AS machine
+       coalesce((SELECT m.name FROM machines m WHERE m.ramdisk_id = c.node_id),
+                (SELECT m.name FROM machines m
+                  WHERE m.mac_address = c.payload #>> '{bmc,machine,mac_addresses,0}' COLLATE "C"), '') AS machine
   FROM commands c WHERE c.batch_id = :batch_id AND c.id > :after
  ORDER BY c.id LIMIT :page_size;

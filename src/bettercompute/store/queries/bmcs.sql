@@ -35,7 +35,8 @@ SELECT name, site, bmc FROM machines WHERE site = ANY (:sites::text[]) AND bmc <
 
 -- name: bmcs.passwords_among
 -- other: read
-SELECT bmc_password_ref FROM machines WHERE bmc_password_ref = ANY (:refs::text[]) LIMIT 1;
+SELECT bmc_password_ref FROM machines WHERE bmc_password_ref = ANY (:refs::text[]) AND bmc_password_ref LIKE 'vault://%'
+ LIMIT 1;
 
 -- name: bmcs.watch
 -- other: under machines.lock

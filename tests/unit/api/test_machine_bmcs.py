@@ -1,0 +1,276 @@
+"""The routes and commands for BMCs, and what is noted of their results. The site agent is only rows."""
+
+import asyncio
+import json
+import secrets
+from dataclasses import replace
+
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from bettercompute.controllers.bmcs import BmcController
+from bettercompute.errors import Refused
+from bettercompute.pki import certificates, signatures
+from bettercompute.pki.identity import NodeIdentity
+from bettercompute.protocol.envelopes import command_update_input
+from bettercompute.protocol.kinds import KINDS
+from bettercompute.services.secrets.rules import check_node_access
+from bettercompute.store import certificates as stored_certificates
+from bettercompute.store import commands, machines
+from tests.unit.api.conftest import WORLD
+from tests.unit.api.test_approvals import ALICE, BOB, api, found
+from tests.unit.api.test_machines import A, B, C, Rack
+
+__all__ = ["api"]
+
+FIRST, SECOND = b"1" * 32, b"2" * 32
+SUCCEEDED, FAILED = 5, 6
+OLD = "secret://system.machine.bmc.a"
+LOGIN = {"bmc_user": "root", "bmc_password": "marked-password"}
+VAULT = "vault://kv/bmc/b#password"
+ALLOCATION = (
+    "INSERT INTO allocations (allocation_id, node_id, vcpus, memory_bytes, disk_bytes) VALUES ('x', 'host', 1, 1, 1)"
+)
+WORKFLOW = """
+WITH r AS (INSERT INTO rollouts (rollout_id, type, at_once, failures_max, not_after, created_by)
+           VALUES ('r', 'wipe', 1, 0, compute_now(), 'anna'))
+INSERT INTO workflows (workflow_id, type, subject, rollout_id, state, agent_id)
+VALUES ('w', 'wipe', 'a', 'r', 'running', 'agent')
+"""
+
+
+@pytest.fixture
+def context(context):
+    return replace(context, allowed_references=("vault://kv/bmc/*",))
+
+
+class BmcRack(Rack):
+    """The machine a has a BMC, and b has none."""
+
+    def __init__(self, admin, context):
+        super().__init__(admin, context.database)
+        self.context, self.key = context, certificates.generate_key()
+
+    async def certify_agent(self):
+        now_ms = WORLD.clock.now_ms()
+        leaf = certificates.make_node_leaf(
+            certificates.make_node_ca(serial=secrets.token_bytes(16), now_ms=now_ms),
+            public_key=self.key.public_key(),
+            identity=NodeIdentity(trust_domain="bc.test", site="default", node_id="agent", role="site"),
+            serial=secrets.token_bytes(16),
+            now_ms=now_ms,
+        )
+        certificate = stored_certificates.NewCertificate(
+            serial=certificates.serial_text(leaf),
+            node_id="agent",
+            identity_generation=1,
+            csr_sha256=FIRST,
+            chain=leaf.public_bytes(Encoding.PEM),
+            not_before_ms=certificates.not_before_ms(leaf),
+            not_after_ms=certificates.not_after_ms(leaf),
+        )
+        async with self.database.transaction() as transaction:
+            await stored_certificates.insert(transaction, certificate)
+
+    async def post(self, action, name="a", **options):
+        route, body = (action, {}) if action in {"rotate", "console"} else ("power", {"action": action, **options})
+        return (await self.admin.post(f"/v1/machines/{name}/{route}", json=body)).json()
+
+    async def send(self, action, **options):
+        return await self.command((await self.post(action, **options))["command_id"])
+
+    async def command(self, command_id):
+        return await commands.get(self.database, command_id=command_id)
+
+    async def end(self, command, *, reason="", key=None, **contact):
+        """End a command as a gateway would, and let the controller note it."""
+        state, result = FAILED if reason else SUCCEEDED, KINDS[command.kind].result(contact=contact).SerializeToString()
+        covered = command_update_input(command_id=command.command_id, state=state, result=result)
+        await self.database.query(
+            "UPDATE commands SET state = $2, reason = $3, result = $4, update_signature = $5, "
+            "dispatched_at = compute_now(), finished_at = compute_now() WHERE id = $1",
+            *(command.command_id, state, reason, result, key and signatures.sign(key, covered).SerializeToString()),
+        )
+        await BmcController(self.context).reconcile()
+        async with self.database.transaction() as transaction:
+            await commands.notify_finished(transaction, command_ids=[command.command_id])
+
+    async def machine(self):
+        return await machines.get(self.database, name="a")
+
+    async def passwords(self):
+        rows = await self.database.query("SELECT name FROM secrets WHERE name LIKE 'system.machine.%'")
+        return {
+            f"secret://{row['name']}": await self.context.secrets.value(self.database, name=row["name"]) for row in rows
+        }
+
+
+@pytest.fixture
+async def rack(clients, context):
+    rack = BmcRack(clients["admin"], context)
+    await rack.join("agent", role="site")
+    added = await rack.add(
+        {"name": "a", "mac": A, "serial": "SN1", "bmc": "BMC-A.test", **LOGIN}, {"name": "b", "mac": B}
+    )
+    assert added["added"] == ["a", "b"]
+    return rack
+
+
+async def test_the_first_certificate_stays_until_an_admin_accepts_another(rack, clients):
+    first, second = await rack.send("status"), await rack.send("on")
+    await rack.end(await rack.send("status"), reason="wrong-machine", certificate_sha256=SECOND, power="on")
+    assert [(await rack.show("a"))[key] for key in ("bmc_certificate_sha256", "power")] == ["", ""]
+    await rack.end(first, reason="bmc-auth", certificate_sha256=FIRST)
+    await rack.end(second, certificate_sha256=SECOND, power="on")
+    shown = await rack.show("a")
+    assert (shown["bmc_certificate_sha256"], shown["power"], bool(shown["power_at"])) == (FIRST.hex(), "on", True)
+
+    accepting = await rack.send("status", accept_certificate=True)
+    assert "certificate_sha256" not in accepting.payload["bmc"]
+    assert "certificate_sha256" in (await rack.send("status")).payload["bmc"], "only that one command takes any"
+    await rack.end(accepting, certificate_sha256=SECOND)
+    assert (await rack.machine()).bmc_certificate_sha256 == SECOND
+
+    console = await rack.post("console")
+    await rack.database.query("UPDATE commands SET progress = '' WHERE id = $1", console["command_id"])
+    operator, output = clients["operator"], {"command": f"{console['command_id']}:0"}
+    refused = [
+        await operator.post("/v1/machines/a/power", json={"action": "status", "accept_certificate": True}),
+        await operator.post("/v1/machines/a/rotate"),
+        await operator.post("/v1/machines/a/console"),
+        await operator.get(f"/v1/commands/{console['command_id']}/output"),
+        await operator.get(f"/v1/batches/{console['batch_id']}/output", params=output),
+        await clients["viewer"].post("/v1/machines/a/power", json={"action": "status"}),
+    ]
+    assert {answer.status_code for answer in refused} == {403}
+    assert (await operator.post("/v1/machines/a/power", json={"action": "off"})).status_code == 201
+
+
+async def test_a_new_address_cancels_what_waits_and_forgets_the_old_bmc(rack):
+    await rack.end(await rack.send("status"), certificate_sha256=FIRST, power="on")
+    assert (await rack.add({"name": "a", "bmc": "https://bmc-a.test:443/", **LOGIN}))["unchanged"] == ["a"]
+    waiting = await rack.send("off")
+    await rack.add({"name": "a", "bmc": "10.0.0.9"})
+    assert (await rack.command(waiting.command_id)).state.name == "CANCELLED"
+    await rack.end(waiting, certificate_sha256=SECOND, power="off")
+    machine = await rack.machine()
+    assert (machine.bmc, machine.bmc_certificate_sha256, machine.power) == ("redfish+https://10.0.0.9", b"", "")
+
+
+async def test_two_machines_of_a_site_never_have_one_bmc(rack):
+    assert "is the BMC of a" in (await rack.add({"name": "b", "bmc": "ipmi://bmc-a.test"}))["detail"]
+    refused = (await rack.add({"name": "b", "bmc": "marked password"}))["detail"]
+    assert ("bmc must be" in refused, "marked" in refused) == (True, False)
+    assert (await rack.add({"name": "c", "mac": C, "site": "far", "bmc": "bmc-a.test"}))["added"] == ["c"]
+    moved = await rack.add({"name": "a", "bmc": "bmc-b.test"}, {"name": "b", "bmc": "bmc-a.test"})
+    assert moved["updated"] == ["a", "b"]
+    assert "with --bmc-user and --bmc-password-file" in (await rack.post("on", "b"))["detail"]
+
+
+async def test_only_a_signed_result_deletes_a_password(rack):
+    await rack.certify_agent()
+    rotation = await rack.send("rotate")
+    new = rotation.payload["bmc"]["next_password_ref"]
+    both = await rack.passwords()
+    assert (both.keys(), len(both[new])) == ({OLD, new}, 16)
+    assert (await rack.post("rotate"))["detail"].startswith("busy")
+    await rack.end(rotation, key=certificates.generate_key(), password_reference=new)
+    for worked in (OLD, new):
+        await rack.end(await rack.send("status"), key=rack.key, password_reference=worked)
+        assert (await rack.send("status")).payload["bmc"]["next_password_ref"] == worked, "it is tried first"
+    await rack.end(await rack.send("rotate"), key=rack.key, reason="bmc-unreachable")
+    assert (await rack.passwords(), (await rack.show("a"))["rotation_open"]) == (both, True)
+
+    await rack.end(await rack.send("rotate"), key=rack.key, password_reference=new)
+    assert (await rack.add({"name": "a", **LOGIN}))["unchanged"] == ["a"]
+    assert await rack.passwords() == {new: both[new]}
+    await rack.end(await rack.send("rotate"), key=rack.key, reason="bmc-refused", password_reference=new)
+    assert (await rack.passwords(), (await rack.show("a"))["rotation_open"]) == ({new: both[new]}, False)
+
+
+async def test_a_password_is_not_replaced_while_it_is_being_set(rack):
+    rotation = await rack.send("rotate")
+    await rack.database.query("UPDATE commands SET state = 4, dispatched_at = compute_now()")
+    assert (await rack.add({"name": "a", **LOGIN}, replace_passwords=True))["detail"].startswith("busy")
+    assert (await rack.admin.delete("/v1/machines/a")).json()["detail"].startswith("busy")
+    await rack.end(rotation, reason="journal-lost")
+    await rack.add({"name": "a", **LOGIN}, replace_passwords=True)
+    assert (await rack.passwords(), (await rack.show("a"))["rotation_open"]) == ({OLD: b"marked-password"}, False)
+    await rack.send("rotate")
+    await rack.admin.delete("/v1/machines/a")
+    assert await rack.passwords() == {}
+
+
+async def test_a_password_in_vault_is_for_its_bmc_alone(rack, context):
+    async def script_names(reference):
+        await check_node_access(rack.database, [reference], node_ids=["agent"], allowed=context.allowed_references)
+
+    await script_names(VAULT)
+    for password, why in (("vault://kv/other#password", "may not be used"), ("secret://a", "the password itself")):
+        assert why in (await rack.add({"name": "b", "bmc_password": password}))["detail"]
+    await rack.add({"name": "a", "bmc_password": VAULT}, replace_passwords=True)
+    assert ((await rack.send("on")).payload["bmc"]["password_ref"], await rack.passwords()) == (VAULT, {})
+    assert "change it there" in (await rack.post("rotate"))["detail"]
+    for reference in (VAULT, OLD):
+        with pytest.raises(Refused, match=r"password of a BMC|not a secret reference"):
+            await script_names(reference)
+
+
+async def test_a_machine_at_work_is_not_switched_off(rack):
+    await rack.join("host", mac_addresses=[A])
+    await rack.database.query(ALLOCATION)
+    assert "host has instances" in (await rack.post("soft-off"))["detail"]
+    waiting, switching_on = await rack.send("cycle", interrupt=True), await rack.send("on")
+
+    await rack.database.query(WORKFLOW)
+    await BmcController(rack.context).reconcile()
+    states = [(await rack.command(one.command_id)).state.name for one in (waiting, switching_on)]
+    assert states == ["CANCELLED", "PENDING"]
+    refused = [
+        await rack.post("off", interrupt=True),
+        await rack.post("rotate"),
+        await rack.add({"name": "a", "bmc": ""}),
+    ]
+    assert {answer["detail"].partition(":")[0] for answer in refused} == {"busy"}
+    assert (await rack.send("status")).kind == "bmc.status"
+
+
+async def test_a_rented_machine_is_neither_removed_nor_exchanged(rack):
+    await rack.inspect("a", A)
+    async with rack.database.transaction() as transaction:
+        await machines.set_tenant(transaction, name="a", tenant="acme")
+    refused = [(await rack.admin.delete("/v1/machines/a")).json(), await rack.add({"name": "a", "mac": C})]
+    assert {answer["detail"].partition(":")[0] for answer in refused} == {"not-wiped"}
+    assert (await rack.show("a"))["tenant"] == "acme"
+
+
+async def test_the_command_line_prints_the_power_or_the_reason(rack, bettercompute, asked):
+    async def run(*arguments, **ending):
+        running = bettercompute("machines", *arguments, token="secret-admin")
+        await asked()
+        [row] = await rack.database.query("SELECT id FROM commands WHERE state < 5")
+        await rack.end(await rack.command(row["id"]), **ending)
+        done = await asyncio.wait_for(running, 60)
+        return done.exit_code, done.output
+
+    assert await run("power", "A", "status", power="off") == (0, "off\n")
+    assert await run("power", "a", "soft-off", power="on") == (0, "a: is shutting down\n")
+    assert await run("power", "a", "cycle", reason="bmc-auth") == (1, "error: a: bmc-auth\n")
+    assert json.loads((await run("power", "a", "on", "--json", power="on"))[1])["power"] == "on"
+
+
+async def test_approvers_see_the_machine_and_the_action(api, rack, bettercompute, tmp_path):
+    await found(api, ALICE, BOB)
+    assert (await rack.post("status"))["approvals_required"] == 0
+    sent = await rack.post("soft-off")
+    key = tmp_path / "key"
+    key.touch(0o600)
+    key.write_bytes(ALICE.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    done = await bettercompute("approve", sent["batch_id"], "--key", str(key), "--yes")
+    lines = done.output.splitlines()
+    start = lines.index("  machine    a")
+    assert lines[start + 1 : start + 3] == [
+        f"    is       BMC redfish+https://bmc-a.test at agent agent, serial SN1, address {A}",
+        "    power    soft-off",
+    ]
+    assert (sent["approvals_required"], "marked-password" in done.output) == (2, False)
