@@ -18,6 +18,7 @@ _NEEDS_AN_OUTAGE = "needs a node that is offline; tests/instances has such nodes
 # Whole sections, by page and heading.
 SECTIONS_LEFT_OUT = {
     ("backups.md", "Set up a store"): "changes the host",
+    ("bmc.md", "Add a BMC"): "needs a machine of your own",
     ("bookings.md", "When a node is offline or lost"): _NEEDS_AN_OUTAGE,
     ("gpu-nodes.md", "Prepare a node"): "changes the host",
     ("gpu-nodes.md", "Kubernetes"): "changes the host",

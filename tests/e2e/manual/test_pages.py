@@ -122,6 +122,12 @@ def test_metal(page):
     assert "PRETEND001-B" in page.run("machines show")
 
 
+@plays("bmc.md", commands=4)
+def test_bmc(page):
+    require_programs()
+    page.start_stack("--machines", "2")
+
+
 @plays("wiping.md", commands=2)
 def test_wiping(page):
     require_programs()
