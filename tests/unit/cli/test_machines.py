@@ -169,6 +169,13 @@ def test_a_dry_run_and_a_selection_of_machines_in_use_begin_nothing(machines):
     assert api.done == []
 
 
+def test_a_tenant_is_sent_and_an_empty_one_deploys_nothing(machines):
+    api = Api(planned("u1", serial="S1"))
+    assert machines(api, *DEPLOY, "--detach", "--tenant", "").exit_code == 2
+    assert machines(api, *DEPLOY, "--detach", "--tenant", "a", "--with-bcd").exit_code == 0
+    assert [(request["tenant"], request["with_bcd"]) for request in api.done] == [("a", True)]
+
+
 def failing_boot():
     booting = [row(step="boot", boot_step=fetched) for fetched in ("", "dhcp", "dhcp", "kernel")]
     failed = row("failed", reason="hardware-changed", message="inspect it", differences=["disk S2 is gone"])

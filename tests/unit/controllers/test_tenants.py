@@ -93,9 +93,10 @@ async def test_a_tenants_node_cannot_keep_its_machine_from_being_taken_back(rack
     await rack.do("wipe", "m1", wipe_level=WipeLevel.CLEAR, interrupt=True)
     await rack.connect("m1", machine=rack.machines["m1"])  # a copy of it, from elsewhere
     await rack.play()
-    rack.stalls.clear()
+    rack.stalls = {"boot.kexec"}
     await rack.play()
-    assert await rack.database.query("SELECT FROM nodes WHERE node_id = 'm1' AND revoked_at IS NOT NULL")
+    assert await rack.database.query("SELECT 1 FROM nodes WHERE node_id = 'm1' AND revoked_at IS NOT NULL")
+    rack.stalls.clear()
     await rack.disconnect("m1")  # as the gateway does with a revoked node
     await rack.play()
     assert (await rack.outcome(), await nodes.get(rack.database, node_id="m1")) == (("wiped", "succeeded"), None)
