@@ -62,6 +62,7 @@ class BmcControl:
         self._pace = pace or Pace()
         self._queues: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
         self._next_power_on = 0.0
+        self._viewers: dict[bmc_address.BmcAddress, IpmiBmc] = {}
 
     async def status(
         self, context: HandlerContext, payload: messages.site.BmcStatusPayload, result: messages.site.BmcStatusResult
@@ -116,7 +117,7 @@ class BmcControl:
         """Show the serial console. Other commands reach the BMC meanwhile, so that a boot can be watched."""
         async with self._visit(context, payload.bmc, result.contact) as visit:
             ipmi = await visit.by_ipmi()
-        await ipmi.console()
+        await ipmi.console(self._viewers)
 
     @contextlib.asynccontextmanager
     async def _visit(
