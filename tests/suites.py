@@ -33,6 +33,7 @@ SYSTEM = {
         "unit/cli/test_secret_input.py",
         "unit/cli/test_sim.py",
         "unit/cli/test_unsent_input.py",
+        "unit/daemon/site/test_bmc.py",
         "unit/daemon/site/test_boot_cache.py",
         "unit/daemon/test_deploy_image.py",
         "unit/daemon/test_diag_dcgm.py",

@@ -94,7 +94,14 @@ from tests import clouds
 from tests.e2e.releases import make_release
 from tests.unit.capacity import test_image_header
 from tests.unit.cli import test_guest_files
-from tests.unit.metal import test_boot_file, test_dhcp, test_machine_list, test_network_config, test_partitions
+from tests.unit.metal import (
+    test_bmc_address,
+    test_boot_file,
+    test_dhcp,
+    test_machine_list,
+    test_network_config,
+    test_partitions,
+)
 
 NOW_MS = 1_800_000_000_000
 KEY = ec.derive_private_key(0xC0FFEE, ec.SECP256R1())
@@ -698,6 +705,7 @@ TARGETS = {
     ),
     "ssh_key_file": Target(ssh_key_file, lambda: [test_guest_files.KEY.encode(), test_guest_files.RFC_4716.encode()]),
     "dhcp_request": Target(dhcp.read_request, lambda: [test_dhcp.request(test_dhcp.MAC, test_dhcp.firmware())]),
+    "bmc_address": Target(test_bmc_address.any_address, lambda: [url.encode() for url in test_bmc_address.SPELLINGS]),
     "boot_file": Target(BootFile.from_initramfs, lambda: [test_boot_file.BOOT.as_initramfs()]),
     "list_of_machines": Target(list_of_machines, lambda: [text.encode() for text in test_machine_list.SAVED.values()]),
     "network_template": Target(network_template, lambda: [text.encode() for text in test_network_config.FILLED]),

@@ -1,0 +1,53 @@
+"""Addresses of BMCs, as lists have them."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from bettercompute.metal.bmc_address import parse
+
+SPELLINGS = {
+    "redfish+https://10.0.0.7": ["10.0.0.7", " 10.0.0.7:443 ", "https://10.0.0.7/redfish/v1/", "[::ffff:10.0.0.7]"],
+    "redfish+https://bmc-1.example:8443": ["BMC-1.Example.:8443", "Redfish://bmc-1.example:08443/"],
+    "redfish+https://[2001:db8::1]": ["2001:DB8:0::1", "redfish+https://[2001:db8:0:0::1]:443"],
+    "ipmi://10.0.0.7": ["IPMI://10.0.0.7:623"],
+    "ipmi://10.0.0.7:443": ["ipmi://10.0.0.7:443"],
+}
+
+
+def any_address(data):
+    try:
+        address = parse(data.decode(errors="replace"))
+    except ValueError:
+        return
+    assert parse(address.url) == address
+
+
+def test_a_bmc_has_one_spelling():
+    for url, spellings in SPELLINGS.items():
+        assert {parse(text).url for text in [url, *spellings]} == {url}
+
+
+def test_anything_else_is_refused_without_showing_a_password():
+    for text in (
+        "",
+        "http://bmc",
+        "bmc/login",
+        "bmc:0",
+        "bmc:65536",
+        "10.0.0.07",
+        "10.7",
+        "-H",
+        "a b",
+        "[:]",
+        "\u212a",
+    ):
+        with pytest.raises(ValueError, match="no address of a BMC"):
+            parse(text)
+    with pytest.raises(ValueError, match=r"^an address with a login is"):
+        parse("ipmi://admin:secret@bmc")
+
+
+@given(st.lists(st.sampled_from(["ipmi://", "[", "]", ":", "::", ".", "1", "443", "f", "/", "%"])).map("".join))
+def test_what_is_accepted_reads_back(text):
+    any_address(text.encode())
