@@ -10,6 +10,7 @@ import itertools
 import json
 import os
 import socket
+import ssl
 import threading
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -266,6 +267,14 @@ async def test_the_first_certificate_holds_for_the_rest_of_the_command(agent):
     bmc.after = lambda _: bmc.show_certificate(new_certificate())
     assert (await agent.run("status", bmc)).reason == "bmc-certificate-changed"
     assert [request.login for request in bmc.redfish.requests] == [None]
+
+
+@pytest.mark.filterwarnings("ignore:ssl.TLSVersion:DeprecationWarning")
+async def test_old_tls_is_allowed(agent):
+    bmc = agent.bmc()
+    bmc._context.set_ciphers("ECDHE-ECDSA-AES128-SHA:@SECLEVEL=0")
+    bmc._context.minimum_version = bmc._context.maximum_version = ssl.TLSVersion.TLSv1
+    await agent.does("status", bmc)
 
 
 async def test_each_password_is_tried_once(agent):

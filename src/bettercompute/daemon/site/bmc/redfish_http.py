@@ -32,6 +32,8 @@ _LINK_CHARACTERS_MAX: Final = 1024
 _REDIRECTS_MAX: Final = 3
 _REDIRECTS: Final = frozenset({301, 302, 307, 308})
 _READ_TRIES: Final = 3
+# A slow failure, as of a name server, is not repeated. With `SILENCE_S`, a read ends within 20 s.
+_RETRIES_WITHIN_S: Final = 3.0
 _STALE: Final = frozenset({HTTPStatus.PRECONDITION_FAILED, HTTPStatus.PRECONDITION_REQUIRED})
 _BUSY: Final = frozenset({HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE})
 # BMCs also refuse writes with these during the machine's self-test, and while its power changes.
@@ -131,10 +133,14 @@ class RedfishHttp:
         await self._write("POST", link, parameters, etag="", owner=owner.path)
 
     async def _read(self, link: str) -> _Answer:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + _RETRIES_WITHIN_S
         for _ in range(_READ_TRIES - 1):
             try:
                 return await self._follow("GET", link)
             except _Dropped:
+                if clock() > deadline:
+                    raise
                 await asyncio.sleep(0.2)
         return await self._follow("GET", link)
 
