@@ -137,6 +137,19 @@ def test_wiping(page):
     page.run("machines wipe", answer=(HOW_MANY_MACHINES, "1"))
 
 
+@plays("tenants.md", commands=4)
+def test_tenants(page):
+    require_programs()
+    stack = page.start_stack("--machines", "1")
+    stack.run("machines", "add", "--file", stack.ready["machines_file"])
+    stack.run("machines", "inspect", "--all")
+    page.write("acme.pub", KEY)
+    page.run("machines deploy", answer=(HOW_MANY_MACHINES, "1"))
+    page.run("machines power")
+    page.run("machines wipe", answer=(HOW_MANY_MACHINES, "1"))
+    assert "acme" in page.run("machines erasures")
+
+
 @plays("capacity.md", commands=2)
 def test_capacity(page):
     page.start_stack("--nodes", "3", "--runtime", "files")
