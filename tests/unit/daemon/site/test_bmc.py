@@ -6,6 +6,7 @@
 import asyncio
 import contextlib
 import copy
+import gc
 import itertools
 import json
 import os
@@ -373,6 +374,7 @@ async def test_commands_that_wait_for_a_silent_bmc_end_together(agent, monkeypat
             agent.start("status", bmc)
         assert [(await agent.ending()).reason for _ in range(3)] == ["bmc-unreachable"] * 3
     assert bmc.connections <= 1
+    gc.collect()  # a socket that was left open warns now
     bmc.silent = False
     await agent.does("status", bmc)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import hashlib
 import json
 import os
@@ -215,10 +216,18 @@ class RedfishHttp:
             **self._authorization,
             **({"if-match": etag} if etag else {}),
         }
+        sockets = contextlib.AsyncExitStack()
+
+        async def trace(event: str, details: Mapping[str, Any]) -> None:
+            # httpx leaves its socket open if it is cancelled during the handshake, which is where a silent BMC stops.
+            if event == "connection.connect_tcp.complete":
+                sockets.push_async_callback(details["return_value"].aclose)
+
+        request = httpx.Request(method, url, headers=headers, json=body, extensions={"trace": trace})
         try:
             # A bare transport knows no proxy, cookie or redirect.
-            async with asyncio.timeout(SILENCE_S), httpx.AsyncHTTPTransport(verify=self._tls) as transport:
-                response = await transport.handle_async_request(httpx.Request(method, url, headers=headers, json=body))
+            async with sockets, asyncio.timeout(SILENCE_S), httpx.AsyncHTTPTransport(verify=self._tls) as transport:
+                response = await transport.handle_async_request(request)
                 return _Answer(response.status_code, response.headers, await self._content(response))
         except TimeoutError:
             raise HandlerFailed(
