@@ -62,6 +62,10 @@ def lines_of(done):
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
+def power(stack, name, action="status", *options, check=True):
+    return stack.run("machines", "power", name, action, *options, check=check)
+
+
 def status_of(config):
     """Return what `bcd status` says. It says nothing while the daemon starts."""
     arguments = ["status", "--json", "--config", str(config)]
@@ -129,6 +133,19 @@ class Machine:
                 os.kill(pid, signal.SIGKILL)
             until(lambda: self.pid() != pid, what=f"the end of what {self.name} ran")
 
+    def power(self, action="status", *options, check=True):
+        return power(self.stack, self.name, action, *options, check=check)
+
+    def ask_bmc(self):
+        """Return its power state and whether an override is set, as its BMC says without the product."""
+        login = self.listed["bmc_user"], (self.folder / "bmc/password").read_text()
+        url = self.listed["bmc"].removeprefix("redfish+")
+        with httpx.Client(base_url=url, auth=login, verify=False, trust_env=False, timeout=WAIT_S) as bmc:
+            path = bmc.get("/redfish/v1/Systems").json()["Members"][-1]["@odata.id"]
+            system, settings = bmc.get(path).json(), bmc.get(f"{path}/Settings").json()
+        enabled = {body.get("Boot", {}).get("BootSourceOverrideEnabled", "Disabled") for body in (system, settings)}
+        return system["PowerState"], "no override" if enabled == {"Disabled"} else "override"
+
     def first_bytes(self, count, *, disk=0):
         with self.disks[disk].open("rb") as file:
             return file.read(count)
@@ -193,6 +210,29 @@ class Rack:
         finally:
             machine.stay_off()
             machine.cut_power()
+
+    @contextlib.contextmanager
+    def with_bmc(self):
+        """Yield an inspected machine that is off, and that only its BMC can make boot from the network."""
+        machine = self.unused.pop(0)
+        (machine.folder / "disk-first").touch()
+        self.add_row({key: machine.listed[key] for key in ("name", "mac", "bmc", "bmc_user", "bmc_password")})
+        try:
+            machine.run("inspect")
+            yield machine
+        finally:
+            machine.stay_off()
+            machine.cut_power()
+
+    def add_row(self, row, *options):
+        """Add a supplier's list of one machine."""
+        listing = self.folder / "list.csv"
+        listing.write_text(f"{','.join(row)}\n{','.join(row.values())}\n")
+        return self.stack.run("machines", "add", "--file", str(listing), *options)
+
+    def kill_agent(self):
+        """Kill the site agent, which the stack starts again."""
+        os.kill(status_of(self.agent_config)["pid"], signal.SIGKILL)
 
     def start_worker(self):
         config = self.folder / "worker.toml"

@@ -2,13 +2,12 @@
 
 import os
 import random
-import signal
 
 import pytest
 
-from bettercompute.metal.steps import Step
+from bettercompute.metal.step_types import Step
 from tests.e2e.conftest import until
-from tests.e2e.metal.rack import MIB, shared_rack, status_of
+from tests.e2e.metal.rack import MIB, shared_rack
 
 SEED = int(os.environ.get("SEED", "1"))
 STEPS = [step.value for step in Step]
@@ -36,7 +35,7 @@ def kill(rack, machine, victim):
         rack.kill_worker()
         rack.start_worker()
     elif victim == "site agent":
-        os.kill(status_of(rack.agent_config)["pid"], signal.SIGKILL)
+        rack.kill_agent()
     else:
         until(lambda: machine.ramdisk_pid() or machine.shown()["step"] == "start", what="a ramdisk to kill")
         machine.cut_power()

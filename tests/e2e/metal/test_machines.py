@@ -1,24 +1,20 @@
 """What operators do to machines, and what is refused, from the command line to the disks."""
 
 import asyncio
-import base64
-import contextlib
 import json
 import os
 import subprocess
-from pathlib import Path
 
-import asyncpg
 import pytest
 
 from bettercompute.controllers.retention import RetentionController, RetentionRule
 from bettercompute.metal.boot_file import BOOT_FILE, BootFile
-from bettercompute.metal.partitions import read_table
 from bettercompute.pki.join_token import parse_token
 from bettercompute.store.database import Database
 from bettercompute.system import system_world
 from bettercompute.testing.rack import programs
 from tests.e2e.conftest import BETTER_COMPUTE, WAIT_S, until
+from tests.e2e.metal.leaks import from_cidata, places_with, readable_places
 from tests.e2e.metal.rack import AGENT, lines_of, shared_rack, status_of
 
 
@@ -209,47 +205,8 @@ def test_join_secrets_and_user_data_are_in_no_log_table_or_command_line(rack, in
         secrets += [join_string.encode(), parse_token(join_string).secret]
     for places in (while_writing, readable_places(rack, inspected)):
         for secret in secrets:
-            assert [name for name, content in places.items() if any(form in content for form in forms(secret))] == []
+            assert places_with(secret, places) == []
     assert b"BOOTIF=" in while_writing["kernel command line"]
     assert b"ramdisk\0--root" in while_writing["arguments"]
     for name in ("table commands", str(inspected.folder / "console.log")):
         assert b"deploy.image" in while_writing[name]
-
-
-def forms(secret):
-    """Return a secret as it is, in hex, and in both alphabets of base64 at each of the three alignments."""
-    shifted = [secret[start:][: (len(secret) - start) // 3 * 3] for start in range(3)]
-    encoded = [encode(part) for part in shifted for encode in (base64.b64encode, base64.urlsafe_b64encode)]
-    return [secret, secret.hex().encode(), *encoded]
-
-
-def readable_places(rack, machine):
-    """Return the content of every log, table and command line, and of the journals with their events."""
-
-    async def tables():
-        connection = await asyncpg.connect(rack.stack.ready["database"])
-        names = await connection.fetch("SELECT tablename FROM pg_tables WHERE schemaname = current_schema()")
-        found = {
-            f"table {name}": (await connection.fetchval(f"SELECT string_agg(t::text, '') FROM {name} t") or "").encode()
-            for (name,) in names
-        }
-        await connection.close()
-        return found
-
-    places = asyncio.run(tables())
-    journals = [*rack.agent_config.parent.rglob("journal*"), *machine.folder.rglob("journal*")]
-    for path in filter(Path.is_file, (*rack.folder.rglob("*.log"), *journals)):
-        places[str(path)] = path.read_bytes()
-    places["kernel command line"] = (machine.folder / "proc/cmdline").read_bytes()
-    places["arguments"] = b""
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):
-            places["arguments"] += path.read_bytes()
-    return places
-
-
-def from_cidata(machine, name):
-    with machine.disks[0].open("rb") as disk:
-        table = read_table(lambda offset, length: os.pread(disk.fileno(), length, offset))
-    start_bytes = max(partition.start_bytes for partition in table.partitions)
-    return programs.run("mcopy", "-i", f"{machine.disks[0]}@@{start_bytes}", f"::{name}", "-")

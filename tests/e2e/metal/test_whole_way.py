@@ -3,6 +3,8 @@
 import os
 import shutil
 
+import pytest
+
 from bettercompute.cli import better_compute
 from tests.e2e.conftest import dev_stack, run_here, until
 from tests.e2e.metal.rack import AGENT, Machine, lines_of, require_programs
@@ -10,7 +12,8 @@ from tests.e2e.metal.rack import AGENT, Machine, lines_of, require_programs
 DEPLOY_ALL = ("machines", "deploy", "--all", "--image", "demo", "--disk", "smallest", "--yes")
 
 
-def test_two_machines_become_nodes_outlive_their_stack_and_are_deployed_again_with_one_approval(tmp_path):
+@pytest.mark.parametrize("restart", ["bmc.power", pytest.param("node.reboot", marks=pytest.mark.long)])
+def test_two_machines_become_nodes_outlive_their_stack_and_are_deployed_again_with_one_approval(tmp_path, restart):
     require_programs()
     options = ("--machines", "2", "--dir", str(tmp_path / "dev"))
     with dev_stack(*options) as stack:
@@ -21,8 +24,12 @@ def test_two_machines_become_nodes_outlive_their_stack_and_are_deployed_again_wi
                 other.write(os.urandom(256))
         before = [machine.digests() for machine in machines]
         assert not stack.run("machines", "list", "--json").stdout
-        stack.run("machines", "add", "--file", stack.ready["machines_file"])
-        stack.run("machines", "inspect", "--all")
+        if restart == "bmc.power":
+            inspect_from_off(stack, machines)
+        else:
+            for machine in machines:
+                stack.run("machines", "add", machine.name, "--mac", machine.listed["mac"])
+            stack.run("machines", "inspect", "--all")
         assert [machine.digests() for machine in machines] == before
 
         stack.run(*DEPLOY_ALL)
@@ -30,17 +37,45 @@ def test_two_machines_become_nodes_outlive_their_stack_and_are_deployed_again_wi
         assert nodes == dict.fromkeys(("machine-1", "machine-2", AGENT), "connected")
         assert [machine["state"] for machine in lines_of(stack.run("machines", "list", "--json"))] == ["deployed"] * 2
         assert [machine.digests()[1] for machine in machines] == [digests[1] for digests in before]
+        assert [machine.ask_bmc() for machine in machines] == [("On", "no override")] * 2
         installations = [machine.installation() for machine in machines]
 
     with dev_stack(*options) as stack:
         machines = [Machine(stack, listed) for listed in stack.ready["machines"]]
         until(lambda: all(machine.node()["session"]["epoch"] > 1 for machine in machines), what="both nodes")
         assert [machine.installation() for machine in machines] == installations
-        redeploy_with_one_approval(stack, machines, key=tmp_path / "approver.key")
+        redeploy_with_one_approval(stack, machines, key=tmp_path / "approver.key", restart=restart)
         assert {machine.installation() for machine in machines}.isdisjoint(installations)
+        if restart == "bmc.power":
+            cycle_with_approval(stack, machines[0], key=tmp_path / "approver.key")
 
 
-def redeploy_with_one_approval(stack, machines, *, key):
+def inspect_from_off(stack, machines):
+    stack.run("machines", "add", "--file", stack.ready["machines_file"])
+    for machine in machines:
+        (machine.folder / "disk-first").touch()
+        machine.power("off")
+        assert machine.ask_bmc() == ("Off", "no override")
+    stack.run("machines", "inspect", "--all")
+    for machine in machines:
+        until(lambda machine=machine: machine.ask_bmc() == ("Off", "no override"), what="the machine's power-off")
+        assert machine.power().stdout == "off\n"
+
+
+def cycle_with_approval(stack, machine, *, key):
+    before = machine.pid()
+    asked = stack.client.post(f"/v1/machines/{machine.name}/power", {"action": "cycle"})
+    assert asked["approvals_required"] == 1
+    # A later command for the same BMC has ended.
+    assert machine.power().stdout == "on\n"
+    assert machine.pid() == before
+    review = stack.run("approve", asked["batch_id"], "--key", str(key), "--yes").stderr
+    assert machine.name in review
+    assert "cycle" in review.lower()
+    until(lambda: machine.pid() not in {before, None}, what="the next boot")
+
+
+def redeploy_with_one_approval(stack, machines, *, key, restart):
     stack.run("pki", "approvers", "keygen", "--out", str(key))
     tiers = ("--tier", "node", "--tier", "disk")
     stack.run("pki", "approvers", "propose", "--approver", f"first={key}.pub", "--threshold", "1", *tiers)
@@ -61,7 +96,7 @@ def redeploy_with_one_approval(stack, machines, *, key):
     assert [batch["batch_id"] for batch in stack.client.get("/v1/approvals")] == [rollout_id]
     review = stack.run("approve", rollout_id, "--key", str(key), "--yes").stderr
     named = (
-        "node.reboot",
+        restart,
         "disk.wipe",
         "deploy.image",
         *(machine.listed["disks"][0]["serial"] for machine in machines),
