@@ -145,7 +145,7 @@ def test_tenants(page):
     stack.run("machines", "inspect", "--all")
     page.write("acme.pub", KEY)
     page.run("machines deploy", answer=(HOW_MANY_MACHINES, "1"))
-    page.run("machines power")
+    page.run("machines power", answer=("[y/N]", "y"))
     page.run("machines wipe", answer=(HOW_MANY_MACHINES, "1"))
     assert "acme" in page.run("machines erasures")
 
