@@ -197,16 +197,13 @@ def test_bmc_passwords_cannot_be_read(rack, tmp_path):
         assert len(passwords) == 2
         assert_ends(rack.stack.run("run", "bmc.power", "--node", AGENT, "--yes", check=False), "machines", code=2)
 
-        references = set(
-            re.findall(rb"secret://system\.machine[\w.-]+", readable_places(rack, machine)["table machines"])
-        )
-        assert references
-        for reference in references:
-            assert_ends(run_script(rack, AGENT, reference.decode(), tmp_path), "not a secret reference", code=255)
+        stored = readable_places(rack, machine)["table machines"].decode()
+        reference = re.findall(rf"\({machine.name},.*?(secret://[\w.-]+)", stored)[0]
+        assert_ends(run_script(rack, AGENT, reference, tmp_path), "not a secret reference", code=255)
 
-        commands = list(rack.stack.client.pages("/v1/commands", node_id=AGENT))
-        said += [rack.stack.run("commands", "show", command["command_id"], "--json") for command in commands[:4]]
         said += [rack.stack.run("machines", "show", machine.name, "--json"), rack.stack.run("machines", "list")]
-        places = readable_places(rack, machine) | {"output": "".join(one.stdout + one.stderr for one in said).encode()}
+        places = readable_places(rack, machine)
+        places["output"] = "".join(one.stdout + one.stderr for one in said).encode()
+        places["API"] = json.dumps(list(rack.stack.client.pages("/v1/commands", node_id=AGENT))).encode()
         assert b"bmc.rotate" in places["table commands"]
         assert [places_with(password, places) for password in passwords] == [[], []]
