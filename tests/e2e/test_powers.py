@@ -83,7 +83,8 @@ CREDENTIALS = {
 
 def claimed(power, credential, *, closed):
     """Return whether the table says that this credential alone can use the power."""
-    if credential.strongest is None or list(Token).index(credential.strongest) < list(Token).index(power.token):
+    strongest = Token.ADMIN if credential.forges and power.way is Way.COMMAND else credential.strongest
+    if strongest is None or list(Token).index(strongest) < list(Token).index(power.token):
         return False
     if power.way is Way.IDENTITY:  # approvers only limit their number
         return not credential.forges
