@@ -104,7 +104,7 @@ def _write_list(rack: Rack) -> None:
         {"name": machine.name, "mac": machine.mac_address, "serial": machine.serial, **rack.bmcs[machine.name]}
         for machine in rack.machines
     ]
-    lines = [rows[0].keys(), *(row.values() for row in rows)]
+    lines = [list(rows[0]), *(list(row.values()) for row in rows)]
     rack.machines_file.write_text("".join(f"{','.join(line)}\n" for line in lines), encoding="utf-8")
 
 
