@@ -1,6 +1,7 @@
 """What customers cause on a host keeps nobody from its tunnels and secrets."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -40,6 +41,7 @@ async def test_a_tunnel_opens_although_the_generation_that_the_host_reports_is_g
 async def test_the_secrets_of_instances_do_not_use_up_those_of_commands(monkeypatch):
     class Session:
         node_id = "n1"
+        state = SimpleNamespace(site_agent=False)
         handle = (answers := asyncio.Queue()).put_nowait
 
     async def secret(*_):

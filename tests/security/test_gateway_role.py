@@ -92,7 +92,6 @@ ALSO_ALLOWED = frozenset(
             "leases.retire",
             "leases.retire_abandoned",
             "liveness.mark_disconnected",
-            "liveness.mark_unreachable",
             "node_locks.end_commands",
         ),
         "pending_reasons.abandon",

@@ -48,6 +48,8 @@ EXCEPTIONS = {
     ("performance.md", "compare.py"): "needs two runs of `make bench`",
     ("scripts.md", "apt-get"): "changes the host",
     ("testing.md", "SEED=1..200"): "tests/sim/test_seeds.py runs as many seeds",
+    ("testing.md", "rack-setup"): "installs packages",
+    ("testing.md", "test-rack"): "boots guests for many minutes",
     ("tunnels.md", "su - postgres"): "needs a user of that name",
     ("tunnels.md", "ansible"): "needs ansible, which the locks do not have",
 }

@@ -41,6 +41,7 @@ ROWS = {
     "events": {"per_s", "cpu_us"},
     "journal": {"accept_p50_ms", "per_s"},
     "rollout_step": {"step_ms", "half_way_step_ms", "begin_ms"},
+    "machine_rollout_step": {"step_ms", "changing_step_ms", "begin_ms"},
     "placement": {"place_ms", "place_cpu_ms", "selector_ms", "dedicated_ms", "refusal_ms"},
     "booking_room": {"nodes", "bookings"},
     "bcd_idle": {"rss_mb", "cpu_percent"},
