@@ -48,6 +48,7 @@ EXCEPTIONS = {
     ("performance.md", "make bench"): "needs an idle machine",
     ("performance.md", "compare.py"): "needs two runs of `make bench`",
     ("scripts.md", "apt-get"): "changes the host",
+    ("switches.md", "site.httpProxy"): "needs a switch",
     ("testing.md", "SEED=1..200"): "tests/sim/test_seeds.py runs as many seeds",
     ("testing.md", "rack-setup"): "installs packages",
     ("testing.md", "test-rack"): "boots guests for many minutes",
