@@ -72,8 +72,12 @@ async def test_only_a_wipe_that_erases_all_disks_frees_a_machine(rack):
 
 async def test_our_data_is_cleared_before_a_tenant_comes_even_at_the_second_try(rack):
     await rack.do("deploy", "m1")
-    said = await warning(rack, Action.DEPLOY, image="demo", disks=["smallest"], tenant="a")
-    assert "first cleared from small-1; a can read what your system has left on large-1" in said
+    with pytest.raises(Refused, match="a could read what your system has left on large-1"):
+        await rack.do("deploy", "m1", tenant="a", interrupt=True)
+    # From here on it has only the disk that gets the image.
+    rack.machines["m1"].disks.remove("large-1")
+    await rack.do("inspect", "m1", interrupt=True)
+    assert "first cleared from small-1" in await warning(rack, Action.DEPLOY, image="demo", tenant="a")
     rack.fails["disk.wipe"] = "erase-failed"
     await rack.do("deploy", "m1", tenant="a", interrupt=True)
     assert (await rack.outcome(), (await stored(rack)).tenant) == (("failed", "erase-failed"), "")

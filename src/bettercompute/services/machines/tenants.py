@@ -66,12 +66,13 @@ async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachi
     if not request.tenant or machine.tenant:
         return planned
     ours = await _with_our_data(queries, planned, [*planned.disks, *others])
+    # No disk is written that was not named, and a former host of instances has customers' data on its other disks.
+    if left := [disk for disk in others if disk in ours]:
+        readable = f"{request.tenant} could read what your system has left on {_names(left)}"
+        refuse_each(_NOT_WIPED, {machine.name: readable}, cure=_CURES[_NOT_WIPED])
     if request.wipe_level not in ERASING and any(disk in ours for disk in planned.disks):
         clearing = replace(planned, wipe_level=WipeLevel.CLEAR)
         planned = _warned(clearing, f"your system's data is first cleared from {_names(planned.disks)}")
-    if left := [disk for disk in others if disk in ours]:
-        cure = f"`better-compute machines wipe {machine.name}` erases all disks"
-        planned = _warned(planned, f"{request.tenant} can read what your system has left on {_names(left)}: {cure}")
     return planned
 
 
