@@ -19,6 +19,8 @@ EXCUSED = (
     r"every other test runs on it",
     # A source archive or a shallow clone has no earlier releases.
     r"not a git checkout|history of this checkout",
+    # The recordings of real BMCs belong to others, and no package has them.
+    r"BC_REDFISH_RECORDINGS names no folder",
     *([r"\broot\b"] if os.geteuid() != 0 else []),
 )
 

@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
-from uuid import UUID
 
 from bettercompute.protocol import messages
 from bettercompute.text.quoting import shown
@@ -14,8 +13,8 @@ from bettercompute.text.quoting import shown
 __all__ = ["BmcIdentity", "WrongMachine", "recognize"]
 
 # Firmware that nobody has filled in gives the same values to every machine, so they identify none.
-_AMI_UUID: Final = UUID("03000200-0400-0500-0006-000700080009")
-_PLACEHOLDER_UUIDS: Final = frozenset({bytes(16), b"\xff" * 16, _AMI_UUID.bytes, _AMI_UUID.bytes_le})
+_AMI_UUID: Final = bytes.fromhex("03000200040005000006000700080009")
+_PLACEHOLDER_UUIDS: Final = frozenset({bytes(16), b"\xff" * 16, _AMI_UUID})
 _PLACEHOLDER_SERIAL: Final = re.compile(
     r"(.)\1*|0?123456789?0?|0123456789abcdef|na|none|null|empty|unknown|invalid|default(string)?|tobefilled.*"
     r"|not(specified|available|applicable|provided|set)|(system|chassis|product)?serial(number)?|sku(number)?"
@@ -64,11 +63,12 @@ def _uuids(texts: Iterable[str]) -> set[bytes]:
     """Return each in every byte order: firmware swaps the first three fields, and IPMI reverses the whole."""
     orders: set[bytes] = set()
     for text in texts:
-        try:
-            uuid = UUID(text.strip())
-        except ValueError:
+        digits = text.strip().strip("{}").replace("-", "")
+        if not re.fullmatch("[0-9A-Fa-f]{32}", digits):
             continue
-        spellings = {uuid.bytes, uuid.bytes_le, uuid.bytes[::-1], uuid.bytes_le[::-1]}
+        plain = bytes.fromhex(digits)
+        swapped = plain[3::-1] + plain[5:3:-1] + plain[7:5:-1] + plain[8:]
+        spellings = {plain, swapped, plain[::-1], swapped[::-1]}
         if spellings.isdisjoint(_PLACEHOLDER_UUIDS):
             orders |= spellings
     return orders

@@ -107,6 +107,8 @@ async def test_a_tenants_node_cannot_keep_its_machine_from_being_taken_back(rack
 
 
 async def test_approvers_sign_the_cycle_with_the_rest_and_the_old_node_is_forgotten(rack):
+    rack.machines["m1"].disks.remove("large-1")
+    await rack.assume_inspected()
     await rack.do("deploy", "m1")
     await rack.database.query(
         "INSERT INTO approver_sets (epoch, approver_keys, threshold, tiers, unbatched_per_hour, state, proposed_by) "
@@ -131,3 +133,9 @@ async def test_a_tenant_needs_a_name_and_a_bmc(rack):
     ):
         with pytest.raises(Refused, match=says):
             await rack.begin("deploy", "m1", **asked)
+
+
+async def test_a_plan_for_a_tenant_is_void_after_a_newer_inspection(rack):
+    await rack.database.query("UPDATE machines SET inspected_at = inspected_at + interval '1 day'")
+    await rack.do("deploy", "m1", tenant="a")
+    assert ((await rack.outcome())[1], (await stored(rack)).tenant) == ("hardware-changed", "")

@@ -5,6 +5,7 @@ See docs/delivery.md, "Commands".
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from bettercompute import telemetry
@@ -123,4 +124,19 @@ async def withdraw_approval(transaction: Transaction, *, batch_id: str, cancelle
     if approval is not None and approval.state == approvers.WAITING:
         await approvers.decide_batch(
             transaction, batch_id=batch_id, state=approvers.REFUSED, decided_by=cancelled_by, why=why
+        )
+
+
+async def cancel_commands(
+    context: ServiceContext, transaction: Transaction, command_ids: Sequence[str], *, asked_by: str, why: str
+) -> None:
+    """Cancel these commands in the caller's transaction."""
+    if command_ids:
+        await commands.request_cancel(
+            transaction,
+            command_ids=command_ids,
+            requested_by=asked_by,
+            reason=why,
+            draw_id=context.world.ids.uuid7,
+            event_type=telemetry.EVENT_COMMAND_FINISHED,
         )

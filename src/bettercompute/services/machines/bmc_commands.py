@@ -14,6 +14,7 @@ from bettercompute.protocol.kinds import BMC_CONSOLE_KIND, BMC_POWER_KIND, BMC_R
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.commands import planned
+from bettercompute.services.commands.cancel import cancel_commands
 from bettercompute.services.commands.planned import PlannedCommand
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.machines import agents, bmcs, lookup
@@ -21,7 +22,6 @@ from bettercompute.services.machines.lookup import refuse_each
 from bettercompute.services.secrets import machines as machine_secrets
 from bettercompute.services.secrets.references import STORED_SCHEME
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.services.workflow_types.work import cancel_commands
 from bettercompute.store import bmcs as stored_bmcs
 from bettercompute.store import commands, machines
 from bettercompute.store.commands import Command

@@ -136,7 +136,7 @@ class MachineWork(Work):
             raise refuse(Reason.CONFLICT, "approvers must sign such work by now: cancel the rollout, and begin again")
         found = await machine_workflows.get(transaction, workflow_ids=[node.workflow_id for node in nodes])
         workflows = [found[node.workflow_id] for node in nodes]
-        if ended := await _overtaken(transaction, terms, workflows):
+        if ended := await _overtaken(transaction, terms, workflows, planned_at_ms=rollout.created_at_ms):
             await rollouts.end_workflows(transaction, rollout, ended)
             return []  # the next step decides whether these failures halt the rollout
         # Machines that start together share one command.
@@ -290,7 +290,9 @@ async def _hold(
     return held
 
 
-async def _overtaken(queries: Queries, terms: Terms, workflows: Sequence[MachineWorkflow]) -> list[EndedNode]:
+async def _overtaken(
+    queries: Queries, terms: Terms, workflows: Sequence[MachineWorkflow], *, planned_at_ms: int
+) -> list[EndedNode]:
     """Return the end of each workflow whose machine must be left alone after all."""
     present = {each.name: each for each in await machines.named(queries, names=[each.name for each in workflows])}
     in_use = {} if terms.interrupt else await occupants.in_use(queries, list(present.values()))
@@ -314,6 +316,11 @@ async def _overtaken(queries: Queries, terms: Terms, workflows: Sequence[Machine
             reason, message = "not-inspected", f"run `better-compute machines inspect {workflow.name}` first"
         elif terms.image and (obstacle := tenants.obstacle(machine, tenant=terms.tenant)):
             reason, message = obstacle
+        elif (
+            terms.writing_kinds and (terms.tenant or machine.tenant) and (machine.inspected_at_ms or 0) > planned_at_ms
+        ):
+            # The plan has judged other disks, and a disk that it did not know must not reach a tenant.
+            reason, message = "hardware-changed", "it was inspected after this was planned: begin again"
         elif workflow.name in in_use:
             reason, message = IN_USE, f"{in_use[workflow.name]}: --interrupt takes it down"
         elif workflow.target.node_id in hosting:

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from bettercompute import telemetry
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -23,6 +22,7 @@ from bettercompute.rollouts.workflows import (
 from bettercompute.services import scripts
 from bettercompute.services.access import check_login
 from bettercompute.services.commands import payloads
+from bettercompute.services.commands.cancel import cancel_commands
 from bettercompute.services.commands.enqueue import (
     EnqueueRequest,
 )
@@ -30,7 +30,7 @@ from bettercompute.services.commands.targets import Targets, choose_by_role
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.machines.requests import MachineRequest, PlannedMachine
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.store import commands, rollouts
+from bettercompute.store import rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.nodes import SelectedNode
@@ -226,18 +226,3 @@ class Work(ABC):
     async def clean_up(self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> None:
         """Remove what only the workflows of a rollout needed, which has now ended."""
         return
-
-
-async def cancel_commands(
-    context: ServiceContext, transaction: Transaction, command_ids: Sequence[str], *, asked_by: str, why: str
-) -> None:
-    """Cancel these commands of a rollout in the caller's transaction."""
-    if command_ids:
-        await commands.request_cancel(
-            transaction,
-            command_ids=command_ids,
-            requested_by=asked_by,
-            reason=why,
-            draw_id=context.world.ids.uuid7,
-            event_type=telemetry.EVENT_COMMAND_FINISHED,
-        )

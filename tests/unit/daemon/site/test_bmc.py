@@ -145,7 +145,8 @@ async def test_every_shape_is_served(agent, shape):
     assert bmc.connections == len(bmc.redfish.requests)
 
 
-@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.stem)
+@pytest.mark.skipif(not FOLDER, reason="BC_REDFISH_RECORDINGS names no folder")
+@pytest.mark.parametrize("recording", RECORDINGS or [Path("none")], ids=lambda path: path.stem)
 async def test_every_recording_is_served(agent, recording):
     tree = json.loads(recording.read_bytes())
     user = next(body["UserName"] for body in reversed(tree.values()) if body.get("UserName"))
