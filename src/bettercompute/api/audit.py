@@ -46,6 +46,7 @@ _PHRASES = {
     "machine.cancel": "cancelled the workflow of machine {}",
     "machine.hand-over": "handed machine {} to a tenant",
     "machine.take-back": "took machine {} back from its tenant",
+    "machine.write-off": "wrote off unerased disks of machine {}",
     "machine.console": "opened the serial console of machine {}",
     "machine.power": "asked the BMC of machine {}",
     "machine.rotate": "began to change the BMC password of machine {}",

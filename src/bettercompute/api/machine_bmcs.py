@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
@@ -32,6 +32,13 @@ class PowerRequest(Body):
     """Pin the certificate that the BMC shows now, and send it the password. Only for admins."""
     interrupt: bool = False
     """Also switch off a machine that has instances or bookings, or that runs its own site agent."""
+
+
+class RotateRequest(Body):
+    """The password that a BMC is to take."""
+
+    password: str | None = Field(default=None, repr=False)
+    """Default: a random one, which nobody is shown."""
 
 
 class BmcCommand(BaseModel):
@@ -62,11 +69,16 @@ async def power(name: NodeId, request: PowerRequest, context: Context, caller: _
 
 
 @router.post("/{name}/rotate", status_code=201)
-async def rotate(name: NodeId, context: Context, caller: _Admin, once: Once) -> BmcCommand:
+async def rotate(
+    name: NodeId, context: Context, caller: _Admin, once: Once, request: RotateRequest | None = None
+) -> BmcCommand:
     """Give the account on a machine's BMC a new password, which nobody is shown."""
+    password = request.password if request else None
 
     async def work(transaction: Transaction) -> BmcCommand:
-        sent = await bmc_commands.rotate(context, transaction, name, secrets=context.secrets, asked_by=caller.name)
+        sent = await bmc_commands.rotate(
+            context, transaction, name, secrets=context.secrets, asked_by=caller.name, password=password
+        )
         return BmcCommand(**asdict(sent))
 
     return await once(BmcCommand, work)

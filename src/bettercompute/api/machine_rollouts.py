@@ -56,6 +56,8 @@ class NewMachineRollout(Body):
     """For a deployment: first wipe the disks that it writes."""
     level: Annotated[WipeLevel | None, AnyCase] = None
     """For a wipe. Default: `clear`."""
+    write_off: _Disks = Field(default_factory=list)
+    """For a wipe of one rented machine: the serials or WWNs of disks that are gone. It is freed without them."""
     ssh_keys: list[_Lines] = Field(default_factory=list)
     user_data: _Lines | None = Field(default=None, repr=False)
     """For cloud-init, in base64."""
@@ -174,6 +176,7 @@ def _request(body: NewMachineRollout) -> MachineRequest:
         start=body.start,
         tenant=body.tenant or "",
         with_bcd=body.with_bcd,
+        write_off=body.write_off,
         stay=body.stay,
         interrupt=body.interrupt,
     )

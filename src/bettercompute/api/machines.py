@@ -333,9 +333,19 @@ async def get_machine(name: NodeId, context: Context, caller: _Viewer) -> Machin
 
 
 @router.delete("/machines/{name}", status_code=204)
-async def remove_machine(name: NodeId, context: Context, caller: _Admin) -> None:
+async def remove_machine(
+    name: NodeId,
+    context: Context,
+    caller: _Admin,
+    write_off: Annotated[
+        list[Text] | None, Query(max_length=256, description="For a rented machine: the serial or WWN of each disk.")
+    ] = None,
+    forget_password: Annotated[bool, Query(description="Also delete a BMC password that nobody knows.")] = False,
+) -> None:
     """Remove a machine from the list. Its disks, its node and its erasures stay."""
-    await registry.remove(context, name, asked_by=caller.name)
+    await registry.remove(
+        context, name, asked_by=caller.name, write_off=write_off or (), forget_password=forget_password
+    )
 
 
 @router.post("/machines/{name}/cancel")

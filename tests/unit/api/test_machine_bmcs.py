@@ -197,8 +197,31 @@ async def test_a_password_is_not_replaced_while_it_is_being_set(rack):
     await rack.add({"name": "a", **LOGIN}, replace_passwords=True)
     assert (await rack.passwords(), (await rack.show("a"))["rotation_open"]) == ({OLD: b"marked-password"}, False)
     await rack.send("rotate")
-    await rack.admin.delete("/v1/machines/a")
+    assert (await rack.admin.delete("/v1/machines/a")).json()["detail"].startswith("password-unknown")
+    await rack.admin.delete("/v1/machines/a", params={"forget_password": True})
     assert await rack.passwords() == {}
+
+
+async def test_a_machine_is_removed_only_once_somebody_knows_its_password(rack, bettercompute, tmp_path):
+    async def run(*arguments):
+        return await bettercompute("machines", *arguments, token="secret-admin")
+
+    (tmp_path / "known").write_bytes(b"Known-by-1\r\n")
+    choose = ("rotate", "a", "--password-file", str(tmp_path / "known"), "--detach")
+    await rack.certify_agent()
+    await rack.end(await rack.send("rotate"), reason="bmc-unreachable")
+    assert "rotation-open" in (await run(*choose)).output
+    drawn = await rack.send("rotate")
+    await rack.end(drawn, key=rack.key, password_reference=drawn.payload["bmc"]["next_password_ref"])
+    assert "--password-file" in (await run("remove", "a", "--yes")).output
+
+    assert (await run(*choose)).exit_code == 0
+    [row] = await rack.database.query("SELECT id FROM commands WHERE state < 5")
+    chosen = await rack.command(row["id"])
+    await rack.end(chosen, key=rack.key, password_reference=chosen.payload["bmc"]["next_password_ref"])
+    assert list((await rack.passwords()).values()) == [b"Known-by-1"]
+    assert "wrong-disk" in (await run("remove", "a", "--yes", "--write-off", "S1")).output
+    assert (await run("remove", "a", "--yes")).output == "a: removed\n"
 
 
 async def test_a_password_in_vault_is_for_its_bmc_alone(rack, context):

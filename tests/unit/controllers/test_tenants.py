@@ -1,9 +1,11 @@
 """Workflows on machines with a BMC, and a tenant's stay, over a real database."""
 
+import json
+
 import pytest
 
 from bettercompute.errors import Refused
-from bettercompute.services.machines import planning
+from bettercompute.services.machines import planning, registry
 from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
 from bettercompute.store import approvers, erasures, machines, nodes, tokens
 from tests.unit.controllers.made_up_rack import MadeUpRack
@@ -68,6 +70,57 @@ async def test_only_a_wipe_that_erases_all_disks_frees_a_machine(rack):
     ]
     await rack.do("deploy", "m1", tenant="b")
     assert (machine.story, (await stored(rack)).tenant) == (DEPLOYMENT, "b")
+
+
+async def written_off(rack):
+    rows = await rack.database.query("SELECT actor, details::text FROM audit_log WHERE action = 'machine.write-off'")
+    return [(row["actor"], json.loads(row["details"])) for row in rows]
+
+
+async def test_a_hidden_disk_keeps_a_machine_rented_until_it_is_erased_or_written_off(rack):
+    machine, wipe = rack.machines["m1"], {"wipe_level": WipeLevel.CLEAR, "interrupt": True}
+    await rack.do("deploy", "m1", tenant="a")
+    for disks in (["small-1", "large-1", "added"], ["small-1"]):
+        machine.disks = disks
+        await rack.do("inspect", "m1", interrupt=True)
+    for asked, says in (
+        ({}, r"not-wiped: m1: data of a would stay on added \(3 GiB\), large-1 .*--write-off"),
+        ({"write_off": ["added"]}, "would stay on large-1"),
+        ({"write_off": ["added", "large-1", "small-1"]}, "wrong-disk: m1: .small-1. is no disk"),
+        ({"write_off": ["added", "large-1"], "wipe_level": WipeLevel.SIGNATURES}, "only that takes --write-off"),
+    ):
+        with pytest.raises(Refused, match=says):
+            await rack.begin("wipe", "m1", **wipe | asked)
+    machine.disks = ["small-1", "large-1"]
+    await rack.do("inspect", "m1", interrupt=True)
+    assert "writes off added" in await warning(rack, Action.WIPE, wipe_level=WipeLevel.CLEAR, write_off=["ADDED"])
+    await rack.do("wipe", "m1", write_off=["added"], **wipe)
+    assert ((await stored(rack)).tenant, await written_off(rack)) == (
+        "",
+        [("anna", {"tenant": "a", "disks": ["added"]})],
+    )
+
+    machine.disks.append("added")
+    await rack.do("inspect", "m1")
+    with pytest.raises(Refused, match=r"not-wiped: m1: it has added \(3 GiB\) again"):
+        await rack.begin("deploy", "m1", tenant="b")
+    await rack.do("wipe", "m1", **wipe)
+    assert await warning(rack, Action.DEPLOY, image="demo", disks=["smallest"], tenant="b") == ""
+
+
+async def test_a_dead_machine_goes_with_its_disks_written_off_and_they_reach_no_other_tenant(rack):
+    await rack.do("deploy", "m1", tenant="a")
+    row = await stored(rack)
+    with pytest.raises(Refused, match="not-wiped: m1: data of a would stay on large-1"):
+        await registry.remove(rack.context, "m1", asked_by="ben", write_off=["small-1"])
+    await registry.remove(rack.context, "m1", asked_by="ben", write_off=["small-1", "large-1"])
+    assert await written_off(rack) == [("ben", {"tenant": "a", "disks": ["large-1", "small-1"]})]
+
+    async with rack.database.transaction() as transaction:
+        await machines.put(transaction, [row], created_by="ben")
+    await rack.assume_inspected()
+    with pytest.raises(Refused, match="written off with another tenant's data"):
+        await rack.begin("deploy", "m1", tenant="b")
 
 
 async def test_our_data_is_cleared_before_a_tenant_comes_even_at_the_second_try(rack):

@@ -42,12 +42,12 @@ def post(client: ApiClient, path: str, body: dict[str, Any]) -> Any:
     return selector_hints.post(client, path, body, idempotency_key=key)
 
 
-def remove_each(client: ApiClient, noun: str, names: Sequence[str], *, json: bool) -> None:
+def remove_each(client: ApiClient, noun: str, names: Sequence[str], *, json: bool, **query: Any) -> None:
     """Remove images or networks. A refusal for one does not hold up the others."""
     exit_code = 0
     for name in dict.fromkeys(names):
         try:
-            client.delete(path_of(noun, name))
+            client.delete(path_of(noun, name), **query)
         except Refused as refusal:
             exit_code = output.report(refusal)
             continue

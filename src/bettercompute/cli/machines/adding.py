@@ -18,7 +18,7 @@ from bettercompute.cli.options import Api, Json
 from bettercompute.text import files
 from bettercompute.text.quoting import shown
 
-__all__ = ["add"]
+__all__ = ["add", "read_password"]
 
 # How .xlsx and .ods files begin, and .xls files.
 _WORKBOOKS: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
@@ -80,7 +80,7 @@ def add(
         raise typer.BadParameter("give a NAME and its --mac, or a list with --file; --column is for a list")
     if file == "-" == bmc_password_file:
         raise typer.BadParameter("only one of --file and --bmc-password-file can be standard input")
-    shared = {"site": site, "agent": agent, "bmc_user": bmc_user, "bmc_password": _password(bmc_password_file)}
+    shared = {"site": site, "agent": agent, "bmc_user": bmc_user, "bmc_password": read_password(bmc_password_file)}
     shared_labels = _pairs(labels, option="--label", example="rack=7")
     shared_variables = {
         variable_name(key): value for key, value in _pairs(variables, option="--var", example="ip=192.0.2.7").items()
@@ -158,15 +158,16 @@ def _decode_list(data: bytes) -> tuple[str, bool]:
     return files.decode(data.decode("cp1252").encode()), True
 
 
-def _password(file: str | None) -> str | None:
+def read_password(file: str | None, *, option: str = "--bmc-password-file") -> str | None:
+    """Return the one line of a password file, if one is given."""
     if file is None:
         return None
     try:
         password = files.decode(read_bytes(file)).strip("\n")
     except ValueError as error:
-        raise typer.BadParameter(f"--bmc-password-file {file}: {error}") from None
+        raise typer.BadParameter(f"{option} {file}: {error}") from None
     if not password or "\n" in password:
-        raise typer.BadParameter(f"--bmc-password-file {file}: it must have one line, which is the password")
+        raise typer.BadParameter(f"{option} {file}: it must have one line, which is the password")
     return password
 
 

@@ -15,6 +15,7 @@ import typer
 from bettercompute.cli import confirmation, output
 from bettercompute.cli.batch_run import Run
 from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.machines.adding import read_password
 from bettercompute.cli.options import Api, Json
 from bettercompute.cli.run import StartedRun, proceed
 from bettercompute.cli.signals import interrupt_by_signals
@@ -74,12 +75,22 @@ def power(
     _end(name, command, json=json)
 
 
-def rotate(machine: _Machine, detach: _Detach = False, api: Api = None, json: Json = False) -> None:
+def rotate(
+    machine: _Machine,
+    detach: _Detach = False,
+    api: Api = None,
+    json: Json = False,
+    password_file: Annotated[
+        str | None, typer.Option(metavar="FILE", help="Set the password in this file. Default: a random one.")
+    ] = None,
+) -> None:
     """Give the account on a machine's BMC a new password. It is stored, and nobody is shown it."""
     name = machine.lower()
-    command = _carry_out(ApiClient.from_environment(api), name, "rotate", {}, detach=detach, json=json)
+    body = {} if password_file is None else {"password": read_password(password_file, option="--password-file")}
+    command = _carry_out(ApiClient.from_environment(api), name, "rotate", body, detach=detach, json=json)
     if command["state"] != "succeeded":
-        output.note(f"no password is lost; to try again: better-compute machines rotate {name}")
+        again = "" if password_file is None else " --password-file FILE"
+        output.note(f"no password is lost; to try again: better-compute machines rotate {name}{again}")
     elif not json:
         output.console.print(f"{name}: its BMC has a new password")
     _end(name, command, json=json)

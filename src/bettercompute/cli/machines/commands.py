@@ -11,7 +11,7 @@ import typer
 from bettercompute.cli import confirmation, output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances.changes import remove_each, send_each
-from bettercompute.cli.instances.options import expand
+from bettercompute.cli.instances.options import expand, given
 from bettercompute.cli.machines import adding, bmc, workflows
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Json, Wide
@@ -265,9 +265,24 @@ def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide 
 
 
 @app.command()
-def remove(machine: _Machines, yes: confirmation.Yes = False, api: Api = None, json: Json = False) -> None:
+def remove(
+    machine: _Machines,
+    yes: confirmation.Yes = False,
+    api: Api = None,
+    json: Json = False,
+    write_off: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SERIAL", help="Remove a rented machine that cannot be wiped. Repeat it for each disk."),
+    ] = None,
+    forget_password: Annotated[
+        bool, typer.Option("--forget-password", help="Also delete a rotated BMC password, which nobody knows.")
+    ] = False,
+) -> None:
     """Remove machines from the list. Their disks, their nodes and the records of their wipes remain."""
     names = expand(name.lower() for name in machine)
+    if write_off and len(names) > 1:
+        raise typer.BadParameter("--write-off is for the disks of one machine: name that machine alone")
     if confirmation.should_prompt(yes=yes):
         confirmation.confirm(f"the inspection, variables and BMC password of {fold(names)} will be deleted")
-    remove_each(ApiClient.from_environment(api), "machines", names, json=json)
+    query = given({"write_off": write_off or None, "forget_password": forget_password or None})
+    remove_each(ApiClient.from_environment(api), "machines", names, json=json, **query)

@@ -214,6 +214,10 @@ def wipe(
     yes: confirmation.Yes = False,
     api: Api = None,
     json: Json = False,
+    write_off: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SERIAL", help="Free a rented machine although this disk is gone. May be repeated."),
+    ] = None,
 ) -> None:
     """Erase the disks of inspected machines, and keep a signed record of it.
 
@@ -237,7 +241,7 @@ def wipe(
         json=json,
     )
     level = _choice(level, option="--level", choices=_LEVELS)
-    _run({"action": "wipe", "disks": _disks(disks), "level": level}, options)
+    _run({"action": "wipe", "disks": _disks(disks), "level": level, "write_off": write_off or None}, options)
 
 
 def _disks(values: Sequence[str] | None) -> list[str] | None:

@@ -28,7 +28,7 @@ from bettercompute.store.commands import Command
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.machines import Machine
 
-__all__ = ["Sent", "console", "note_ended", "power", "rotate", "withdraw"]
+__all__ = ["Sent", "check_password_known", "console", "note_ended", "power", "rotate", "withdraw"]
 
 _ACTIONS: Final[Mapping[str, messages.site.PowerAction.ValueType]] = {
     "on": messages.site.POWER_ACTION_ON,
@@ -40,6 +40,9 @@ _ACTIONS: Final[Mapping[str, messages.site.PowerAction.ValueType]] = {
 _NOT_AFTER_MS: Final = 10 * MINUTE_MS
 # What the password rules of BMCs ask for: each kind of character, a letter first, and no character twice in a row.
 _PASSWORD: Final = re.compile(r"(?=.*[a-z])(?=.*[A-Z])(?=.*[0-9])(?=.*[_-])(?!.*(.)\1)[A-Za-z].*")
+_PASSWORD_CHARACTERS_MAX: Final = 256
+# The name of a secret tells whether a person knows the password. Approvers see it.
+_DRAWN, _CHOSEN = "bmc-rotated.", "bmc-chosen."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,9 +96,19 @@ async def console(context: ServiceContext, transaction: Transaction, name: str, 
 
 
 async def rotate(
-    context: ServiceContext, transaction: Transaction, name: str, *, secrets: SecretStore | None, asked_by: str
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    *,
+    secrets: SecretStore | None,
+    asked_by: str,
+    password: str | None = None,
 ) -> Sent:
     """Store a new password, and have the BMC take it. An open rotation is finished, so there are never three."""
+    if password is not None and not (0 < len(password) <= _PASSWORD_CHARACTERS_MAX and password.isprintable()):
+        raise refuse(
+            Reason.BAD_REQUEST, f"the password must be one line of 1 to {_PASSWORD_CHARACTERS_MAX} printable characters"
+        )
     machine = await _locked(transaction, name)
     _target(machine)
     if secrets is None:
@@ -104,8 +117,12 @@ async def rotate(
         raise refuse(Reason.CONFLICT, f"the BMC password of {name} is in Vault, which is only read: change it there")
     await lookup.check_idle(transaction, [name])  # the commands of a workflow may be signed already
     _refuse_rotating([one for one in await _open(transaction, [name]) if one[1].kind == BMC_ROTATE_KIND])
+    if password and machine.bmc_next_password_ref:
+        problem = "its BMC may have the password of a rotation that was cut short"
+        refuse_each("rotation-open", {name: problem}, cure="first finish it with `better-compute machines rotate NAME`")
+    prefix, value = (_CHOSEN, password.encode()) if password else (_DRAWN, _new_password(context))
     reference = machine.bmc_next_password_ref or await machine_secrets.put(
-        transaction, secrets, name=f"bmc-rotated.{context.world.ids.uuid7()}", value=_new_password(context)
+        transaction, secrets, name=prefix + context.world.ids.uuid7(), value=value
     )
     await stored_bmcs.set_passwords(
         transaction, name=name, password_ref=machine.bmc_password_ref, next_password_ref=reference
@@ -115,6 +132,18 @@ async def rotate(
     sent = await _send(context, transaction, machine, BMC_ROTATE_KIND, payload, asked_by=asked_by)
     await _record(context, transaction, "machine.rotate", name, sent, asked_by=asked_by)
     return sent
+
+
+def check_password_known(machine: Machine) -> None:
+    """Refuse to delete a password that a rotation has drawn, because there is no other copy of it."""
+    references = (machine.bmc_password_ref, machine.bmc_next_password_ref)
+    if any(reference.startswith(machine_secrets.reference(_DRAWN)) for reference in references):
+        refuse_each(
+            "password-unknown",
+            {machine.name: "nobody knows the rotated password of its BMC, and the only copy would be deleted"},
+            cure="first set one that you know with `better-compute machines rotate NAME --password-file FILE`, or add "
+            "--forget-password if the BMC is dead or you have another account on it",
+        )
 
 
 async def note_ended(transaction: Transaction, names: Sequence[str]) -> None:

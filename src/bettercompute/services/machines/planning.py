@@ -102,6 +102,7 @@ def _check_options(request: MachineRequest) -> None:
         ("a way to start", request.start is not Start.FIRMWARE, deploy),
         ("disks", request.disks or any(request.disks_by_machine.values()), writing),
         ("a level of wiping", request.wipe_level, writing),
+        ("disks to write off", request.write_off, {Action.WIPE}),
         ("`stay`", request.stay, {Action.INSPECT}),
     ):
         if given and request.action not in actions:

@@ -16,14 +16,14 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.attestors.discovery import discovered_node_id
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import bmc_commands, bmcs, lookup
+from bettercompute.services.machines import bmc_commands, bmcs, lookup, write_offs
 from bettercompute.services.machines.agents import agent_of, why_none
 from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
 from bettercompute.services.machines.occupants import check_names
 from bettercompute.services.secrets import machines as machine_secrets
 from bettercompute.services.secrets.references import check_allowed
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.store import audit, machines
+from bettercompute.store import audit, machines, tenant_disks
 from bettercompute.store import bmcs as stored_bmcs
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.machines import Agent, MachineSummary, NewMachine
@@ -42,6 +42,10 @@ _IDENTITY: Final = ("mac_address", "site", "agent_id", "serial")
 _BMC: Final = ("bmc", "bmc_user", "bmc_password_ref")
 _VAULT_SCHEME: Final = "vault://"
 _SAID: Final = tuple(NewMachine.__dataclass_fields__)
+_WIPE_OR_WRITE_OFF: Final = (
+    "first run `better-compute machines wipe NAME --interrupt`; if it never boots again, destroy those disks and name "
+    "each with --write-off SERIAL"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,15 +146,24 @@ async def add(
     )
 
 
-async def remove(context: ServiceContext, name: str, *, asked_by: str) -> None:
-    """Remove a machine and its password. Its node and its erasures stay."""
+async def remove(
+    context: ServiceContext, name: str, *, asked_by: str, write_off: Sequence[str] = (), forget_password: bool = False
+) -> None:
+    """Remove a machine and its password. Its node and its erasures stay. `write_off` names a tenant's disks."""
     async with context.database.transaction() as transaction:
         await machines.lock(transaction)
         await bmc_commands.note_ended(transaction, [name])
         machine = await lookup.find(transaction, name)
         await lookup.check_idle(transaction, [name])
-        _check_not_rented([machine])
+        await write_offs.remember(transaction, machine)
+        owed = await tenant_disks.owed(transaction, machine=name)
+        write_offs.check_named(machine, owed, write_off, cure=_WIPE_OR_WRITE_OFF)
+        if not write_off:
+            _check_not_rented([machine])
         await bmc_commands.withdraw(context, transaction, [name], asked_by=asked_by)
+        if not forget_password:
+            bmc_commands.check_password_known(machine)
+        await write_offs.write_off_rest(context, transaction, machine, actor=asked_by)
         await machines.delete(transaction, name=name)
         await machine_secrets.delete_referenced(transaction, [machine.bmc_password_ref, machine.bmc_next_password_ref])
         await context.record(
@@ -158,7 +171,8 @@ async def remove(context: ServiceContext, name: str, *, asked_by: str) -> None:
             actor=asked_by,
             action="machine.remove",
             target=f"machine/{name}",
-            details={"mac_address": machine.mac_address, "serial": machine.serial, "state": machine.state},
+            details={"mac_address": machine.mac_address, "serial": machine.serial, "state": machine.state}
+            | ({"forget_password": True} if forget_password else {}),
         )
 
 

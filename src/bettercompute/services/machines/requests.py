@@ -72,6 +72,8 @@ class MachineRequest:
     """The customer who gets the machines. Empty: they become our nodes."""
     with_bcd: bool = False
     """The tenant's system gets bcd, with a certificate that gets no secrets."""
+    write_off: Sequence[str] = ()
+    """The serials or WWNs of a tenant's disks that are gone. The wipe frees the machine without them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

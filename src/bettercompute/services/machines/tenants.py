@@ -10,10 +10,11 @@ from typing import Final
 from bettercompute.metal import disk_choice
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.machines import bmcs, erasures
+from bettercompute.services.machines import bmcs, erasures, write_offs
 from bettercompute.services.machines.lookup import refuse_each
 from bettercompute.services.machines.requests import ERASING, Action, MachineRequest, PlannedMachine, WipeLevel
 from bettercompute.store import erasures as stored_erasures
+from bettercompute.store import tenant_disks
 from bettercompute.store.database import Queries
 from bettercompute.store.machines import Machine, MachineState
 from bettercompute.text.quoting import shown
@@ -27,6 +28,10 @@ _CURES: Final = {
     _NOT_WIPED: "first erase all its disks with `better-compute machines wipe NAME --interrupt`",
     _NO_BMC: "give it one with `better-compute machines add NAME --bmc HOST --bmc-user USER --bmc-password-file FILE`",
 }
+_FIND_OR_WRITE_OFF: Final = (
+    "the last inspection did not find that among the built-in disks: bring it back and run `better-compute machines "
+    "inspect NAME --interrupt`, or, if it was destroyed or replaced, add --write-off SERIAL"
+)
 
 
 def check_request(request: MachineRequest) -> None:
@@ -38,6 +43,8 @@ def check_request(request: MachineRequest) -> None:
         )
     if request.with_bcd and not request.tenant:
         raise refuse(Reason.BAD_REQUEST, "--with-bcd needs --tenant; your own machines always get bcd")
+    if request.write_off and len(set(request.names or ())) != 1:
+        raise refuse(Reason.BAD_REQUEST, "--write-off is for the disks of one machine: name that machine alone")
 
 
 def check_machines(machines: Sequence[Machine], *, tenant: str) -> None:
@@ -56,16 +63,27 @@ def obstacle(machine: Machine, *, tenant: str) -> tuple[str, str] | None:
 
 
 async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachine) -> PlannedMachine:
-    """Add to a machine's plan what its next tenant needs, or say that a wipe leaves its present one."""
+    """Add to a machine's plan what its next tenant needs, or what a wipe means for its present one."""
     machine = planned.machine
     if planned.skipped or machine.hardware is None:
         return planned
     others = [disk for disk in disk_choice.built_in(machine.hardware.disks.disks) if disk not in planned.disks]
     if request.action is Action.WIPE and machine.tenant and (others or request.wipe_level not in ERASING):
-        return _warned(planned, f"it stays rented to {machine.tenant} until all its disks are wiped at clear or purge")
+        stays = f"it stays rented to {machine.tenant} until all its disks are wiped at clear or purge"
+        refuse_each(_NOT_WIPED, {machine.name: stays} if request.write_off else {}, cure="only that takes --write-off")
+        return _warned(planned, stays)
+    if request.action is Action.WIPE:
+        gone = await write_offs.unreached(queries, machine, planned.disks) if machine.tenant else []
+        write_offs.check_named(machine, gone, request.write_off, cure=_FIND_OR_WRITE_OFF)
+        given_up = f"writes off {write_offs.described(gone)}, where data of {machine.tenant} stays"
+        return _warned(planned, given_up) if gone else planned
+    disks = [*planned.disks, *others]
+    if request.tenant and (back := await tenant_disks.returned(queries, disks, tenant=request.tenant)):
+        readable = f"it has {write_offs.described(back)} again, written off with another tenant's data"
+        refuse_each(_NOT_WIPED, {machine.name: readable}, cure=_CURES[_NOT_WIPED])
     if not request.tenant or machine.tenant:
         return planned
-    ours = await _with_our_data(queries, planned, [*planned.disks, *others])
+    ours = await _with_our_data(queries, planned, disks)
     # No disk is written that was not named, and a former host of instances has customers' data on its other disks.
     if left := [disk for disk in others if disk in ours]:
         readable = f"{request.tenant} could read what your system has left on {_names(left)}"

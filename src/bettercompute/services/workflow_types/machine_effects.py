@@ -32,10 +32,11 @@ from bettercompute.services.attestors import provisioned
 from bettercompute.services.commands import planned
 from bettercompute.services.commands.planned import PlannedCommand
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import bmcs
+from bettercompute.services.machines import bmcs, write_offs
+from bettercompute.services.machines.requests import ERASING
 from bettercompute.services.workflow_types.machine_commands import REBOOT_KIND, Terms, for_bmc
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
-from bettercompute.store import approvers, commands, erasures, machine_workflows, machines, tokens
+from bettercompute.store import approvers, commands, erasures, machine_workflows, machines, tenant_disks, tokens
 from bettercompute.store import certificates as stored_certificates
 from bettercompute.store import nodes as stored_nodes
 from bettercompute.store.database import Transaction
@@ -188,6 +189,8 @@ class Effects:
         machine = await self._machine()
         if machine.tenant == tenant:
             return
+        if not tenant:  # the plan had the rest named, and is void after a newer inspection
+            await write_offs.write_off_rest(self.context, self.transaction, machine, actor=self.rollout.created_by)
         await machines.set_tenant(self.transaction, name=machine.name, tenant=tenant)
         await self.context.record(
             self.transaction,
@@ -212,6 +215,7 @@ class Effects:
     async def _accept_hardware(self) -> None:
         assert self.found is not None, "the step has compared it"
         machine = await self._machine()
+        await write_offs.remember(self.transaction, machine)
         await machines.set_hardware(self.transaction, name=machine.name, hardware=self.found)
         if machine.state is MachineState.NEW:
             await self._set_state(MachineState.INSPECTED)
@@ -250,6 +254,10 @@ class Effects:
             tenant=(await self._machine()).tenant,
         )
         await erasures.add(self.transaction, erasure)
+        target = self.running.workflow.target
+        if (target.wipe_level or self.terms.wipe_level) in ERASING:
+            disks = [messages.Disk(**disk) for disk in target.disks]
+            await tenant_disks.erased(self.transaction, disks, machine=erasure.machine)
 
     async def _admit_system(self) -> None:
         machine = await self._machine()
