@@ -118,6 +118,6 @@ def test_bmc_rotates_its_password(site):
 
         # Only a machine that was removed takes the supplier's password again.
         (machine,) = site.read("machines", "show", guest.name)
-        site.run("machines", "remove", guest.name, "--yes")
+        site.run("machines", "remove", guest.name, "--yes", "--forget-password")
         site.add(guest, "--bmc", machine["bmc"], "--bmc-user", USER, "--bmc-password-file", site.folder / "password")
         assert "bmc-auth" in site.run("machines", "power", guest.name, "status", check=False).stderr

@@ -1,6 +1,7 @@
 """Workflows on machines with a BMC, and a tenant's stay, over a real database."""
 
 import json
+from importlib import resources
 
 import pytest
 
@@ -121,6 +122,15 @@ async def test_a_dead_machine_goes_with_its_disks_written_off_and_they_reach_no_
     await rack.assume_inspected()
     with pytest.raises(Refused, match="written off with another tenant's data"):
         await rack.begin("deploy", "m1", tenant="b")
+
+
+async def test_a_disk_with_a_tenants_image_that_went_before_the_upgrade_is_missed(rack):
+    gone = json.dumps([{"serial": "gone", "wwn": "", "size_bytes": 1}])
+    await rack.database.query("UPDATE machines SET tenant = 'a', image_disks = $1::text::jsonb", gone)
+    migration = resources.files("bettercompute.store") / "migrations/0049_tenant_disks.expand.sql"
+    await rack.database.query("INSERT" + migration.read_text().partition("INSERT")[2])
+    with pytest.raises(Refused, match="data of a would stay on gone"):
+        await warning(rack, Action.WIPE, wipe_level=WipeLevel.CLEAR)
 
 
 async def test_our_data_is_cleared_before_a_tenant_comes_even_at_the_second_try(rack):
