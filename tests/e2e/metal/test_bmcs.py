@@ -199,7 +199,7 @@ def test_bmc_passwords_cannot_be_read(rack, tmp_path):
 
         stored = readable_places(rack, machine)["table machines"].decode()
         reference = re.findall(rf"\({machine.name},.*?(secret://[\w.-]+)", stored)[0]
-        assert_ends(run_script(rack, AGENT, reference, tmp_path), "not a secret reference", code=255)
+        assert_ends(run_script(rack, AGENT, reference, tmp_path), "password of a BMC", code=255)
 
         said += [rack.stack.run("machines", "show", machine.name, "--json"), rack.stack.run("machines", "list")]
         places = readable_places(rack, machine)

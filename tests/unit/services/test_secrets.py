@@ -386,7 +386,7 @@ async def test_a_host_gets_the_secrets_of_the_instances_in_its_signed_spec_and_n
     for request in ((ours, "x", "n2"), (ours, "adopted"), (older, "x"), (foreign, "adopted"), (foreign, "by-hand")):
         assert await fetched(*request) == "secret-not-bound", request
 
-    with pytest.raises(Refused, match="not a secret reference"):
+    with pytest.raises(Refused, match="the control plane's own secret"):
         await running(context, ours)
     with pytest.raises(Refused, match="reserved"):
         await store.delete(context, name=ours.removeprefix("secret://"), deleted_by="admin")
@@ -440,7 +440,7 @@ async def test_only_an_internal_kind_gets_the_secret_of_a_machine(context, store
     assert await value("deploy.image", deployment, ref) == b"#cloud-config"
     assert await value("deploy.image", messages.DeployImagePayload(), ref) == "not-bound"
     assert await value("deploy.image", messages.DeployImagePayload(user_data_ref=other), other) == "unavailable"
-    with pytest.raises(Refused, match="is not a secret reference"):
+    with pytest.raises(Refused, match="the control plane's own secret"):
         await running(context, ref, node_id="n2")
     async with database.transaction() as transaction:
         await machine_secrets.delete(transaction, name="user-data.w1")

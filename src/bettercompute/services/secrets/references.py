@@ -56,8 +56,13 @@ Reference: TypeAlias = StoredReference | VaultReference | EnvironmentReference
 def parse_reference(text: str) -> Reference:
     """Parse a reference. Refuses an invalid one with BAD_REQUEST."""
     if text.isprintable() and len(text) <= MAX_REFERENCE_CHARS:
-        stored = _STORED.fullmatch(text)
-        if stored is not None and not stored[1].startswith(OWN_PREFIX):
+        if stored := _STORED.fullmatch(text):
+            if stored[1].startswith(OWN_PREFIX):
+                raise refuse(
+                    Reason.BAD_REQUEST,
+                    f"{shown(text)} is the control plane's own secret, such as the password of a BMC, and no script, "
+                    "request or spec may name it: use one that `better-compute secrets list` shows",
+                )
             return StoredReference(stored[1])
         if variable := _ENVIRONMENT.fullmatch(text):
             return EnvironmentReference(variable[1])
