@@ -10,6 +10,7 @@ import pytest
 from bettercompute.daemon.commands.programs import Programs
 from bettercompute.daemon.handlers import HandlerCancelled, HandlerFailed
 from bettercompute.daemon.site import host
+from bettercompute.daemon.site.bmc.control import BmcControl, Pace
 from bettercompute.daemon.site.bmc.ipmi import IpmiBmc
 from bettercompute.daemon.site.bmc.port import Switch
 from bettercompute.metal.bmc_address import parse
@@ -42,6 +43,9 @@ class Command:
 
         self.runs.append(" ".join(argv))
         return await Programs("command", "space", journal, self.cancelled, interruptible=True)(argv, **options)
+
+    async def secret(self, _):
+        return PASSWORD.encode()
 
     async def output(self, data):
         self.shown += data
@@ -97,11 +101,30 @@ async def test_a_machine_is_recognized_by_its_reversed_uuid_and_by_its_serial(si
     said = await (await logged_in(simulator.url)).identity()
     assert recognize(messages.MachineGuard(uuid=UUID), said) == "uuid"
     assert recognize(messages.MachineGuard(serial=SERIAL), said) == "serial"
+    assert recognize(messages.MachineGuard(uuid=UUID.replace("4", "5"), serial=SERIAL), said) == "serial"
+
+
+@pytest.mark.parametrize(("during", "writes"), [("fru print 0", []), ("raw 0x00 0x02 0x00", ["power 0", "power 1"])])
+async def test_a_cancel_never_leaves_half_a_cycle(simulator, during, writes):
+    class Cancelled(Command):
+        async def run_program(self, argv, **options):
+            if " ".join(argv).endswith(during):
+                asyncio.get_running_loop().call_soon(self.cancelled.set)
+            return await super().run_program(argv, **options)
+
+    simulator.machine.powered, command = True, Cancelled()
+    machine = messages.MachineGuard(serial=SERIAL)
+    target = messages.site.BmcTarget(url=simulator.url, user=USER, password_ref="secret://a", machine=machine)
+    payload = messages.site.BmcPowerPayload(bmc=target, action=messages.site.POWER_ACTION_CYCLE)
+    with contextlib.nullcontext() if writes else pytest.raises(HandlerCancelled):
+        await BmcControl(Pace(pause_s=0)).power(command, payload, messages.site.BmcPowerResult())
+    assert (command.cancelled.is_set(), simulator.chassis.writes, simulator.machine.powered) == (True, writes, True)
 
 
 async def test_a_bmc_may_say_nothing_of_its_machine(tmp_path):
     with simulated(tmp_path) as simulator:
-        assert await (await logged_in(simulator.url)).identity() == BmcIdentity(uuids=(NO_UUID,))
+        said = await (await logged_in(simulator.url)).identity()
+    assert said == BmcIdentity(uuids=(NO_UUID,), uuids_may_be_its_own=True)
 
 
 @pytest.mark.parametrize(

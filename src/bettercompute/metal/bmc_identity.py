@@ -30,6 +30,8 @@ class BmcIdentity:
     """What a BMC says of its host, in any spelling. Empty values and placeholders may be among them."""
 
     uuids: tuple[str, ...] = ()
+    uuids_may_be_its_own: bool = False
+    """Whether they may be the BMC's and not the host's, as with IPMI. Then a serial that matches outweighs them."""
     serials: tuple[str, ...] = ()
     aliases: tuple[str, ...] = ()
     """Values that may be the serial or something else, such as `SKU`. One that differs proves nothing."""
@@ -40,17 +42,19 @@ def recognize(machine: messages.MachineGuard, said: BmcIdentity) -> str:
     """Return `uuid`, `serial` or `mac`, or "" if there is nothing to compare. Raises `WrongMachine`.
 
     A hardware address counts even if the serial differs, because a supplier's list may have another of the machine's
-    serials. BMCs omit some network cards, so a missing address proves nothing.
+    serials. BMCs omit some network cards, so a missing address proves nothing. A serial does not count against
+    another UUID, because the nodes of a chassis may share it.
     """
     uuids, their_uuids = _uuids([machine.uuid]), _uuids(said.uuids)
     serials, their_serials = _serials([machine.serial]), _serials(said.serials)
     if uuids & their_uuids:
         return "uuid"
-    if serials & (their_serials | _serials(said.aliases)):
+    same_serial = serials & (their_serials | _serials(said.aliases))
+    if same_serial and (said.uuids_may_be_its_own or not (uuids and their_uuids)):
         return "serial"
     if _mac_addresses(machine.mac_addresses) & _mac_addresses(said.mac_addresses):
         return "mac"
-    if serials and their_serials:
+    if serials and their_serials and not same_serial:
         theirs = next(serial for serial in said.serials if _serials([serial]))
         raise WrongMachine(f"its machine has the serial {shown(theirs)}, and this one has {shown(machine.serial)}")
     if uuids and their_uuids:

@@ -19,7 +19,9 @@ def test_a_uuid_counts_in_any_case_and_byte_order():
 @pytest.mark.parametrize(
     ("said", "by"),
     [
-        (BmcIdentity(uuids=(OTHER,), serials=(" sn-17 ",)), "serial"),
+        (BmcIdentity(uuids=(OTHER,), uuids_may_be_its_own=True, serials=(" sn-17 ",)), "serial"),
+        (BmcIdentity(uuids=("F" * 32,), serials=("SN-17",)), "serial"),
+        (BmcIdentity(uuids=(OTHER,), serials=("SN-17",), mac_addresses=("52:54:00:00:00:0a",)), "mac"),
         (BmcIdentity(serials=("BOARD",), aliases=("SN-17",)), "serial"),
         (BmcIdentity(serials=("BOARD",), mac_addresses=("52-54-00-00-00-0A",)), "mac"),
         (BmcIdentity(uuids=("", "none"), aliases=("MODEL",), mac_addresses=("52:54:00:00:00:0b",)), ""),
@@ -33,6 +35,14 @@ def test_one_match_is_enough_and_a_missing_address_proves_nothing(said, by):
 def test_only_other_uuids_or_serials_are_another_machine(said):
     with pytest.raises(WrongMachine, match=f"SN-18|{OTHER}"):
         recognize(MACHINE, said)
+
+
+@pytest.mark.parametrize("serials", [{"serials": ("SN-17",)}, {"serials": ("BOARD",), "aliases": ("SN-17",)}])
+def test_nodes_that_share_a_serial_differ_by_their_uuids(serials):
+    said = BmcIdentity(uuids=(OTHER,), **serials)
+    with pytest.raises(WrongMachine, match=OTHER):
+        recognize(MACHINE, said)
+    assert recognize(messages.MachineGuard(serial="SN-17"), said) == "serial"
 
 
 def test_placeholders_neither_match_nor_differ():

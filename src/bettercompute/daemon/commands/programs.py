@@ -517,10 +517,12 @@ class Programs:
         stdin: bytes = b"",
         inherited: tuple[int, ...] = (),
         secrets: Sequence[bytes] = (),
+        heeds_cancel: bool = True,
     ) -> ProgramOutcome:
         """Run a program until it and its descendants have ended, and return the outcome."""
-        if self.cancelled.is_set():
+        if heeds_cancel and self.cancelled.is_set():
             raise HandlerCancelled
+        interruptible = heeds_cancel and self.interruptible
         program = Program(argv=argv, environment=environment, user=user, directory=directory, inherited=inherited)
         starter = ProgramStarter(self.space, self.write)
         ending = StopPolicy(TERMINATE.signals, self.grace_s)
@@ -534,7 +536,7 @@ class Programs:
             ]
             try:
                 async with deadline.enforced(running.process_id, timeout_s=timeout_ms / 1000):
-                    timed_out, was_cancelled = await self._wait(running, timeout_s=timeout_ms / 1000)
+                    timed_out, was_cancelled = await self._wait(running, timeout_ms / 1000, interruptible=interruptible)
             finally:
                 # The output is read until the end: a program that is blocked on a full pipe could not end by itself.
                 await running.end()
@@ -551,16 +553,16 @@ class Programs:
                 stderr_dropped_bytes=stderr.dropped_bytes,
             )
 
-    async def _wait(self, running: RunningProgram, *, timeout_s: float) -> tuple[bool, bool]:
+    async def _wait(self, running: RunningProgram, timeout_s: float, *, interruptible: bool) -> tuple[bool, bool]:
         """Wait for exit, timeout or cancel. Return whether the program still runs, and whether it was cancelled."""
         exited = asyncio.ensure_future(running.wait())
-        stopped = asyncio.ensure_future(self.cancelled.wait() if self.interruptible else asyncio.Event().wait())
+        stopped = asyncio.ensure_future(self.cancelled.wait() if interruptible else asyncio.Event().wait())
         try:
             await asyncio.wait({exited, stopped}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
             exited.cancel()
             stopped.cancel()
-        return not running.exited, not running.exited and self.interruptible and self.cancelled.is_set()
+        return not running.exited, not running.exited and interruptible and self.cancelled.is_set()
 
     async def _capture(self, stream: ProgramOutput, capture: _CapturedOutput, *, live: bool, mask: SecretMask) -> None:
         """Capture a program's output with secrets masked. All stored or sent output passes through here."""

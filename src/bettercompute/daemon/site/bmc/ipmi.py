@@ -109,7 +109,7 @@ class IpmiBmc:
         product, board = (
             tuple(re.findall(rf"^ {area} Serial +: (.*)$", inventory, re.MULTILINE)) for area in ("Product", "Board")
         )
-        return BmcIdentity(uuids=uuids, serials=product, aliases=board)
+        return BmcIdentity(uuids=uuids, uuids_may_be_its_own=True, serials=product, aliases=board)
 
     async def mac_addresses(self) -> tuple[str, ...]:
         """Return none: IPMI knows only the BMC's own."""
@@ -188,6 +188,7 @@ class IpmiBmc:
                 wrapper=("sh", "-c", _CONSOLE_SCRIPT.format(keys=keys, screen=screen), "sh"),
                 inherited=(keys, screen),
                 timeout_s=self._context.timeout_ms / 1000,
+                heeds_cancel=True,
             )
             ended_by_us = ending.done()
         finally:
@@ -234,7 +235,9 @@ class IpmiBmc:
         wrapper: tuple[str, ...] = (),
         inherited: tuple[int, ...] = (),
         timeout_s: float = SILENCE_S,
+        heeds_cancel: bool = False,
     ) -> ProgramOutcome:
+        """A cancel stops no request: `control.py` heeds it where that leaves nothing half done."""
         program = find_ipmitool()
         if program is None:
             raise HandlerFailed("no-ipmitool", IPMITOOL_MISSING)
@@ -256,6 +259,7 @@ class IpmiBmc:
                 limit_bytes=_OUTPUT_BYTES_MAX,
                 keep_last=True,
                 inherited=(password, *inherited),
+                heeds_cancel=heeds_cancel,
             )
 
     def _printed(self, outcome: ProgramOutcome) -> str:
