@@ -184,8 +184,17 @@ async def test_only_a_signed_result_deletes_a_password(rack):
     await rack.end(await rack.send("rotate"), key=rack.key, password_reference=new)
     assert (await rack.add({"name": "a", **LOGIN}))["unchanged"] == ["a"]
     assert await rack.passwords() == {new: both[new]}
-    await rack.end(await rack.send("rotate"), key=rack.key, reason="bmc-refused", password_reference=new)
-    assert (await rack.passwords(), (await rack.show("a"))["rotation_open"]) == ({new: both[new]}, False)
+    assert not (await rack.show("a"))["rotation_open"]
+
+
+async def test_a_new_password_is_kept_although_the_old_one_still_logs_in(rack):
+    await rack.certify_agent()
+    rotation = await rack.send("rotate")
+    new = rotation.payload["bmc"]["next_password_ref"]
+    await rack.end(rotation, key=rack.key, reason="bmc-refused", password_reference=OLD)
+    target = (await rack.send("status")).payload["bmc"]
+    assert (target["next_password_ref"], target["password_ref"]) == (OLD, new), "the old one is tried first"
+    assert (await rack.passwords()).keys() == {OLD, new}
 
 
 async def test_a_password_is_not_replaced_while_it_is_being_set(rack):
@@ -235,7 +244,7 @@ async def test_a_password_in_vault_is_for_its_bmc_alone(rack, context):
     assert ((await rack.send("on")).payload["bmc"]["password_ref"], await rack.passwords()) == (VAULT, {})
     assert "change it there" in (await rack.post("rotate"))["detail"]
     for reference in (VAULT, OLD):
-        with pytest.raises(Refused, match=r"password of a BMC|not a secret reference"):
+        with pytest.raises(Refused, match="password of a BMC"):
             await script_names(reference)
 
 

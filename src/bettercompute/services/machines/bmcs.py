@@ -83,14 +83,18 @@ async def note(transaction: Transaction, name: str, command: Command, *, accepts
 
 
 async def _note_login(transaction: Transaction, machine: Machine, command: Command, worked: str) -> None:
-    """A gateway can forge a result that is not signed, so such a result only says which password to try first."""
+    """Delete the old password if a rotation's signed result names the new one. Else note which to try first.
+
+    A gateway can forge a result that is not signed. And a login with the old password proves nothing against the new
+    one, which the BMC may apply at any later time.
+    """
     old, new = machine.bmc_password_ref, machine.bmc_next_password_ref
     tried = {command.payload["bmc"].get(field, "") for field in ("password_ref", "next_password_ref")}
     if not new or tried != {old, new} or worked not in tried:
         return
-    if command.kind == BMC_ROTATE_KIND and await _is_signed(transaction, command):
-        await bmcs.set_passwords(transaction, name=machine.name, password_ref=worked, next_password_ref="")
-        await machine_secrets.delete_referenced(transaction, tried - {worked})
+    if worked == new and command.kind == BMC_ROTATE_KIND and await _is_signed(transaction, command):
+        await bmcs.set_passwords(transaction, name=machine.name, password_ref=new, next_password_ref="")
+        await machine_secrets.delete_referenced(transaction, [old])
     else:
         await bmcs.set_next_refused(transaction, name=machine.name, reference=new, refused=worked == old)
 

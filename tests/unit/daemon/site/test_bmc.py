@@ -36,7 +36,7 @@ UUID, SERIAL, MAC = "0f1e2d3c-4b5a-4978-8695-a4b3c2d1e0f1", "SN-17", "52:54:00:0
 MACHINE = messages.MachineGuard(uuid=UUID, serial=SERIAL, mac_addresses=[MAC])
 OLD, NEW = "marked-old-word", "marked-new-word"
 SYSTEMS, SYSTEM = f"{ROOT}/Systems", f"{ROOT}/Systems/1"
-PACE = Pace(pause_s=0, shutdown_s=0, setting_s=0, power_on_gap_s=0)
+PACE = Pace(pause_s=0, shutdown_s=0, setting_s=0, password_s=0, power_on_gap_s=0)
 FOLDER = os.environ.get("BC_REDFISH_RECORDINGS")
 RECORDINGS = sorted(Path(FOLDER).glob("*.json")) if FOLDER else []
 COMMANDS = {
@@ -234,6 +234,13 @@ async def test_another_machines_bmc_gets_no_write(agent):
     assert bmc.redfish.writes == []
 
 
+async def test_a_neighbour_in_the_chassis_gets_no_write(agent):
+    bmc = agent.bmc(tree_in(Shape.WEAK_ETAG, uuid=UUID.replace("f", "a"), mac_address="52:54:00:00:00:0b"))
+    assert ((await agent.run("off", bmc)).reason, bmc.redfish.writes) == ("wrong-machine", [])
+    bmc = agent.bmc(tree_in(Shape.WEAK_ETAG, uuid=UUID.replace("f", "a")))
+    assert (await agent.does("off", bmc)).recognized_by == "mac"
+
+
 async def test_with_nothing_to_compare_a_bmc_only_switches_on(agent):
     bmc, machine = agent.bmc(strangers_tree()), messages.MachineGuard(mac_addresses=[MAC])
     for command in ("off", "soft-off", "cycle", "boot", "rotate", "console"):
@@ -306,6 +313,22 @@ async def test_the_password_that_logs_in_afterwards_counts(agent):
     bmc = agent.bmc()
     bmc.after = lose
     assert (await agent.does("rotate", bmc)).password_reference == "secret://new"
+
+
+@pytest.mark.parametrize(
+    ("logins", "applied", "reason", "reference"),
+    [(9, NEW, "", "secret://new"), (1, NEW, "bmc-auth", ""), (0, "garbled", "bmc-auth", "")],
+)
+async def test_a_password_that_holds_late_locks_no_account(agent, logins, applied, reason, reference):
+    def apply_late(_):
+        if bmc.redfish.writes and next(later) == logins:
+            bmc.redfish.set_password(applied)
+
+    agent.pace(password_s=30)
+    bmc, later = agent.bmc(tree_in(Shape.ACTION_INFO), drops_password=True), itertools.count()
+    bmc.before = apply_late
+    ended = await agent.run("rotate", bmc)
+    assert (ended.reason, ended.contact.password_reference, bmc.redfish.refused_logins) == (reason, reference, 2)
 
 
 async def test_a_rotation_without_a_login_afterwards_names_no_password(agent):

@@ -42,6 +42,8 @@ class Pace:
     """A system may take longer, or ignore the button. The result then says that it is still on."""
     setting_s: float = 4.0
     """Until a setting that was accepted must show."""
+    password_s: float = 30.0
+    """Until a new password replaces the old one. If that takes longer, the control plane keeps both."""
     power_on_gap_s: float = 1.0
     """Machines that start together trip breakers."""
 
@@ -300,24 +302,29 @@ class _Visit:
         self._require_recognized("change its password")
         old, new = self._target.password_ref, self._target.next_password_ref
         password = await self._password(new)
-        refusal = HandlerFailed(REFUSED, "the BMC has accepted the new password, but keeps the old one")
+        refusal = HandlerFailed(REFUSED, "the BMC has accepted the new password, but still takes only the old one")
+        seconds = self._pace.password_s
         self.contact.password_reference = ""
         try:
             await self._patiently(partial(self.bmc.set_password, password))
         except HandlerFailed as failure:
             if failure.reason == UNREACHABLE:
                 raise
-            refusal = failure
+            refusal, seconds = failure, 0
         await asyncio.sleep(self._pace.pause_s)  # some BMCs answer before the password holds
-        try:
-            await self.log_in([new])
-        except HandlerFailed as failure:
-            if failure.reason != AUTH:
-                raise
-            # If the old one logs in, the new one is deleted. So a slow BMC gets time to drop the old one.
-            await asyncio.sleep(self._pace.setting_s)
-            await self.log_in([old])
-            raise refusal from None
+        if not await self._refuses(new):
+            return
+        # Three wrong logins in a row may lock the account. So a slow BMC is watched with the password that works.
+        if refusal.reason != AUTH and not await self._refuses(old):
+            if not await self._until(partial(self._refuses, old), seconds):
+                raise refusal
+            if not await self._refuses(new):
+                return
+        raise HandlerFailed(
+            AUTH,
+            "the BMC has refused both passwords while it changed them, and both are kept: wait some minutes, because "
+            "more wrong logins may lock the account, then run `machines power NAME status`",
+        )
 
     async def by_ipmi(self) -> IpmiBmc:
         """Return the same BMC as one that has a serial console."""
@@ -341,6 +348,16 @@ class _Visit:
                 f"{self._target.url} names nothing that is known of this machine, so it may switch on but not "
                 f"{action}: add the machine with its serial, or inspect it",
             )
+
+    async def _refuses(self, reference: str) -> bool:
+        self.contact.password_reference = ""
+        try:
+            await self.log_in([reference])
+        except HandlerFailed as failure:
+            if failure.reason != AUTH:
+                raise
+            return True
+        return False
 
     async def _boots_from_network(self) -> bool:
         return await self._patiently(self.bmc.boots_from_network)
