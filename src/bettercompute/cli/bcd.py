@@ -165,6 +165,11 @@ def check(options: argparse.Namespace) -> int:
 
         check_host(config.boot, role=identity.record.role)
         optional["ipmitool"] = find_ipmitool() or IPMITOOL_MISSING
+        optional["passwords"] = (
+            "kept from operators: their programs run neither as root nor as bcd's own user"
+            if config.access.guards_bmc_passwords
+            else "operators' programs may read those of BMCs, because of `reveal_bmc_passwords` under [boot]"
+        )
     # Import these modules to detect an incomplete installation.
     parts = {Agent.__module__, *(name for name, _ in handler_modules())}
     facts = {

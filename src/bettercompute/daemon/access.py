@@ -29,6 +29,8 @@ _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _NO_LOGIN: Final = frozenset({"", "nologin", "false", "sync"})
 _SHELLS: Final = ("/bin/bash", "/usr/bin/bash")
 _SHELL: Final = "/bin/sh"
+# These start programs as a user that bcd does not choose.
+_AS_ANY_USER: Final = frozenset({"ssh", "host.k8s_join"})
 
 _Address: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 _Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -75,6 +77,8 @@ class AccessSettings:
     """Where tunnels may connect to."""
     deny: tuple[str, ...] = ()
     """The powers that are refused, each by its name or a prefix of it: see `protocol.powers`."""
+    guards_bmc_passwords: bool = False
+    """Whether programs with bcd's own rights are refused, as they could ask for passwords. `[boot]` decides it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,6 +103,8 @@ def check_power(settings: AccessSettings, name: str) -> None:
     for entry in settings.deny if consent is not Consent.NONE else ():
         if f"{name}.".startswith(f"{entry}."):
             raise _not_allowed(f"this host denies {name}", f"remove {entry!r} from `deny`")
+    if name in _AS_ANY_USER:
+        _guard_bmc_passwords(settings, f"{name}, which can start programs as root")
 
 
 def check_op(settings: AccessSettings, op: str) -> None:
@@ -115,6 +121,9 @@ def check_tcp(settings: AccessSettings, address: str, port: int) -> None:
     if not any(rule.allows(ip, port) for rule in settings.tcp):
         shown = f"[{ip}]:{port}" if ip.version == 6 else f"{ip}:{port}"
         raise _not_allowed(f"this host does not allow connections to {shown}", f'add "{shown}" to `tcp`')
+    ssh = parse_tcp_rule(settings.ssh)
+    if port == ssh.port and (ip.is_loopback or ip in ssh.network):
+        _guard_bmc_passwords(settings, "connections to its SSH server, which can start programs as root")
 
 
 def user_for(settings: AccessSettings, *, root: bool) -> HostUser:
@@ -125,6 +134,8 @@ def user_for(settings: AccessSettings, *, root: bool) -> HostUser:
     Raises:
         Refused: `not-allowed`, if the host's owner has not allowed root, or the configured user does not exist.
     """
+    if root or os.geteuid() != 0:
+        _guard_bmc_passwords(settings, "programs that run as root or as bcd's own user")
     if root and not settings.root:
         raise _not_allowed("this host does not allow programs to run as root", "set `root = true`")
     if os.geteuid() != 0:
@@ -133,9 +144,12 @@ def user_for(settings: AccessSettings, *, root: bool) -> HostUser:
         return _user(pwd.getpwuid(0))
     for name in (settings.user, _NOBODY) if settings.user == ORDINARY_USER else (settings.user,):
         try:
-            return _user(pwd.getpwnam(name))
+            user = _user(pwd.getpwnam(name))
         except KeyError:
             continue
+        if user.uid == 0:
+            _guard_bmc_passwords(settings, f"programs as {name!a}, who is root")
+        return user
     raise _not_allowed(f"the user {settings.user!a} does not exist on this host", "create it, or set another `user`")
 
 
@@ -182,6 +196,12 @@ def _usable_shell(shell: str) -> str:
     return next((candidate for candidate in _SHELLS if Path(candidate).exists()), _SHELL)
 
 
-def _not_allowed(why: str, cure: str) -> Refused:
-    message = f"{why}. Its owner can change that: {cure} in [access] of bcd's configuration, then reload bcd"
+def _guard_bmc_passwords(settings: AccessSettings, refused: str) -> None:
+    if settings.guards_bmc_passwords:
+        why = f"this site agent keeps the passwords of BMCs from operators, so it refuses {refused}"
+        raise _not_allowed(why, "set `reveal_bmc_passwords = true`", table="boot")
+
+
+def _not_allowed(why: str, cure: str, *, table: str = "access") -> Refused:
+    message = f"{why}. Its owner can change that: {cure} in [{table}] of bcd's configuration, then reload bcd"
     return refuse_tunnel(TunnelReason.NOT_ALLOWED, message)

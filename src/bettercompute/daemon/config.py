@@ -9,7 +9,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -246,6 +246,8 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
             ca_file=reader.path("http_proxy.ca_file"),
         ),
     )
+    if not reader.boolean("boot.reveal_bmc_passwords", default=False) and config.boot.configured:
+        config = replace(config, access=replace(config.access, guards_bmc_passwords=True))
     reader.refuse_unknown()
     if config.boot.networks and not config.boot.interface:
         raise _config_error(path, "boot.networks needs boot.interface: name the interface that hears their requests")

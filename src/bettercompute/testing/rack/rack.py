@@ -140,6 +140,8 @@ allow_networks = ["127.0.0.1/32", "::1/128"]
 [boot]
 listen = "{address}"
 cache_dir = {toml_string(str(home / "cache"))}
+# All nodes of this stack run as one user, who can read the passwords in the rack's folder anyway.
+reveal_bmc_passwords = true
 """
     agent.config_path.write_text(config, encoding="utf-8")
     return agent

@@ -1,10 +1,12 @@
 """`[boot]`, and what `bcd site` and `bcd check` say about a host that cannot be a site agent."""
 
+import os
 from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 
 from bettercompute.cli import bcd
+from bettercompute.daemon.access import check_power, check_tcp, user_for
 from bettercompute.daemon.boot_settings import BootNetwork
 from bettercompute.daemon.config import load
 from bettercompute.daemon.site import host
@@ -86,4 +88,36 @@ def test_check_names_a_missing_ipmitool_and_passes(tmp_path, monkeypatch, capsys
     path = written(tmp_path, '[boot]\ninterface = "eth1"')
     join(load(path), role="site")
     assert bcd.run(["check", "--config", str(path)]) == 0
-    assert "apt install ipmitool" in capsys.readouterr().out
+    said = capsys.readouterr().out
+    assert ("apt install ipmitool" in said, "kept from operators" in said) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("uid", "user", "act"),
+    [
+        (0, "nobody", lambda access: user_for(access, root=True)),
+        (0, "root", lambda access: user_for(access, root=False)),
+        (54321, "nobody", lambda access: user_for(access, root=False)),
+        (0, "nobody", lambda access: check_power(access, "host.k8s_join")),
+        (0, "nobody", lambda access: check_power(access, "ssh")),
+        (0, "nobody", lambda access: check_tcp(access, "::1", 22)),
+    ],
+)
+def test_no_program_gets_an_agents_rights_unless_its_host_reveals_passwords(tmp_path, monkeypatch, uid, user, act):
+    def access_with(boot):
+        return load(written(tmp_path, f'[access]\nroot = true\nuser = "{user}"\n[boot]\n{boot}')).access
+
+    monkeypatch.setattr(os, "geteuid", lambda: uid)
+    with pytest.raises(Refused, match=r"passwords of BMCs.*`reveal_bmc_passwords = true` in \[boot\]") as caught:
+        act(access_with('interface = "eth1"'))
+    assert caught.value.reason == "not-allowed"
+    act(access_with('interface = "eth1"\nreveal_bmc_passwords = true'))
+    act(access_with(""))
+
+
+def test_an_agent_that_is_root_serves_its_ordinary_user(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    access = load(written(tmp_path, '[boot]\ninterface = "eth1"')).access
+    assert user_for(access, root=False).uid != 0
+    check_power(access, "bmc.power")
+    check_tcp(access, "127.0.0.1", 8680)
