@@ -94,10 +94,13 @@ def test_bmc_shows_the_console_also_after_ctrl_c(site):
     shown = site.folder / "console.log"
     with guest_with_bmc(site, "ipmi") as (guest, _):
         watching = site.begin("console", guest)
-        site.begin("inspect", guest, "--stay")
+        inspecting = site.begin("inspect", guest, "--stay")
         guest.until(lambda: b"Linux version" in shown.read_bytes(), what="the kernel's messages")
         watching.send_signal(signal.SIGINT)
         watching.wait()
+        # A machine is not cycled while a workflow runs on it.
+        site.run("machines", "cancel", guest.name)
+        site.finish(guest, inspecting)
 
         shown.write_bytes(b"")
         site.begin("console", guest)
