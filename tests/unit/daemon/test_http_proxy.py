@@ -66,6 +66,13 @@ async def test_anything_else_gets_no_request(switch, asked, reason):
     assert ((await switch.ask(**asked))[0], switch.requests) == (reason, [])
 
 
+async def test_the_credential_is_masked_without_its_scheme_too(switch):
+    token = SECRET.split()[1]
+    switch.answer = (b"401 No\r\nx-seen: " + token, b"bad token " + token)
+    _, result = await switch.ask(allow="127.0.0.1")
+    assert (result.body, result.headers[0].value) == ("bad token ***", "***")
+
+
 async def test_a_redirect_is_returned_and_not_followed(switch):
     switch.answer = (b"307 Moved\r\nlocation: /elsewhere", b"")
     reason, result = await switch.ask(allow="127.0.0.1")

@@ -69,12 +69,14 @@ async def _exchange(context: HandlerContext) -> messages.site.SiteHttpProxyResul
     target = Target(
         scheme=scheme, host=host, port=port, authority=url.netloc, path=path, addresses=(host,), headers=headers
     )
+    # A device may repeat only the part after `Basic` or `Bearer`.
+    hidden = [part for secret in secrets.values() for part in (secret, *secret.strip().split(maxsplit=1)[1:])]
     body = b""
     try:
         async with request(
             method, target, payload.body.encode() or None, ca_file=settings.ca_file, cure=_CURE, transfer="request to"
         ) as answer:
-            mask = SecretMask(secrets.values())
+            mask = SecretMask(hidden)
             async for piece in answer.aiter_raw():
                 body += mask.feed(piece)
                 if len(body) > _BODY_BYTES_MAX:
@@ -82,11 +84,11 @@ async def _exchange(context: HandlerContext) -> messages.site.SiteHttpProxyResul
             else:
                 body += mask.finish()
     except HandlerFailed as failure:
-        raise HandlerFailed("request-failed", _masked(failure.message.encode(), [*secrets.values()])) from None
+        raise HandlerFailed("request-failed", _masked(failure.message.encode(), hidden)) from None
     return messages.site.SiteHttpProxyResult(
         status=answer.status_code,
         headers=[
-            messages.site.HttpHeader(name=name, value=_masked(value.encode(), [*secrets.values()]))
+            messages.site.HttpHeader(name=name, value=_masked(value.encode(), hidden))
             for name, value in answer.headers.multi_items()
             if name not in _WITHHELD
         ],
