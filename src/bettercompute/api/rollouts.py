@@ -181,6 +181,8 @@ class RolloutNode(BaseModel):
     """How many ramdisks a machine was given."""
     differences: list[str] = Field(default_factory=list)
     """How a machine's hardware differs from its last inspection."""
+    wipes: bool = False
+    """A machine's work has the step `wipe`. A deployment may leave that out."""
 
 
 @router.post("", status_code=201)
@@ -471,6 +473,7 @@ def _node(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
         command_id=node.command_id,
         canary=node.canary,
         tries=node.tries,
+        wipes=node.wipes,
         started_at=rfc3339(node.started_at_ms),
         ended_at=rfc3339(node.ended_at_ms),
     )

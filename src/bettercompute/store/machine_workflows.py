@@ -64,7 +64,7 @@ class Target:
     bmc: bool = False
     rented: bool = False
     wipe_level: str = ""
-    """Takes the place of the rollout's level."""
+    """Takes the place of the rollout's level, and is that level unless the machine needs another."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -149,6 +149,7 @@ class LatestWorkflow:
     disks: Sequence[str]
     """Their serials, or the WWNs of those without one."""
     differences: Sequence[str]
+    wipes: bool = False
 
 
 def new_data(
@@ -267,6 +268,7 @@ async def latest(queries: Queries, *, names: Sequence[str]) -> dict[str, LatestW
             boot_step=progress.boot_step if progress else "",
             disks=[disk["serial"] or disk["wwn"] for disk in data["target"]["disks"]],
             differences=progress.differences if progress else (),
+            wipes=bool(data["target"].get("wipe_level")),
         )
     return found
 

@@ -206,6 +206,7 @@ class NodeOfRollout:
     """The site agent, if the subject is a machine. Then the fields on sessions and locks are the agent's."""
     progress: Mapping[str, Any] = field(default_factory=dict)
     """What `machine_workflows.progress_in` reads."""
+    wipes: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

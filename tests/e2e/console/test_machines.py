@@ -60,6 +60,7 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
 
     show(page, "machines")
     expect(headline(page)).to_have_text("1 of 1 machine is deployed")
+    expect(racks.locator("i")).to_have_class(["done", "done", "none", "done", "done"])
     assert_accessible(page)
     button(page, "Wipe…").click()
     expect(dialog).to_contain_text("In use")

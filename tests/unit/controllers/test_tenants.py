@@ -8,7 +8,7 @@ import pytest
 from bettercompute.errors import Refused
 from bettercompute.services.machines import planning, registry
 from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
-from bettercompute.store import approvers, erasures, machines, nodes, tokens
+from bettercompute.store import approvers, erasures, machine_workflows, machines, nodes, rollouts, tokens
 from tests.unit.controllers.made_up_rack import MadeUpRack
 
 DEPLOYMENT = ["bmc.power", "deploy.image", "boot.cleanUp", "boot.kexec"]
@@ -202,3 +202,11 @@ async def test_a_plan_for_a_tenant_is_void_after_a_newer_inspection(rack):
     await rack.database.query("UPDATE machines SET inspected_at = inspected_at + interval '1 day'")
     await rack.do("deploy", "m1", tenant="a")
     assert ((await rack.outcome())[1], (await stored(rack)).tenant) == ("hardware-changed", "")
+
+
+@pytest.mark.parametrize("level", [None, WipeLevel.CLEAR])
+async def test_a_deployment_says_whether_it_wipes(rack, level):
+    await rack.do("deploy", "m1", tenant="a", wipe_level=level)
+    latest = (await machine_workflows.latest(rack.database, names=["m1"]))["m1"]
+    [node] = await rollouts.nodes(rack.database, rollout_id=latest.rollout_id, page_size=9)
+    assert latest.wipes == node.wipes == bool(level)

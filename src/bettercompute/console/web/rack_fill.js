@@ -5,7 +5,7 @@ import { quiet } from "./lists.js";
 import { compareNames, machines, standing } from "./machines.js";
 import { number } from "./words.js";
 
-/** @typedef {Parameters<typeof standing>[0] & {name: string, boot_step: string, message: string}} Row */
+/** @typedef {Parameters<typeof standing>[0] & {name: string, boot_step: string, message: string, wipes: boolean}} Row */
 
 const STEPS = ["prepare", "boot", "wipe", "write", "start"];
 /** The steps that a type never takes. @type {Record<string, string[]>} */
@@ -50,9 +50,9 @@ function rackOf(name) {
 function rowView(row) {
   const { name, type, state, step, message } = row;
   const reached = state === "succeeded" ? STEPS.length : state === "waiting" ? -1 : STEPS.indexOf(step);
+  const leftOut = LEFT_OUT[type] ?? (row.wipes || step === "wipe" ? [] : ["wipe"]);
   /** @param {string} each @param {number} index */
-  const cell = (each, index) =>
-    LEFT_OUT[type]?.includes(each) ? "none" : index < reached ? "done" : index === reached && state;
+  const cell = (each, index) => leftOut.includes(each) ? "none" : index < reached ? "done" : index === reached && state;
   return h(
     "a",
     { key: name, class: "steps", href: `/console/machines/${name}`, title: message || null },

@@ -91,8 +91,9 @@ class MachineWork(Work):
         """Freeze the images and each machine's disks, and make the commands that approvers must sign."""
         terms = await _terms(transaction, request, rollout_id=rollout.rollout_id)
         node_ids = await _node_ids(transaction, plan.machines)
+        level = terms.wipe_level
         pairs = [
-            (each, _workflow(each, workflow_id=new.workflow_id, node_id=node_ids.get(new.subject)))
+            (each, _workflow(each, workflow_id=new.workflow_id, node_id=node_ids.get(new.subject), wipe_level=level))
             for each, new in zip(plan.machines, workflows, strict=True)
         ]
         held: dict[str, dict[str, str]] = {}
@@ -233,7 +234,7 @@ async def _node_ids(queries: Queries, chosen: Sequence[PlannedMachine]) -> dict[
     return node_ids
 
 
-def _workflow(chosen: PlannedMachine, *, workflow_id: str, node_id: str | None) -> MachineWorkflow:
+def _workflow(chosen: PlannedMachine, *, workflow_id: str, node_id: str | None, wipe_level: str) -> MachineWorkflow:
     machine = chosen.machine
     named = [disk_choice.target_of(disk) for disk in chosen.disks]
     built_in = [] if machine.hardware is None else disk_choice.built_in(machine.hardware.disks.disks)
@@ -246,7 +247,7 @@ def _workflow(chosen: PlannedMachine, *, workflow_id: str, node_id: str | None) 
         all_disks=bool(named) and all(disk_choice.target_of(disk) in named for disk in built_in),
         bmc=bmcs.target_of(machine) is not None,
         rented=bool(machine.tenant),
-        wipe_level=chosen.wipe_level or "",
+        wipe_level=chosen.wipe_level or wipe_level,
     )
     return MachineWorkflow(
         workflow_id=workflow_id,

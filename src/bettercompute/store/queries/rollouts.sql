@@ -278,7 +278,7 @@ SELECT w.subject, w.canary, w.state, w.reason, w.message, w.command_id, w.tries,
        n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now()) AS locked,
        EXISTS (SELECT FROM workflows other WHERE other.subject = w.subject AND other.state = 'running'
                   AND other.workflow_id <> w.workflow_id) AS other_work,
-       w.agent_id, w.data ->> 'progress' AS progress
+       w.agent_id, w.data ->> 'progress' AS progress, coalesce(w.data #>> '{target,wipe_level}', '') <> '' AS wipes
   FROM workflows w
   LEFT JOIN nodes n ON n.node_id = coalesce(w.agent_id, w.subject)
   LEFT JOIN node_sessions s ON s.node_id = n.node_id
