@@ -26,7 +26,7 @@ _PAST_TENSES = {
     "rebuild": "rebuilt", "remove": "removed", "restart": "restarted", "resume": "resumed", "revoke": "revoked",
     "set": "set", "start": "started", "stop": "stopped", "unlock": "unlocked", "update": "updated",
 }  # fmt: skip
-# Actions that the verb alone would not describe. `{}` is the target's name.
+# Actions that the verb alone would not describe. `{}` is the target's name, and `{tenant}` is a detail.
 _PHRASES = {
     "booking.extend": "extended booking {}",
     "booking.repair": "repaired booking {}",
@@ -44,12 +44,18 @@ _PHRASES = {
     "instance.rescue": "switched the rescue system of instance {}",
     "instance.set": "changed instance {}",
     "machine.cancel": "cancelled the workflow of machine {}",
-    "machine.hand-over": "handed machine {} to a tenant",
-    "machine.take-back": "took machine {} back from its tenant",
+    "machine.hand-over": "handed machine {} to the tenant {tenant}",
+    "machine.take-back": "took machine {} back from the tenant {tenant}",
     "machine.write-off": "wrote off unerased disks of machine {}",
     "machine.console": "opened the serial console of machine {}",
-    "machine.power": "asked the BMC of machine {}",
     "machine.rotate": "began to change the BMC password of machine {}",
+}
+_POWER_PHRASES = {
+    "status": "asked whether machine {} is on",
+    "on": "asked to switch machine {} on",
+    "off": "asked to switch machine {} off",
+    "soft-off": "asked to shut machine {} down",
+    "cycle": "asked to switch machine {} off and on",
 }
 
 router = APIRouter(prefix="/v1/audit", tags=["audit"])
@@ -138,8 +144,10 @@ def _sentence(entry: Entry, details: dict[str, Any]) -> str:
         said = f"set {', '.join(details.get('values') or details.get('changed') or ['the spec'])} on {name}"
     elif entry.action == "request.refused":
         said = f"tried {details['request']}"
+    elif entry.action == "machine.power" and details.get("action") in _POWER_PHRASES:
+        said = _POWER_PHRASES[details["action"]].format(name)
     elif entry.action in _PHRASES:
-        said = _PHRASES[entry.action].format(name)
+        said = _PHRASES[entry.action].format(name, tenant=details.get("tenant", ""))
     elif subject == noun and verb in _PAST_TENSES:
         said = f"{_PAST_TENSES[verb]} {noun} {name}"
     else:

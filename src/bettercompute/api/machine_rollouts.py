@@ -92,6 +92,8 @@ class PlannedShape(BaseModel):
     message: str
     warning: str
     """A consequence that the request does not show."""
+    tenant: str | None = None
+    """The customer who has it now."""
 
 
 class PlannedImage(BaseModel):
@@ -203,6 +205,7 @@ async def _answer(
                 skipped=one.skipped,
                 message=one.message,
                 warning=one.warning,
+                tenant=one.machine.tenant or None,
             )
             for one in planned
         ],

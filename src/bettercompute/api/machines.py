@@ -88,6 +88,8 @@ class AddRequest(Body):
     replace_passwords: bool = False
     """Without it, a stored password stays, because it may be newer than the supplier's."""
     dry_run: bool = False
+    forget_password: bool = False
+    """Also replace passwords that a rotation has drawn. Nobody has a copy of them."""
 
 
 class AddAnswer(BaseModel):
@@ -98,6 +100,8 @@ class AddAnswer(BaseModel):
     unchanged: list[str]
     needs_inspection: list[str]
     """Updated ones that lose their inspection, because it did not see their new hardware address or serial."""
+    kept_passwords: list[str] = Field(default_factory=list)
+    """Those whose stored password stays in place of the one given, because `replace_passwords` is not set."""
 
 
 class ListedShape(BaseModel):
@@ -146,6 +150,8 @@ class MachineWorkflow(BaseModel):
     """The serials of the disks that it writes."""
     differences: list[str]
     """How the hardware differed from the inspection before."""
+    wipes: bool = False
+    """It has the step `wipe`. A deployment may leave that out."""
 
 
 class MachineShape(BaseModel):
@@ -289,6 +295,7 @@ async def add_machines(request: AddRequest, context: Context, caller: _Admin, on
             secrets=context.secrets,
             replace_passwords=request.replace_passwords,
             dry_run=request.dry_run,
+            forget_password=request.forget_password,
         )
         return AddAnswer(**asdict(added))
 

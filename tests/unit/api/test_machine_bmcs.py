@@ -200,10 +200,11 @@ async def test_a_new_password_is_kept_although_the_old_one_still_logs_in(rack):
 async def test_a_password_is_not_replaced_while_it_is_being_set(rack):
     rotation = await rack.send("rotate")
     await rack.database.query("UPDATE commands SET state = 4, dispatched_at = compute_now()")
-    assert (await rack.add({"name": "a", **LOGIN}, replace_passwords=True))["detail"].startswith("busy")
+    replacing = {"replace_passwords": True, "forget_password": True}
+    assert (await rack.add({"name": "a", **LOGIN}, **replacing))["detail"].startswith("busy")
     assert (await rack.admin.delete("/v1/machines/a")).json()["detail"].startswith("busy")
     await rack.end(rotation, reason="journal-lost")
-    await rack.add({"name": "a", **LOGIN}, replace_passwords=True)
+    await rack.add({"name": "a", **LOGIN}, **replacing)
     assert (await rack.passwords(), (await rack.show("a"))["rotation_open"]) == ({OLD: b"marked-password"}, False)
     await rack.send("rotate")
     assert (await rack.admin.delete("/v1/machines/a")).json()["detail"].startswith("password-unknown")
@@ -231,6 +232,39 @@ async def test_a_machine_is_removed_only_once_somebody_knows_its_password(rack, 
     assert list((await rack.passwords()).values()) == [b"Known-by-1"]
     assert "wrong-disk" in (await run("remove", "a", "--yes", "--write-off", "S1")).output
     assert (await run("remove", "a", "--yes")).output == "a: removed\n"
+
+
+async def test_adding_again_loses_no_rotated_password_and_clears_a_bmc(rack, bettercompute, tmp_path):
+    async def add(*arguments):
+        return (await bettercompute("machines", "add", *arguments, token="secret-admin")).output
+
+    await rack.certify_agent()
+    drawn = await rack.send("rotate")
+    await rack.end(drawn, key=rack.key, password_reference=drawn.payload["bmc"]["next_password_ref"])
+    rotated = await rack.passwords()
+    (path := tmp_path / "list.csv").write_text(f"name,mac,bmc_password\na,{A},supplied\n")
+    assert "a: the stored password is kept; --replace-passwords" in await add("--file", str(path))
+    assert "password-unknown" in await add("--file", str(path), "--replace-passwords")
+    assert (await add("a", "--bmc", ""), (await rack.machine()).bmc) == ("a: updated\n", "")
+    assert "give --mac" in await add("c", "--bmc", "")
+    assert await rack.passwords() == rotated
+    await add("--file", str(path), "--replace-passwords", "--forget-password")
+    assert await rack.passwords() == {OLD: b"supplied"}
+
+
+async def test_the_audit_log_names_the_action_and_the_tenant(rack):
+    await rack.send("off")
+    async with rack.database.transaction() as transaction:
+        for action in ("machine.hand-over", "machine.take-back"):
+            await rack.context.record(
+                transaction, actor="anna", action=action, target="machine/a", details={"tenant": "acme"}
+            )
+    entries = (await rack.admin.get("/v1/audit", params={"target": "machine/a"})).json()["items"]
+    assert {entry["text"].partition(" ")[2] for entry in entries} >= {
+        "asked to switch machine a off",
+        "handed machine a to the tenant acme",
+        "took machine a back from the tenant acme",
+    }
 
 
 async def test_a_password_in_vault_is_for_its_bmc_alone(rack, context):

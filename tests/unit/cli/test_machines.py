@@ -119,7 +119,7 @@ def test_a_password_comes_from_a_file_without_its_line_end(machines):
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (("add", "u1"), "its --mac"),
+        (("add",), "give a NAME"),
         (("add", "u1", "--file", "list.csv"), "leave NAME"),
         (("add", "--file", "-", "--column", "NIC1"), "TITLE=COLUMN"),
         (("inspect",), "name the machines"),
@@ -153,6 +153,13 @@ def test_without_the_number_nothing_is_destroyed_or_interrupted(machines, argume
     api = Api(planned("u1", serial="S1") if "wipe" in arguments else planned("u1", in_use=True))
     assert machines(api, *arguments, typed="y\n", on_terminal=True).exit_code == 1
     assert api.done == []
+
+
+@pytest.mark.parametrize("arguments", [("wipe", "u1", "--interrupt"), ("power", "u1", "cycle")])
+def test_the_question_names_the_tenant(machines, arguments):
+    api = Api(planned("u1", serial="S1", in_use=True) | {"tenant": "acme"})
+    api.get = lambda _path: api.machines[0]
+    assert "u1 (rented to acme)" in machines(api, *arguments, typed="n\n", on_terminal=True).stderr
 
 
 def test_an_idle_machine_is_inspected_unasked_and_approvers_replace_the_question(machines):

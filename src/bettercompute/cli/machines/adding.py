@@ -47,7 +47,7 @@ def add(
     ] = None,
     serial: Annotated[str | None, typer.Option(help="Its serial number. No machine with another is written.")] = None,
     bmc: Annotated[
-        str | None, typer.Option(metavar="ADDRESS", help="Its BMC: HOST for Redfish, or ipmi://HOST.")
+        str | None, typer.Option(metavar="ADDRESS", help="Its BMC: HOST for Redfish, or ipmi://HOST. '' clears it.")
     ] = None,
     bmc_user: Annotated[str | None, typer.Option(help="The account on its BMC.")] = None,
     bmc_password_file: Annotated[
@@ -59,6 +59,9 @@ def add(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the machines and store nothing.")] = False,
     api: Api = None,
     json: Json = False,
+    forget_password: Annotated[
+        bool, typer.Option("--forget-password", help="With --replace-passwords: also rotated ones, which nobody knows.")
+    ] = False,
 ) -> None:
     """Add machines, or update them. Nothing boots until `machines inspect`.
 
@@ -76,8 +79,10 @@ def add(
     own = {"name": name, "mac": mac, "serial": serial, "bmc": bmc}
     if file is not None and any(value is not None for value in own.values()):
         raise typer.BadParameter("with --file the list names the machines: leave NAME, --mac, --serial and --bmc out")
-    if file is None and (name is None or mac is None or columns):
-        raise typer.BadParameter("give a NAME and its --mac, or a list with --file; --column is for a list")
+    if file is None and (name is None or columns):
+        raise typer.BadParameter(
+            "give a NAME, and its --mac if it is new, or a list with --file; --column is for a list"
+        )
     if file == "-" == bmc_password_file:
         raise typer.BadParameter("only one of --file and --bmc-password-file can be standard input")
     shared = {"site": site, "agent": agent, "bmc_user": bmc_user, "bmc_password": read_password(bmc_password_file)}
@@ -86,17 +91,20 @@ def add(
         variable_name(key): value for key, value in _pairs(variables, option="--var", example="ip=192.0.2.7").items()
     }
     if file is None:
-        rows: list[dict[str, Any]] = [own | {"name": str(name).strip().lower(), "mac": parse_mac(str(mac))}]
+        address = None if mac is None else parse_mac(mac)
+        rows: list[dict[str, Any]] = [own | {"name": str(name).strip().lower(), "mac": address}]
     else:
         rows = _read_list(file, columns or ())
     machines = [
         _filled(shared)
         | _filled(row)
+        | ({"bmc": ""} if bmc == "" else {})
         | _filled({"labels": shared_labels | row.get("labels", {})})
         | _filled({"variables": shared_variables | row.get("variables", {})})
         for row in rows
     ]
     request = {"machines": machines, "replace_passwords": replace_passwords, "dry_run": dry_run}
+    request |= _filled({"forget_password": forget_password})
     answer = ApiClient.from_environment(api).post("/v1/machines", request)
     if json:
         output.print_json(answer)
@@ -104,6 +112,8 @@ def add(
     for outcome in ("added", "updated", "unchanged"):
         if answer[outcome]:
             output.console.print(f"{fold(answer[outcome])}: {'would be ' * dry_run}{outcome}")
+    if names := answer.get("kept_passwords"):
+        output.note(f"{fold(names)}: the stored password is kept; --replace-passwords stores the one given")
     if names := answer["needs_inspection"]:
         output.note(
             f"warning: {fold(names)}: the inspection did not see this MAC address or serial, so it "

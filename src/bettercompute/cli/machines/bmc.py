@@ -59,7 +59,8 @@ def power(
     """Show whether a machine is on, or switch it by its BMC."""
     name, client = machine.lower(), ApiClient.from_environment(api)
     if action in _WARNINGS and confirmation.should_prompt(yes=yes):
-        confirmation.confirm(_WARNINGS[action].format(name))
+        tenant = client.get(path_of("machines", name)).get("tenant")
+        confirmation.confirm(_WARNINGS[action].format(f"{name} (rented to {tenant})" if tenant else name))
     body = {"action": action.value, "accept_certificate": accept_certificate, "interrupt": interrupt}
     command = _carry_out(client, name, "power", body, detach=detach, json=json)
     contact = _contact(command)

@@ -328,6 +328,8 @@ def _confirm(action: str, chosen: Sequence[dict[str, Any]]) -> None:
     losses += [f"interrupts {node_names.fold(in_use)}"] if in_use else []
     if losses:
         sentence = f"{action} of {output.pluralize(len(chosen), 'machine')} {' and '.join(losses)}"
+        if tenants := sorted({machine["tenant"] for machine in chosen if machine.get("tenant")}):
+            sentence += f" (rented to {', '.join(tenants)})"
         confirmation.confirm_nodes(sentence, len(chosen), what="machines")
 
 

@@ -60,6 +60,7 @@ class WorkflowForm {
         { name },
       ) => name),
     );
+    this.tenants = new Map(machines.map(({ name, tenant }) => [name, tenant]));
     this.ticked = new Set(this.names.filter((name) => !this.inUse.has(name)));
   }
 
@@ -175,7 +176,7 @@ class WorkflowForm {
           if (!this.ticked.delete(name)) this.ticked.add(name);
           draw();
         };
-        const warning = planned.get(name)?.warning;
+        const warning = planned.get(name)?.warning, tenant = this.tenants.get(name);
         const disks = planned.get(name)?.disks.map(({ id, size_bytes }) => `${id} (${size(size_bytes)})`) ?? [];
         return h(
           "div",
@@ -184,7 +185,7 @@ class WorkflowForm {
             "label",
             { class: "check" },
             h("input", { type: "checkbox", checked: this.ticked.has(name), oninput }),
-            name,
+            tenant ? `${name} (rented to ${tenant})` : name,
           ),
           h("span", null, disks.join(", "), warning && h("p", { class: "alarm" }, withCode(warning))),
         );

@@ -26,9 +26,9 @@ from bettercompute.store import bmcs as stored_bmcs
 from bettercompute.store import commands, machines
 from bettercompute.store.commands import Command
 from bettercompute.store.database import Queries, Transaction
-from bettercompute.store.machines import Machine
+from bettercompute.store.machines import Machine, MachineSummary
 
-__all__ = ["Sent", "check_password_known", "console", "note_ended", "power", "rotate", "withdraw"]
+__all__ = ["Sent", "check_passwords_known", "console", "note_ended", "power", "rotate", "withdraw"]
 
 _ACTIONS: Final[Mapping[str, messages.site.PowerAction.ValueType]] = {
     "on": messages.site.POWER_ACTION_ON,
@@ -134,16 +134,15 @@ async def rotate(
     return sent
 
 
-def check_password_known(machine: Machine) -> None:
+def check_passwords_known(found: Sequence[MachineSummary], *, cure: str) -> None:
     """Refuse to delete a password that a rotation has drawn, because there is no other copy of it."""
-    references = (machine.bmc_password_ref, machine.bmc_next_password_ref)
-    if any(reference.startswith(machine_secrets.reference(_DRAWN)) for reference in references):
-        refuse_each(
-            "password-unknown",
-            {machine.name: "nobody knows the rotated password of its BMC, and the only copy would be deleted"},
-            cure="first set one that you know with `better-compute machines rotate NAME --password-file FILE`, or add "
-            "--forget-password if the BMC is dead or you have another account on it",
-        )
+    drawn = machine_secrets.reference(_DRAWN)
+    problems = {
+        machine.name: "nobody knows the rotated password of its BMC, and the only copy would be deleted"
+        for machine in found
+        if machine.bmc_password_ref.startswith(drawn) or machine.bmc_next_password_ref.startswith(drawn)
+    }
+    refuse_each("password-unknown", problems, cure=cure)
 
 
 async def note_ended(transaction: Transaction, names: Sequence[str]) -> None:

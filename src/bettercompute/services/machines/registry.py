@@ -46,6 +46,13 @@ _WIPE_OR_WRITE_OFF: Final = (
     "first run `better-compute machines wipe NAME --interrupt`; if it never boots again, destroy those disks and name "
     "each with --write-off SERIAL"
 )
+_CHOOSE_OR_FORGET: Final = (
+    "first set one that you know with `better-compute machines rotate NAME --password-file FILE`, or add "
+    "--forget-password if the BMC is dead or you have another account on it"
+)
+_KEEP_OR_FORGET: Final = (
+    "replace only the passwords of other machines, or add --forget-password if the BMC no longer takes the rotated one"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,6 +81,7 @@ class Added:
     updated: Sequence[str]
     unchanged: Sequence[str]
     needs_inspection: Sequence[str]
+    kept_passwords: Sequence[str] = ()
 
 
 async def add(
@@ -86,6 +94,7 @@ async def add(
     secrets: SecretStore | None,
     replace_passwords: bool = False,
     dry_run: bool = False,
+    forget_password: bool = False,
 ) -> Added:
     """Add or update all of the machines, or refuse them all."""
     _check_list(entries)
@@ -101,6 +110,8 @@ async def add(
     }
     if secrets is None and any(passwords.values()):
         raise refuse(Reason.CONFLICT, "this api process stores no secrets: leave the passwords out, or ask another")
+    if not forget_password:
+        bmc_commands.check_passwords_known([stored[name] for name in passwords if name in stored], cure=_KEEP_OR_FORGET)
     wanted = []
     for entry in entries:
         try:
@@ -143,6 +154,7 @@ async def add(
         updated=sorted(names & stored.keys()),
         unchanged=sorted(stored.keys() - names),
         needs_inspection=sorted(exchanged),
+        kept_passwords=sorted(entry.name for entry in entries if entry.bmc_password and entry.name not in passwords),
     )
 
 
@@ -162,7 +174,7 @@ async def remove(
             _check_not_rented([machine])
         await bmc_commands.withdraw(context, transaction, [name], asked_by=asked_by)
         if not forget_password:
-            bmc_commands.check_password_known(machine)
+            bmc_commands.check_passwords_known([machine], cure=_CHOOSE_OR_FORGET)
         await write_offs.write_off_rest(context, transaction, machine, actor=asked_by)
         await machines.delete(transaction, name=name)
         await machine_secrets.delete_referenced(transaction, [machine.bmc_password_ref, machine.bmc_next_password_ref])
@@ -187,6 +199,8 @@ def _check_list(entries: Sequence[Entry]) -> None:
 def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent], default_site: str) -> NewMachine:
     if _RAMDISK_ID.fullmatch(check_node_id(entry.name)):
         raise refuse(Reason.BAD_REQUEST, "names of this form are those of ramdisks: choose another")
+    if stored is None and entry.mac is None:
+        raise refuse(Reason.BAD_REQUEST, "it is new, so it needs its hardware address: give --mac, or correct the name")
     before = stored or NewMachine(name=entry.name, site="", mac_address="", ramdisk_id="")
     mac_address = parse_mac(before.mac_address if entry.mac is None else entry.mac)
     site = check_site(entry.site or before.site or _site_of(entry, agents) or default_site)
