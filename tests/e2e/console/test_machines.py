@@ -66,3 +66,13 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     expect(dialog).to_contain_text("In use")
     expect(dialog.get_by_role("checkbox", name="u1.rack7")).not_to_be_checked()
     expect(button(dialog, "Wipe 0 machines")).to_be_disabled()
+
+    def as_rented(route):
+        answer = route.fetch().json()
+        route.fulfill(json=answer | {"items": [one | {"tenant": "acme"} for one in answer["items"]]})
+
+    page.route("**/v1/machines?*", as_rented)
+    page.reload()
+    button(page, "Wipe…").click()
+    expect(dialog).to_contain_text("u1.rack7 (rented to acme)")
+    page.unroute_all(behavior="ignoreErrors")
