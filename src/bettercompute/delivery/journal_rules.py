@@ -26,6 +26,8 @@ CANCELLED_MAX = 10_000
 COMMAND_ID_BYTES_MAX = 64
 """The longest id of a command."""
 JOURNAL_BYTES_MAX = 256 * 1024 * 1024
+SMALL_SCRIPT_BYTES_MAX = 64 * 1024
+"""The largest `Command` with a script that is accepted on a full disk."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,6 +110,11 @@ def may_remember_cancel(command_id: str, *, cancelled: int) -> bool:
     Cancels are not signed. Without a bound a gateway could fill the journal, and the node would answer BUSY for a week.
     """
     return 0 < len(command_id.encode()) <= COMMAND_ID_BYTES_MAX and cancelled < CANCELLED_MAX
+
+
+def is_small_script(kind: str, *, size_bytes: int) -> bool:
+    """Return whether a command may use the journal's reserve: a script may be the only way to clean up a full disk."""
+    return kind in {"script.run", "script.root"} and size_bytes <= SMALL_SCRIPT_BYTES_MAX
 
 
 def has_room(*, done_unacked: int, ids: int, journal_full: bool) -> bool:

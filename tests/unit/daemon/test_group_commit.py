@@ -6,6 +6,7 @@ import asyncio
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -351,3 +352,27 @@ async def test_a_journal_that_cannot_be_opened_says_why_and_leaves_the_folder(tm
     (tmp_path / "journal.db").rmdir()
     journal = await Journal.open(tmp_path, world=system_world(), limits=SMALL)
     await journal.close()
+
+
+async def test_a_full_disk_takes_small_scripts_from_slices_of_the_ballast(
+    opened: tuple[Journal, StubbornDisk], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def script(command_id: str, size_bytes: int = 1_000) -> Write:
+        accepted = accept(command_id)
+        return replace(accepted, entry=replace(accepted.entry, kind="script.root"), command=bytes(size_bytes))
+
+    journal, _ = opened
+    monkeypatch.setattr(journal_journal, "SCRIPT_ROOM_BYTES", SMALL.ballast_bytes // 4)
+    monkeypatch.setattr(Ballast, "room_bytes", lambda _: 0)  # another program takes whatever is freed
+    for refused in (accept("no-script"), script("large", 65 * 1024)):
+        with pytest.raises(Unavailable, match="the journal has no room"):
+            await journal.write(refused)
+    for number in range(3):
+        await journal.write(script(f"small-{number}"))
+    with pytest.raises(Unavailable, match="the journal has no room"):
+        await journal.write(script("one-too-many"))
+    ballast = tmp_path / "state" / "ballast"
+    assert ballast.stat().st_size == SMALL.ballast_bytes // 4, "the rest is for results"
+    monkeypatch.setattr(Ballast, "room_bytes", lambda _: 1 << 30)
+    await health_turns(journal, accepting=True)
+    assert ballast.stat().st_size == SMALL.ballast_bytes

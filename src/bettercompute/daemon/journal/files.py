@@ -92,14 +92,11 @@ class Ballast:
 
     def held(self) -> bool:
         """Return whether the space is reserved."""
-        try:
-            return self.path.stat().st_size >= self.size_bytes
-        except OSError:
-            return False
+        return self._held_bytes() >= self.size_bytes
 
     def take(self) -> bool:
         """Reserve the space unless the disk would be nearly full then. Return whether it is reserved."""
-        if self.room_bytes() < 2 * self.size_bytes:
+        if self.room_bytes() < 2 * (self.size_bytes - self._held_bytes()):
             return False
         try:
             descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -112,6 +109,17 @@ class Ballast:
             return False
         finally:
             os.close(descriptor)
+        return True
+
+    def give(self, size_bytes: int) -> bool:
+        """Free a part of the space. Return whether it did: a quarter stays for the results of accepted commands."""
+        left_bytes = self._held_bytes() - size_bytes
+        if left_bytes < self.size_bytes // 4:
+            return False
+        try:
+            os.truncate(self.path, left_bytes)
+        except OSError:
+            return False
         return True
 
     def room_bytes(self) -> int:
@@ -129,6 +137,12 @@ class Ballast:
         except OSError:
             return False
         return True
+
+    def _held_bytes(self) -> int:
+        try:
+            return self.path.stat().st_size
+        except OSError:
+            return 0
 
 
 def reserve(path: Path, size_bytes: int) -> None:

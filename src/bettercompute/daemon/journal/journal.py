@@ -2,9 +2,9 @@
 
 All writes that arrive during a commit share the next one (490 entries/s with one writer, 36,000/s with 64). On a full
 disk or at the size limit, new commands and events are refused. The ballast, a file that reserves space, is freed for
-writes that must succeed. If that is not enough, they wait. The journal checks for room every second. The WAL is
-preallocated, so that acks and results can be written when other programs have filled the disk. See docs/delivery.md,
-"On the node".
+writes that must succeed. If that is not enough, they wait. A small script is still accepted, with a slice of the
+ballast. The journal checks for room every second. The WAL is preallocated, so that acks and results can be written when
+other programs have filled the disk. See docs/delivery.md, "On the node".
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ from bettercompute.daemon.journal.records import (
     weight_bytes,
 )
 from bettercompute.daemon.state_folder import FolderLock, prepare_folder
+from bettercompute.delivery.journal_rules import is_small_script
 from bettercompute.errors import Unavailable
+from bettercompute.session.node.effects import AcceptCommand
 from bettercompute.world import World
 
 # The limits of a group commit, so that it fits in the preallocated WAL.
@@ -45,6 +47,8 @@ RECOVERY_INTERVAL_S = 1.0
 _HYSTERESIS_BYTES = 1024 * 1024
 # With less free disk space than this, no new command is accepted, because its result would need room.
 DISK_ROOM_MIN_BYTES = 1024 * 1024
+# What a small script needs on the disk: its file, its entry and its result.
+SCRIPT_ROOM_BYTES = 512 * 1024
 
 T = TypeVar("T")
 
@@ -58,6 +62,13 @@ class _Submission:
     @property
     def refusable(self) -> bool:
         return any(isinstance(write, REFUSABLE) for write in self.writes)
+
+    @property
+    def is_small_script(self) -> bool:
+        return any(
+            isinstance(write, AcceptCommand) and is_small_script(write.entry.kind, size_bytes=len(write.command))
+            for write in self.writes
+        )
 
 
 @dataclass(slots=True)
@@ -309,14 +320,24 @@ class Journal:
         if self._ballast.room_bytes() < DISK_ROOM_MIN_BYTES:
             self._stop_accepting(JournalFullError(f"the disk of {self._database.path} is full", disk=True))
         for submission in submissions:
-            if submission.refusable and room_bytes < submission.size_bytes:
+            fits = room_bytes >= submission.size_bytes
+            if submission.refusable and not fits:
                 self._stop_accepting(JournalFullError.at_bound(self._database.path, self._database.limits))
-            if submission.refusable and not self._accepting:
+            if submission.refusable and not self._accepting and not (fits and self._make_room_for(submission)):
                 self._refuse([submission])
                 continue
             room_bytes -= submission.size_bytes
             admitted.append(submission)
         return admitted
+
+    def _make_room_for(self, submission: _Submission) -> bool:
+        """Return whether this is a small script, and the disk now has room for it.
+
+        The ballast goes in slices, because the program that has filled the disk may take whatever is freed.
+        """
+        return submission.is_small_script and (
+            self._ballast.room_bytes() >= SCRIPT_ROOM_BYTES or self._ballast.give(SCRIPT_ROOM_BYTES)
+        )
 
     def _recover(self) -> None:
         """Try the waiting writes again and reserve the ballast. If both succeed, accept new entries again."""

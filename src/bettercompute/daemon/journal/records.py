@@ -115,7 +115,8 @@ class JournalHealth:
     def without_room(cls, error: JournalFullError) -> JournalHealth:
         """Return the health of a journal after this error."""
         cure = "free space on its disk, or make it writable" if error.disk else "it empties as results are acked"
-        message = f"{error}: new commands are answered BUSY and new events dropped until there is room; {cure}"
+        refused = "new commands other than small scripts are answered BUSY"
+        message = f"{error}: {refused} and new events dropped until there is room; {cure}"
         return cls(accepting=False, condition=JOURNAL_DISK_FULL if error.disk else JOURNAL_FULL, message=message)
 
 

@@ -170,7 +170,7 @@ def _begin(state: DaemonSession, delivery: _Delivery, entry: JournalEntry | None
         state.lanes[body.lane],
         done_unacked=done_unacked,
         ids=ids,
-        journal_full=state.journal_full,
+        journal_full=state.journal_full and not journal_rules.is_small_script(body.kind, size_bytes=frame.ByteSize()),
         kept=entry is not None,
     )
     if busy_reason is not None:
