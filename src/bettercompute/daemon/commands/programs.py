@@ -40,7 +40,7 @@ import signal
 import socket
 import sys
 import termios
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -518,6 +518,7 @@ class Programs:
         inherited: tuple[int, ...] = (),
         secrets: Sequence[bytes] = (),
         heeds_cancel: bool = True,
+        copies: Sequence[Callable[[bytes], Awaitable[None]]] = (),
     ) -> ProgramOutcome:
         """Run a program until it and its descendants have ended, and return the outcome."""
         if heeds_cancel and self.cancelled.is_set():
@@ -526,7 +527,7 @@ class Programs:
         program = Program(argv=argv, environment=environment, user=user, directory=directory, inherited=inherited)
         starter = ProgramStarter(self.space, self.write)
         ending = StopPolicy(TERMINATE.signals, self.grace_s)
-        stdout, stderr = (_CapturedOutput(limit_bytes, last=keep_last) for _ in range(2))
+        stdout, stderr = (_CapturedOutput(limit_bytes, last=keep_last, copy=copy) for copy in copies or (None, None))
         async with starter.run(program, owner_id=self.command_id, ending=ending) as running:
             assert running.errors is not None, "a command's program has no terminal"
             copying = [
@@ -574,6 +575,8 @@ class Programs:
             capture.add(masked)
             if live and masked:
                 self.on_output(masked)
+            if capture.copy is not None:
+                await capture.copy(masked)
 
 
 @dataclass(slots=True)
@@ -584,6 +587,7 @@ class _CapturedOutput:
     last: bool = False
     data: bytearray = field(default_factory=bytearray)
     dropped_bytes: int = 0
+    copy: Callable[[bytes], Awaitable[None]] | None = None
 
     def add(self, piece: bytes) -> None:
         self.data += piece

@@ -88,13 +88,15 @@ class ProgramRunner(Protocol):
         inherited: tuple[int, ...] = (),
         secrets: Sequence[bytes] = (),
         heeds_cancel: bool = True,
+        copies: Sequence[Callable[[bytes], Awaitable[None]]] = (),
     ) -> ProgramOutcome:
         """Run to the end; the first `limit_bytes` of each output stream are kept, or the last with `keep_last`.
 
         With `live`, output is also streamed as the command's live output, unbounded by `limit_bytes`. Without `user`
         the program runs as the daemon's user. An empty `directory` is the user's home. `inherited` are file descriptors
         that it inherits under the same numbers. `secrets` become `***` in all captured output. Without `heeds_cancel`
-        it starts and runs on in a cancelled command.
+        it starts and runs on in a cancelled command. `copies` are two functions that get all of stdout and of stderr,
+        masked too; the program waits for them.
         """
         ...
 
