@@ -13,6 +13,7 @@ from bettercompute.cli.raw_terminal import EscapeKeys, RawTerminal, window_size
 from bettercompute.cli.tunnel_client import ClientTunnel, open_tunnel
 from bettercompute.cli.tunnel_ends import finish
 from bettercompute.cli.tunnel_streams import LocalStreams, attach
+from bettercompute.cli.user_option import USER_HELP, choose_user
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_frames import Closed
 from bettercompute.protocol.tunnel_requests import ExecRequest, TerminalSize, parse_request, request_fields
@@ -35,6 +36,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--no-input", "-n", action="store_true", help="Do not read standard input, for example in a loop that reads it."
     )
     parser.add_argument("--root", action="store_true", help="Run as root, not as the node's ordinary user.")
+    parser.add_argument("--user", "-u", metavar="NAME", help=USER_HELP)
     parser.add_argument("--why", metavar="TEXT", default="", help="The reason, for the audit log.")
     parser.add_argument(
         "--env",
@@ -59,9 +61,11 @@ def run(options: argparse.Namespace) -> int:
         size = TerminalSize(*window_size())
         local_variables = {name: environment()[name] for name in TERMINAL_VARIABLES if environment().get(name)}
         variables = {**local_variables, **variables}
+    root, user = choose_user(options.user, root=options.root)
     request = ExecRequest(
         argv=tuple(argv),
-        root=options.root,
+        root=root,
+        user=user,
         directory=options.directory,
         environment=variables,
         terminal=size,

@@ -177,6 +177,7 @@ _FORMATTERS: Final[Mapping[str, Callable[[Result], str]]] = {
     "diag.dcgm": _dcgm,
     "site.httpProxy": _http,
     "script.run": _script,
+    "script.user": _script,
     "script.root": _script,
     "driver.invoke": _driver,
     "driver.invoke.destructive": _driver,

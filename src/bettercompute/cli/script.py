@@ -38,7 +38,8 @@ from bettercompute.cli.script_output import (
     with_live_output,
 )
 from bettercompute.cli.unsent_input import UnsentInput, unsent_input
-from bettercompute.errors import BetterComputeError
+from bettercompute.cli.user_option import USER_HELP, choose_user
+from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.text import files
 
 # A command is limited to 1 MiB. Leave room for its other fields.
@@ -110,6 +111,7 @@ def script(
     json: Json = False,
     pause: options.Pause = None,
     watch: options.Watch = None,
+    user: Annotated[str | None, typer.Option("--user", "-u", metavar="NAME", help=USER_HELP)] = None,
 ) -> None:
     """Run a program or a script on nodes, and print what it wrote; identical outputs are printed once.
 
@@ -123,6 +125,10 @@ def script(
             f"script --all -- {' '.join(nodes)}`",
             code=output.EXIT_USAGE,
         )
+    try:
+        root, user = choose_user(user, root=root)
+    except Refused as refusal:
+        output.fail(refusal.message, code=output.EXIT_USAGE)
     run_options = RunOptions(
         node=[*(nodes or ()), *(node or ())],
         selector=selector,
@@ -146,13 +152,14 @@ def script(
     if run_options.is_rollout and (not_after, not_before, window) == (None,) * 3:
         run_options = replace(run_options, not_after=f"{BEGINS_WITHIN_S:g}s")
     body = request_body(run_options) | {
-        "kind": "script.root" if root else "script.run",
+        "kind": "script.root" if root else "script.user" if user else "script.run",
         "payload": _payload(
             words,
             file=file,
             input_file=given,
             variables=[*map(_variable, environment or ()), *map(_secret, secret or ())],
             directory=directory,
+            user=user,
         ),
     }
     one_node = len(body.get("nodes", ())) == 1 and not run_options.is_rollout
@@ -369,6 +376,7 @@ def _payload(
     input_file: str | None,
     variables: Sequence[dict[str, str]],
     directory: str,
+    user: str,
 ) -> dict[str, Any]:
     if file is None and not words:
         output.fail(
@@ -394,6 +402,8 @@ def _payload(
         payload["input"] = base64.b64encode(_read(input_file, option="--input", limit_bytes=left_bytes)).decode()
     if directory:
         payload["directory"] = directory
+    if user:
+        payload["user"] = user
     if variables:
         payload["variables"] = list(variables)
     return payload

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from bettercompute.cli import output
 
-KINDS: Final = frozenset({"script.run", "script.root"})
+KINDS: Final = frozenset({"script.run", "script.user", "script.root"})
 
 
 def describe(payload: Mapping[str, Any]) -> dict[str, str]:
@@ -24,6 +24,7 @@ def describe(payload: Mapping[str, Any]) -> dict[str, str]:
         for variable in payload.get("variables", [])
     ]
     parts = {
+        "user": payload.get("user", ""),
         "arguments" if script else "program": shlex.join(words),
         "script": script,
         "variables": "\n".join(variables),

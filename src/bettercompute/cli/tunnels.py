@@ -85,7 +85,7 @@ def show(tunnel_id: str, api: Api = None, json: Json = False) -> None:
             "by": tunnel["opened_by"],
             "why": tunnel["why"],
             "what": _describe_request(tunnel),
-            "user": "root" if tunnel["root"] else None,
+            "user": "root" if tunnel["root"] else tunnel["request"].get("user"),
             "directory": tunnel["request"].get("directory"),
             "variables": " ".join(tunnel["request"].get("environment", ())),
             "state": tunnel["state"],

@@ -79,6 +79,8 @@ class AccessSettings:
     """The powers that are refused, each by its name or a prefix of it: see `protocol.powers`."""
     guards_bmc_passwords: bool = False
     """Whether programs with bcd's own rights are refused, as they could ask for passwords. `[boot]` decides it."""
+    users: tuple[str, ...] = ()
+    """The further accounts that a program may ask for by name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,29 +128,32 @@ def check_tcp(settings: AccessSettings, address: str, port: int) -> None:
         _guard_bmc_passwords(settings, "connections to its SSH server, which can start programs as root")
 
 
-def user_for(settings: AccessSettings, *, root: bool) -> HostUser:
+def user_for(settings: AccessSettings, *, root: bool, name: str = "") -> HostUser:
     """Return the user that a program runs as. A bcd that is not root runs everything as itself.
 
+    `name` asks for one of `users`, and the result is that account or a refusal.
     It asks the host's user database, which may be on the network: call it in a thread.
 
     Raises:
-        Refused: `not-allowed`, if the host's owner has not allowed root, or the configured user does not exist.
+        Refused: `not-allowed`, if the host's owner has not allowed root or that user, or the user does not exist.
     """
     if root or os.geteuid() != 0:
         _guard_bmc_passwords(settings, "programs that run as root or as bcd's own user")
     if root and not settings.root:
         raise _not_allowed("this host does not allow programs to run as root", "set `root = true`")
+    if name:
+        return _listed_user(settings, name)
     if os.geteuid() != 0:
         return _current_user()
     if root:
         return _user(pwd.getpwuid(0))
-    for name in (settings.user, _NOBODY) if settings.user == ORDINARY_USER else (settings.user,):
+    for ordinary in (settings.user, _NOBODY) if settings.user == ORDINARY_USER else (settings.user,):
         try:
-            user = _user(pwd.getpwnam(name))
+            user = _user(pwd.getpwnam(ordinary))
         except KeyError:
             continue
         if user.uid == 0:
-            _guard_bmc_passwords(settings, f"programs as {name!a}, who is root")
+            _guard_bmc_passwords(settings, f"programs as {ordinary!a}, who is root")
         return user
     raise _not_allowed(f"the user {settings.user!a} does not exist on this host", "create it, or set another `user`")
 
@@ -163,6 +168,25 @@ def base_environment(user: HostUser, extra: Mapping[str, str]) -> dict[str, str]
         "LOGNAME": user.name,
         **extra,
     }
+
+
+def _listed_user(settings: AccessSettings, name: str) -> HostUser:
+    # The list comes first, so that the answer does not reveal which other accounts exist.
+    if name not in settings.users:
+        listed = ", ".join(settings.users) or "no account"
+        raise _not_allowed(f"this host lists {listed} for --user, not {name!a}", f"add {name!a} to `users`")
+    try:
+        entry = pwd.getpwnam(name)
+    except KeyError:
+        why = f"the user {name!a} does not exist on this host: create the account there, or name another with --user"
+        raise refuse_tunnel(TunnelReason.NOT_ALLOWED, why) from None
+    if entry.pw_uid == 0:
+        # Only a request for root has passed the checks of the token's login and of the approvers.
+        raise refuse_tunnel(TunnelReason.NOT_ALLOWED, f"the user {name!a} is root on this host: use --root instead")
+    if os.geteuid() not in {0, entry.pw_uid}:
+        why = f"bcd does not run as root on this host, so it cannot become {name!a}: leave out --user"
+        raise refuse_tunnel(TunnelReason.NOT_ALLOWED, why)
+    return _user(entry)
 
 
 def _user(entry: pwd.struct_passwd) -> HostUser:

@@ -26,6 +26,7 @@ from bettercompute.protocol.addresses import is_gateway_url, is_host
 from bettercompute.protocol.capabilities import DRIVER_NAME
 from bettercompute.protocol.powers import DENIABLE
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.protocol.tunnel_requests import USER_NAME
 from bettercompute.protocol.versions import release_order
 from bettercompute.text import files, quantities, spelling
 from bettercompute.text.redaction import redacted
@@ -40,8 +41,6 @@ LIST_MAX = 64
 # Linux's limit (PATH_MAX includes the NUL).
 PATH_BYTES_MAX = 4_095
 NAME_BYTES_MAX = 255
-# The names that useradd accepts, plus the dots, capitals and domains of directory services.
-_USER_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@\\-]{0,255}\$?", re.ASCII)
 
 # The range of `inventory.refresh_s`. A refresh takes about one CPU-second, so more frequent ones would load the host.
 REFRESH_MIN_S = 60
@@ -192,6 +191,11 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
                 )
             ),
             user=reader.name("access.user", default=AccessSettings().user),
+            users=reader.texts(
+                "access.users",
+                'a list of names of users, as in ["postgres"]',
+                lambda name: bool(USER_NAME.fullmatch(name)),
+            ),
             root=reader.boolean("access.root", default=False),
             ssh=reader.address("access.ssh", default=AccessSettings().ssh),
             tcp=tuple(
@@ -373,7 +377,7 @@ class _Reader:
 
     def name(self, key: str, *, default: str) -> str:
         requirement = "must be the name of a user of this host, as in nobody"
-        return self._take(key, default, requirement, lambda text: _USER_NAME.fullmatch(text) is not None)
+        return self._take(key, default, requirement, lambda text: USER_NAME.fullmatch(text) is not None)
 
     def version(self, key: str) -> str:
         return self._take(key, "", "must be a version, as in 1.4.2", lambda text: text == "" or _is_version(text))

@@ -75,6 +75,7 @@ from bettercompute.protocol.capabilities import (
     DEVICES_LIMITS,
     DOWNGRADE,
     INSTALLED_PREFIX,
+    NAMED_USER,
     SPEC_ALLOW,
 )
 from bettercompute.protocol.kinds import KINDS, encode_result
@@ -707,7 +708,11 @@ class NodeRuntime:
     def _advertised(self) -> Advertised:
         """Return what the node announces in Hello, the first message of its next session."""
         sections, spec, config = self.inventory.sections, self.spec.desired.held, self._parts.config.value
-        names = [*capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url)), SPEC_ALLOW]
+        names = [
+            *capabilities(sections, config.reboot, by_websocket=bool(config.websocket.url)),
+            SPEC_ALLOW,
+            NAMED_USER,
+        ]
         offer = self._optional.advertised()
         names += offer.capabilities
         if self._parts.ramdisk is not None:

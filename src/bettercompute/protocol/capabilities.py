@@ -29,6 +29,7 @@ NVML = "nvml"
 REBOOT = "reboot"
 TUNNEL = "tunnel"
 SCRIPT = "script"
+NAMED_USER = "named-user"
 GATEWAY_LIST = "gateway-list"
 DOWNGRADE = "downgrade"
 SPEC_ALLOW = "spec-allow"
@@ -74,6 +75,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
             Capability(TUNNEL, "a daemon that opens tunnels", "`exec`, `ssh`, `forward` and `cp`"),
             Capability(GATEWAY_LIST, "a daemon that learns the addresses of gateways", "the frame `gateways`"),
             Capability(SCRIPT, "a daemon that has the lane of scripts", "`script.*` and `driver.*`"),
+            Capability(NAMED_USER, "a daemon that knows `[access] users`", "`script.user`, and `--user` of tunnels"),
             Capability(SPEC_ALLOW, "a daemon that requires approval for destructive values of a spec", "`spec.allow`"),
             Capability(DOWNGRADE, "a daemon that requires approval for an older release", "`daemon.downgrade`"),
             Capability(

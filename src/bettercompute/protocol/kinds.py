@@ -195,8 +195,9 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 destructive_tiers=EVERY_TIER,
                 capability=capabilities.DOWNGRADE,
             ),
-            # Scripts have two kinds and one handler, because permissions, approvals and signing roots depend on the
-            # kind. That way, none of them has to read the payload to see whether a script runs as root.
+            # Scripts have three kinds and one handler, because permissions, approvals and signing roots depend on the
+            # kind. That way, none of them has to read the payload to see whether a script runs as root, and a daemon
+            # that would ignore the field `user` never runs a script that has it.
             CommandKind(
                 name="script.run",
                 lane=messages.LANE_SCRIPT,
@@ -209,6 +210,19 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 result=messages.ScriptResult,
                 timeout_ms=15 * MINUTE_MS,
                 capability=capabilities.SCRIPT,
+            ),
+            CommandKind(
+                name="script.user",
+                lane=messages.LANE_SCRIPT,
+                retry_safe=False,
+                self_terminating=False,
+                attested=True,
+                destructive=False,
+                roles=frozenset({NODE, SITE, RAMDISK}),
+                payload=messages.ScriptPayload,
+                result=messages.ScriptResult,
+                timeout_ms=15 * MINUTE_MS,
+                capability=capabilities.NAMED_USER,
             ),
             CommandKind(
                 name="script.root",

@@ -116,6 +116,9 @@ POWERS: Mapping[str, Power] = MappingProxyType(
             _command("node.reboot", "reboots the host", host_keys="`[reboot] allowed`"),
             _command("gpu.reset", "resets GPUs"),
             _command("script.run", "runs a program as the ordinary user", token=Token.LOGIN_USER, host_keys="`ops`"),
+            _command(
+                "script.user", "runs a program as a listed user", token=Token.LOGIN_USER, host_keys="`ops`, `users`"
+            ),
             _command("script.root", "runs a program as root", token=Token.LOGIN_ROOT, host_keys="`ops`, `root`"),
             _command("driver.invoke", "calls a driver's method", host_keys="`[drivers]`"),
             _command("driver.invoke.destructive", "calls a destructive method", host_keys="`[drivers]`"),

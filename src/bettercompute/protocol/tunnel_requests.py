@@ -27,6 +27,9 @@ PATH_BYTES_MAX: Final = 4_095
 ENVIRONMENT_MAX: Final = 64
 CONSOLES: Final = ("serial", "log", "vnc")
 
+# The names that useradd accepts, plus the dots, capitals and domains of directory services.
+USER_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@\\-]{0,255}\$?", re.ASCII)
+
 _ENVIRONMENT_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}", re.ASCII)
 
 
@@ -53,6 +56,8 @@ class ExecRequest:
     terminal: TerminalSize | None = None
     """The size of the program's terminal. None: its streams are pipes."""
     why: str = ""
+    user: str = ""
+    """Run as this account, which the host must list. Never together with `root`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,6 +129,8 @@ def request_fields(request: TunnelRequest) -> dict[str, Any]:
                 "directory": request.directory,
                 "environment": dict(request.environment),
             }
+            if request.user:  # left out otherwise, because an older API or daemon refuses an unknown field
+                fields["user"] = request.user
             if size is not None:
                 fields["terminal"] = {"rows": size.rows, "columns": size.columns}
         case TcpRequest(instance=""):
@@ -139,14 +146,20 @@ def request_fields(request: TunnelRequest) -> dict[str, Any]:
 
 
 def _exec(reader: _Reader) -> ExecRequest:
-    return ExecRequest(
+    request = ExecRequest(
         why=reader.text("why", characters_max=WHY_CHARS_MAX),
         argv=reader.argv("argv"),
         root=reader.take("root", False, "must be true or false", lambda _: True),
         directory=reader.text("directory", characters_max=PATH_BYTES_MAX),
         environment=reader.environment("environment"),
         terminal=reader.terminal("terminal"),
+        user=reader.take(
+            "user", "", "must be the name of an account", lambda name: not name or bool(USER_NAME.fullmatch(name))
+        ),
     )
+    if request.root and request.user:
+        raise reader.field_error("user", "must be left out with `root`: a program has one user")
+    return request
 
 
 def _tcp(reader: _Reader) -> TcpRequest:

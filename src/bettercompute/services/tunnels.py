@@ -532,6 +532,11 @@ def _check_session(node: Node, request: TunnelRequest) -> None:
             f"the daemon of node {node_id} (bcd {node.session.daemon_version}) does not support tunnels: upgrade it, "
             "or connect it by gRPC if it uses a WebSocket",
         )
+    if isinstance(request, ExecRequest) and request.user and capabilities.NAMED_USER not in node.session.capabilities:
+        raise refuse_tunnel(
+            TunnelReason.NO_TUNNELS,
+            f"the daemon of node {node_id} (bcd {node.session.daemon_version}) does not support --user: upgrade it",
+        )
     if instance_of(request) and capabilities.TUNNEL_INSTANCE_DIAL not in node.session.capabilities:
         raise refuse_tunnel(
             TunnelReason.NO_TUNNELS, f"node {node_id} runs no instances that can be reached: its daemon has no runtime"

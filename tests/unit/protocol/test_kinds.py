@@ -28,6 +28,7 @@ PUBLISHED = {
     "driver.invoke": ("script", False, False, True, False, "node site"),
     "driver.invoke.destructive": ("script", False, False, True, True, "node site"),
     "script.run": ("script", False, False, True, False, "node site ramdisk"),
+    "script.user": ("script", False, False, True, False, "node site ramdisk"),
     "script.root": ("script", False, False, True, True, "node site ramdisk"),
     "diag.dcgm": ("bulk", True, False, True, False, "node ramdisk"),
     "boot.prepareRamdisk": ("bulk", True, False, False, False, "site"),
@@ -67,8 +68,8 @@ def test_self_terminating_kinds_have_their_proofs():
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.name)
 def test_messages_are_named_after_the_kind(kind):
-    # Both kinds of script have one message, because they differ only in their user.
-    name = kind.name.replace("downgrade", "upgrade")
+    # All kinds of script have one message, because they differ only in their user.
+    name = kind.name.replace("downgrade", "upgrade").removesuffix(".user")
     words = "".join(
         word[0].upper() + word[1:] for word in name.removesuffix(".run").removesuffix(".root").split(".")[:2]
     )

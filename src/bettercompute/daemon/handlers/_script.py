@@ -1,4 +1,4 @@
-"""Runs an operator's program or script: `script.run` as the host's ordinary user, `script.root` as root.
+"""Runs an operator's program or script as the host's ordinary user, as a listed account, or as root.
 
 See docs/scripts.md.
 """
@@ -25,12 +25,13 @@ from bettercompute.session.node.authority import CommandAuthority
 from bettercompute.session.tunnels import TunnelReason
 
 ROOT_KIND: Final = "script.root"
+_USER_KIND: Final = "script.user"
 _SHELL: Final = "/bin/sh"
 _VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 
 
 class Script:
-    """The handler for `script.run` and `script.root`."""
+    """The handler for `script.run`, `script.user` and `script.root`."""
 
     def __init__(self, kind: str, *, authority: Callable[[], CommandAuthority]) -> None:
         self.kind = kind
@@ -40,7 +41,7 @@ class Script:
         """Run the program and return the serialized `ScriptResult`. A failure by exit code also carries that result."""
         payload = context.payload
         assert isinstance(payload, messages.ScriptPayload), "the kind table names the payload"
-        user = await self._user(context)
+        user = await self._user(context, payload.user)
         variables, secrets = await _variables(payload, context)
         environment = base_environment(user, variables)
         with _script_file(payload.script, context.state_dir, user) as script:
@@ -70,7 +71,7 @@ class Script:
                 raise HandlerFailed(reason, sentence) from None
         return self._encode_outcome(outcome, user)
 
-    async def _user(self, context: HandlerContext) -> HostUser:
+    async def _user(self, context: HandlerContext, name: str) -> HostUser:
         """Return the user that the program runs as, if this host and its trust bundle allow it."""
         authority, settings = self._authority(), context.config.value.access
         if not authority.command_roots:
@@ -79,9 +80,11 @@ class Script:
                 "this node runs scripts only if commands are signed, and its trust bundle names no command root: an "
                 "administrator can enable signing with `pki.command_signing`",
             )
+        if bool(name) != (self.kind == _USER_KIND):
+            raise HandlerFailed("invalid-payload", f"{_USER_KIND} needs `user`, and no other kind takes it")
         try:
             check_op(settings, "script")
-            user = await asyncio.to_thread(user_for, settings, root=self.kind == ROOT_KIND)
+            user = await asyncio.to_thread(user_for, settings, root=self.kind == ROOT_KIND, name=name)
         except Refused as refusal:
             raise HandlerFailed(refusal.reason, refusal.message) from None
         if user.uid == 0 and self.kind != ROOT_KIND and authority.approvers.keys:

@@ -28,7 +28,7 @@ STDOUT, STDERR = 0, 1
 
 async def find_user(settings: AccessSettings, request: ExecRequest, *, approvers: bool) -> HostUser:
     """Return the user of a request's program. Refuse root if destructive commands need approval."""
-    user = await asyncio.to_thread(user_for, settings, root=request.root)
+    user = await asyncio.to_thread(user_for, settings, root=request.root, name=request.user)
     if user.uid == 0 and approvers:
         raise refuse_tunnel(
             TunnelReason.APPROVAL_REQUIRED,

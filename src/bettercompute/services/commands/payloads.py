@@ -17,6 +17,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.drivers import parse_json
 from bettercompute.protocol.kinds import CommandKind
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.protocol.tunnel_requests import USER_NAME
 from bettercompute.text.quantities import parse_for_field
 from bettercompute.text.quoting import shown
 from bettercompute.text.spelling import nearest
@@ -152,6 +153,10 @@ def _check_script(kind: CommandKind, payload: messages.ProtoMessage) -> None:
         raise _invalid_payload(
             kind, f"directory {shown(payload.directory)} does not begin with /: use an absolute path"
         )
+    if kind.name == "script.user" and not USER_NAME.fullmatch(payload.user):
+        raise _invalid_payload(kind, f"user is {shown(payload.user)}: it takes the name of an account, as in postgres")
+    if kind.name != "script.user" and payload.user:
+        raise _invalid_payload(kind, "it takes no user: leave that out, or use the kind script.user")
     seen = set()
     for variable in payload.variables:
         if not _VARIABLE.fullmatch(variable.name):

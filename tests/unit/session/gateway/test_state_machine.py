@@ -589,6 +589,7 @@ def test_demands_carry_the_fence_and_the_restrictions():
         "spec.allow",
         "node.reboot",
         "script.run",
+        "script.user",
         "script.root",
         "driver.invoke",
         "driver.invoke.destructive",

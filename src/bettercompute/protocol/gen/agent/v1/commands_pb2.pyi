@@ -857,7 +857,7 @@ Global___DaemonUpgradeResult: _TypeAlias = DaemonUpgradeResult  # noqa: Y015
 
 @_typing.final
 class ScriptPayload(_message.Message):
-    """Payload of `script.run` and `script.root`: run a program or a script on the host."""
+    """Payload of `script.run`, `script.user` and `script.root`: run a program or a script on the host."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -866,6 +866,7 @@ class ScriptPayload(_message.Message):
     VARIABLES_FIELD_NUMBER: _builtins.int
     DIRECTORY_FIELD_NUMBER: _builtins.int
     INPUT_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
     script: _builtins.str
     """The text of a script. Its first line names the interpreter after `#!`; without one it is /bin/sh. Empty: `argv` names
     the program.
@@ -874,6 +875,8 @@ class ScriptPayload(_message.Message):
     """The working directory; empty: the user's home, or / where there is none."""
     input: _builtins.bytes
     """Standard input."""
+    user: _builtins.str
+    """With `script.user`, and only there: the account that it runs as, which the host must list in `[access] users`."""
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The program and its arguments, without a shell; with `script`, the script's arguments."""
@@ -890,10 +893,11 @@ class ScriptPayload(_message.Message):
         variables: _abc.Iterable[Global___ScriptVariable] | None = ...,
         directory: _builtins.str = ...,
         input: _builtins.bytes = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "directory", b"directory", "input", b"input", "script", b"script", "variables", b"variables"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "directory", b"directory", "input", b"input", "script", b"script", "user", b"user", "variables", b"variables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -931,7 +935,7 @@ Global___ScriptVariable: _TypeAlias = ScriptVariable  # noqa: Y015
 
 @_typing.final
 class ScriptResult(_message.Message):
-    """Result of `script.run` and `script.root`. A command that failed with `exit-code` has it too."""
+    """Result of the `script` kinds. A command that failed with `exit-code` has it too."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -939,10 +943,14 @@ class ScriptResult(_message.Message):
     STDOUT_FIELD_NUMBER: _builtins.int
     STDERR_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
+    ENDED_PROCESSES_FIELD_NUMBER: _builtins.int
+    ENDED_PROCESS_NAMES_FIELD_NUMBER: _builtins.int
     exit_code: _builtins.int
     """The program's exit code; 128 and the signal's number when a signal ended it."""
     user: _builtins.str
     """The user that it ran as."""
+    ended_processes: _builtins.int
+    """How many processes it left running, which were ended with it."""
     @_builtins.property
     def stdout(self) -> Global___ScriptOutput:
         """What it wrote to standard output."""
@@ -951,6 +959,10 @@ class ScriptResult(_message.Message):
     def stderr(self) -> Global___ScriptOutput:
         """What it wrote to standard error."""
 
+    @_builtins.property
+    def ended_process_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Their distinct names, at most 8."""
+
     def __init__(
         self,
         *,
@@ -958,10 +970,12 @@ class ScriptResult(_message.Message):
         stdout: Global___ScriptOutput | None = ...,
         stderr: Global___ScriptOutput | None = ...,
         user: _builtins.str = ...,
+        ended_processes: _builtins.int = ...,
+        ended_process_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stderr", b"stderr", "stdout", b"stdout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exit_code", b"exit_code", "stderr", b"stderr", "stdout", b"stdout", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended_process_names", b"ended_process_names", "ended_processes", b"ended_processes", "exit_code", b"exit_code", "stderr", b"stderr", "stdout", b"stdout", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,25 @@
+"""The option `--user` of the commands that run programs on nodes."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.protocol.tunnel_requests import USER_NAME
+from bettercompute.text.quoting import shown
+
+__all__ = ["USER_HELP", "choose_user"]
+
+USER_HELP: Final = "Run as this account, which the node must list in `users` of its access table."
+
+
+def choose_user(name: str | None, *, root: bool) -> tuple[bool, str]:
+    """Return the `root` and `user` of a request. `--user root` means `--root`. Refuses with BAD_REQUEST."""
+    if name is None or name == "root":
+        return root or name == "root", ""
+    # This includes the empty name: `--user "$UNSET"` must not run as somebody else.
+    if not USER_NAME.fullmatch(name):
+        raise refuse(Reason.BAD_REQUEST, f"--user {shown(name)}: write the name of an account, as in postgres")
+    if root:
+        raise refuse(Reason.BAD_REQUEST, f"--root and --user {name} name two users: leave out one of them")
+    return False, name
