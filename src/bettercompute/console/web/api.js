@@ -1,5 +1,6 @@
 // @ts-check
 /** The way to the API: a session that this browser keeps, and what the views have read last. */
+import { Freshness } from "./freshness.js";
 
 /** @typedef {{name: string, role: string, login: string, labels: Record<string, string> | null, session_id: string | null, expires_at: string | null, node_link: string}} Me */
 
@@ -7,7 +8,9 @@ export const SESSION_KEY = "better-compute.session";
 const READ_TIMEOUT_MS = 10_000;
 // A rollout over 20,000 nodes takes a while to begin.
 const WRITE_TIMEOUT_MS = 60_000;
-const RETRY_MS = 2_000;
+export const RETRY_MS = 2_000;
+// What is read less often than this is not meant to be live.
+const FOLLOWED_MS = 5_000;
 
 /** Dispatches `change` when an answer came, `acted` when this page has changed something, and `ended` when the session is not valid. */
 export const news = new EventTarget();
@@ -29,10 +32,19 @@ export class Failure extends Error {
     super(message);
     this.status = status;
   }
+
+  /** Whether the API has considered the request and said no, so that asking again would not help. */
+  get isRefusal() {
+    return this.status >= 400 && this.status < 500 && ![408, 429].includes(this.status);
+  }
 }
 
-/** @param {string} path @param {{method?: string, body?: any, token?: string, key?: string}} [options] @returns {Promise<any>} */
-export async function ask(path, { method = "GET", body, token = session.token, key } = {}) {
+/** For acts. What a view shows comes from `read` or a `Feed`, which know how old it is.
+ * `onAge` is told how old the answer says it is.
+ * @param {string} path
+ * @param {{method?: string, body?: any, token?: string, key?: string, onAge?: (age_ms: number) => void}} [options]
+ * @returns {Promise<any>} */
+export async function ask(path, { method = "GET", body, token = session.token, key, onAge } = {}) {
   /** @type {Record<string, string>} */ const headers = { authorization: `Bearer ${token}` };
   if (body !== undefined) headers["content-type"] = "application/json";
   if (key) headers["idempotency-key"] = key;
@@ -44,10 +56,11 @@ export async function ask(path, { method = "GET", body, token = session.token, k
       body: body === undefined ? undefined : JSON.stringify(body),
       signal: AbortSignal.timeout(method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
     });
+    onAge?.(1_000 * Number(answer.headers.get("age")));
+    if (answer.ok) return answer.status === 204 ? null : await answer.json();
   } catch {
     throw new Failure("The control plane did not answer. Try again.", 0);
   }
-  if (answer.ok) return answer.status === 204 ? null : await answer.json();
   const problem = await answer.json().catch(() => ({}));
   if (answer.status === 401 && token === session.token) {
     session.token = "";
@@ -56,7 +69,7 @@ export async function ask(path, { method = "GET", body, token = session.token, k
   throw new Failure(problem.detail ?? `The control plane answered with HTTP ${answer.status}.`, answer.status);
 }
 
-/** @typedef {{value: any, failure: Failure | null, asked_ms: number, heard_ms: number, used_ms: number, asking: boolean}} Reading */
+/** @typedef {{value: any, failure: Failure | null, asked_ms: number, used_ms: number, asking: boolean, freshness: Freshness}} Reading */
 /** @type {Map<string, Reading>} */
 const readings = new Map();
 const UNUSED_MS = 60_000;
@@ -69,10 +82,13 @@ export function read(path, every_ms = 4_000) {
   let reading = readings.get(path);
   if (!reading) {
     for (const [other, { used_ms }] of readings) if (now - used_ms > UNUSED_MS) readings.delete(other);
-    reading = { value: undefined, failure: null, asked_ms: -Infinity, heard_ms: 0, used_ms: now, asking: false };
+    const freshness = new Freshness();
+    reading = { value: undefined, failure: null, asked_ms: -Infinity, used_ms: now, asking: false, freshness };
     readings.set(path, reading);
   }
   reading.used_ms = now;
+  reading.freshness.isFollowed = every_ms <= FOLLOWED_MS;
+  reading.freshness.show();
   const isDue = now - reading.asked_ms >= (reading.failure ? RETRY_MS : every_ms);
   if (isDue && !reading.asking && session.token && !document.hidden) refresh(path, reading);
   return reading;
@@ -82,13 +98,17 @@ export function read(path, every_ms = 4_000) {
 async function refresh(path, reading) {
   reading.asking = true;
   reading.asked_ms = Date.now();
+  reading.freshness.asked();
   try {
     reading.value = await ask(path);
-    [reading.failure, reading.heard_ms] = [null, Date.now()];
+    reading.failure = null;
+    reading.freshness.answered();
   } catch (failure) {
     reading.failure = /** @type {Failure} */ (failure);
     // What is gone, or no longer within the token's scope, must not stay on the page.
     if ([403, 404].includes(reading.failure.status)) reading.value = undefined;
+    if (reading.failure.isRefusal && reading.value === undefined) reading.freshness.answered();
+    else reading.freshness.failed(reading.failure);
   }
   reading.asking = false;
   news.dispatchEvent(new Event("change"));

@@ -14,6 +14,7 @@ import { PROVIDER } from "./instance_create.js";
 import { facts, mark, missing, nodeLink, opened, quiet, table, time, withCode } from "./lists.js";
 import { dryRun, losses } from "./preview.js";
 import { counted, during, iso, listed, number, size, timeZone, when } from "./words.js";
+import { parseWall } from "./zone.js";
 
 /** A booking as `GET /v1/bookings/ID` answers it. @typedef {Record<string, any>} Booking */
 
@@ -133,7 +134,7 @@ function extendDialog(booking) {
   const body = () => ({ ends_at: iso(moment(values.until) ?? end_ms) });
   /** @param {number} by_ms */
   const add = (by_ms) => () => {
-    values.until = localMoment((Date.parse(values.until) || end_ms) + by_ms);
+    values.until = localMoment((parseWall(values.until) || end_ms) + by_ms);
     draw();
   };
   formDialog(`Extend ${named(booking)}`, {

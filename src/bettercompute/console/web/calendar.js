@@ -7,7 +7,8 @@ import { h } from "./dom.js";
 import { address, asked, draw } from "./frame.js";
 import { instances } from "./instances.js";
 import { mark } from "./lists.js";
-import { clock, counted, during, number, timeZone, weekday } from "./words.js";
+import { clock, counted, during, number, timeOfDay, timeZone, weekday } from "./words.js";
+import { wall } from "./zone.js";
 
 /** @typedef {import("./bookings.js").Hold} Hold */
 /** @typedef {import("./calendar_times.js").Period} Period */
@@ -127,10 +128,10 @@ function head({ period, free, total }, ticks, now) {
   );
   /** @param {number} at */
   function label(at) {
-    const date = new Date(at);
-    if (span === "day" && at !== midnight(at)) return date.toTimeString().slice(0, 5);
-    if (span !== "month") return `${weekday(at).slice(0, 3)} ${date.getDate()}`;
-    return String(date.getDate());
+    const date = wall(at).getUTCDate();
+    if (span === "day" && at !== midnight(at)) return timeOfDay(at);
+    if (span !== "month") return `${weekday(at).slice(0, 3)} ${date}`;
+    return String(date);
   }
   /** @param {any} event */
   function onpointermove({ currentTarget, clientX }) {
@@ -149,7 +150,7 @@ function head({ period, free, total }, ticks, now) {
         h(
           "span",
           {
-            class: span === "month" && new Date(at).getDay() % 6 === 0 && "weekend",
+            class: span === "month" && wall(at).getUTCDay() % 6 === 0 && "weekend",
             style: across(period, at, ticks[index + 1] ?? until),
           },
           label(at),

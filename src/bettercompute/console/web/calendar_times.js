@@ -1,5 +1,6 @@
 // @ts-check
 /** The arithmetic of the calendar: its period, its axis, and how many GPUs are free when. Times are Unix ms. */
+import { fromWall, offset_ms, wall } from "./zone.js";
 
 /** @typedef {{span: string, from: number, until: number}} Period */
 /** `lanes`: the ids of the GPUs that are shown. `closed`: those that take no booking from now on.
@@ -14,29 +15,28 @@ export const SPANS = {
 };
 
 /** The same time of another day, also across a change of the clocks. @param {number} at @param {number} days */
-export const daysAfter = (at, days) => new Date(at).setDate(new Date(at).getDate() + days);
+export const daysAfter = (at, days) => fromWall(+wall(at) + days * DAY_MS);
 
 /** @param {number} at */
-export const midnight = (at) => new Date(at).setHours(0, 0, 0, 0);
+export const midnight = (at) => fromWall(wall(at).setUTCHours(0, 0, 0, 0));
 
 /** The period that begins shortly before a moment. @param {string} span @param {number} at */
 export const periodAround = (span, at) =>
-  periodFrom(span, span === "day" ? new Date(at).setMinutes(0, 0, 0) - 2 * HOUR_MS : midnight(at));
+  periodFrom(span, span === "day" ? at - +wall(at) % HOUR_MS - 2 * HOUR_MS : midnight(at));
 
 /** @param {string} span @param {number} from @returns {Period} */
 export const periodFrom = (span, from) => ({ span, from, until: daysAfter(from, SPANS[span].days) });
 
 /** The nearest step of the local clock. @param {number} at @param {number} step_ms */
 export function snapped(at, step_ms) {
-  const offset_ms = new Date(at).getTimezoneOffset() * MINUTE_MS;
-  return Math.round((at - offset_ms) / step_ms) * step_ms + offset_ms;
+  return Math.round(+wall(at) / step_ms) * step_ms - offset_ms(at);
 }
 
 /** Where the axis has a line: at each midnight, or in a day at every second hour. @param {Period} period */
 export function ticksOf({ span, from, until }) {
   const ticks = [];
   for (let at = midnight(from); at < until; at = span === "day" ? at + HOUR_MS : midnight(daysAfter(at, 1))) {
-    if (at >= from && (span !== "day" || new Date(at).getHours() % 2 === 0)) ticks.push(at);
+    if (at >= from && (span !== "day" || wall(at).getUTCHours() % 2 === 0)) ticks.push(at);
   }
   return ticks;
 }

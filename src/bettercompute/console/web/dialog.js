@@ -70,7 +70,7 @@ export function formDialog(title, form) {
 /** Return the function that draws a form. @param {Form} form @param {() => unknown} close */
 export function formView({ button, content, submit, isReady = () => true, command }, close) {
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
-  let error = "", isBusy = false, showsCommand = false;
+  let error = "", isBusy = false, showsCommand = false, isDraft = false;
   /** @param {Event} event */
   async function onsubmit(event) {
     event.preventDefault();
@@ -87,6 +87,12 @@ export function formView({ button, content, submit, isReady = () => true, comman
     reread();
   }
   /** @param {any} event */
+  function oninput({ target }) {
+    if (isDraft || !target.matches("textarea, input:not([type=checkbox])")) return;
+    isDraft = true;
+    draw();
+  }
+  /** @param {any} event */
   function copyCommand({ target }) {
     showsCommand = true;
     draw();
@@ -96,7 +102,7 @@ export function formView({ button, content, submit, isReady = () => true, comman
   return () =>
     h(
       "form",
-      { onsubmit },
+      { onsubmit, oninput, "data-draft": isDraft },
       content(),
       showsCommand && command && h("div", { key: "command", mounted }, commandView(command)),
       error && h("p", { key: "error", role: "alert", mounted }, withCode(error)),

@@ -2,14 +2,14 @@
 /** The fleet: how it stands in one sentence, what went away together, the map, and a table of every node. */
 import { read } from "./api.js";
 import { h } from "./dom.js";
-import { AWAY, fleet } from "./fleet.js";
+import { AWAY, fleet, isAiling } from "./fleet.js";
 import { fleetTable } from "./fleet_table.js";
 import { act, asked, draw, go, want } from "./frame.js";
 import { eventLog } from "./history_pages.js";
 import { mark, quiet, section, top } from "./lists.js";
 import { at, group, layout, paint } from "./map.js";
 import { meets, parse } from "./selector.js";
-import { clock, counted, number, utc } from "./words.js";
+import { clock, counted, listed, number, utc } from "./words.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
 
@@ -19,8 +19,10 @@ const KEPT_TEXTS = "better-compute.texts";
 let pointed = "";
 
 /** What is found by the text, counted once for each change.
- * @type {{key: string, found: FleetNode[], away: FleetNode[], together: ReturnType<typeof together>}} */
-let view = { key: "", found: [], away: [], together: [] };
+ * @type {{key: string, found: FleetNode[], away: FleetNode[], ailing: FleetNode[], unknown: string[], together: ReturnType<typeof together>}} */
+let view = { key: "", found: [], away: [], ailing: [], unknown: [], together: [] };
+
+const isNode = (/** @type {string} */ name) => fleet.nodes.has(name);
 
 const by = () => (asked("by") || "site,rack").split(",").slice(0, 2).concat("rack").slice(0, 2);
 
@@ -28,10 +30,11 @@ const by = () => (asked("by") || "site,rack").split(",").slice(0, 2).concat("rac
 function look(text) {
   const key = `${fleet.version} ${by()} ${text}`;
   if (key === view.key) return view;
-  const wanted = parse(text), all = [...fleet.nodes.values()];
+  const wanted = parse(text, isNode), all = [...fleet.nodes.values()];
   const found = text.trim() ? all.filter((node) => meets(node, wanted)) : all;
   const away = found.filter((node) => AWAY.has(node.state)).sort((a, b) => b.since_ms - a.since_ms);
-  return view = { key, found, away, together: together(away, found) };
+  const unknown = [...wanted.names ?? []].filter((name) => !isNode(name));
+  return view = { key, found, away, ailing: found.filter(isAiling), unknown, together: together(away, found) };
 }
 
 /** Blocks of which at least half went away, at most three. @param {FleetNode[]} away @param {FleetNode[]} all */
@@ -47,7 +50,7 @@ function together(away, all) {
 }
 
 export function fleetPage() {
-  const text = asked("find"), { found, away, together: groups } = look(text);
+  const text = asked("find"), { found, away, ailing, unknown, together: groups } = look(text);
   if (!fleet.isRead) return h("h1", null, "…");
   const hasMap = fleet.nodes.size >= MAP_FROM;
   return [
@@ -56,7 +59,9 @@ export function fleetPage() {
       box(text),
       act("Add a node", { needs: "operator", whole: true }, () => go("/console/join")),
     ),
-    away.length ? h("ul", { class: "trouble" }, groups.map(groupLine), restLine(text, away, groups)) : null,
+    unknown.length > 0 && quiet(`Not in the fleet: ${listed(unknown)}`),
+    away.length + ailing.length > 0 &&
+    h("ul", { class: "trouble" }, groups.map(groupLine), restLine(text, away, groups), conditionLine(text, ailing)),
     hasMap ? mapView(text) : null,
     fleet.nodes.size
       ? fleetTable(text, found)
@@ -142,6 +147,25 @@ function restLine(text, away, groups) {
   );
 }
 
+/** @param {string} text @param {FleetNode[]} ailing */
+function conditionLine(text, ailing) {
+  if (!ailing.length) return null;
+  const types = [...Map.groupBy(ailing.flatMap((node) => node.conditions ?? []), (type) => type)]
+    .sort((a, b) => b[1].length - a[1].length).map(([type, all]) => `${type} ${number(all.length)}`);
+  const find = /\bcondition\b/.test(text) ? text : [text.trim(), "condition"].filter(Boolean).join(",");
+  return h(
+    "li",
+    null,
+    mark("warning"),
+    h(
+      "a",
+      { href: `/console/?find=${encodeURIComponent(find)}` },
+      `${counted(ailing.length, "node")} with a condition`,
+    ),
+    h("span", null, listed(types, 3)),
+  );
+}
+
 /** @type {import("./map.js").Layout | null} */ let drawn = null;
 let painted = "";
 
@@ -162,12 +186,18 @@ function mapView(text) {
       "aria-label": `the nodes of the table, by ${by().join(" and ")}`,
       onmousemove: (/** @type {MouseEvent} */ event) => {
         const hit = drawn && at(drawn, event.offsetX, event.offsetY);
-        point(!hit ? "" : hit.node ? `${hit.node.id}, ${hit.node.state}` : hit.block.name);
+        point(
+          !hit
+            ? ""
+            : hit.node
+            ? [hit.node.id, hit.node.state, ...hit.node.conditions ?? []].join(", ")
+            : hit.block.name,
+        );
       },
       onmouseleave: () => point(""),
       onclick: (/** @type {MouseEvent} */ event) => {
         const hit = drawn && at(drawn, event.offsetX, event.offsetY);
-        if (hit?.node && AWAY.has(hit.node.state)) go(`/console/nodes/${hit.node.id}`);
+        if (hit?.node && (AWAY.has(hit.node.state) || isAiling(hit.node))) go(`/console/nodes/${hit.node.id}`);
         else if (hit) want({ find: hit.block.find });
       },
     }),
@@ -183,7 +213,7 @@ function paintMap(text) {
   const key = `${fleet.version} ${by()} ${text} ${innerWidth} ${innerHeight} ${dark} ${devicePixelRatio}`;
   if (key === painted && canvas.style.height) return;
   painted = key;
-  const wanted = parse(text);
+  const wanted = parse(text, isNode);
   drawn = layout([...fleet.nodes.values()], by(), canvas.clientWidth, innerHeight * MAP_SHARE);
   paint(canvas, drawn, text.trim() ? (node) => meets(node, wanted) : null);
 }

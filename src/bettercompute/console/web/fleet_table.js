@@ -1,20 +1,22 @@
 // @ts-check
 /** The table of the fleet: its order, its columns and the selection. */
 import { h } from "./dom.js";
-import { AWAY, flagged, fleet, LOCKED } from "./fleet.js";
-import { act, asked, draw } from "./frame.js";
-import { marked, time } from "./lists.js";
+import { AWAY, flagged, fleet, isAiling, LOCKED } from "./fleet.js";
+import { act, asked, draw, go } from "./frame.js";
+import { mark, marked, query, time } from "./lists.js";
 import { LongTable } from "./long_table.js";
+import { listText } from "./name_lists.js";
 import { labelDialog, lockDialog, terminalLink, unlockDialog } from "./node_acts.js";
 import { runDialog } from "./run_dialog.js";
 import { held } from "./selector.js";
-import { counted, number } from "./words.js";
+import { counted, listed, number } from "./words.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
 
 /** @type {Set<string>} */ const picked = new Set();
 /** The labels that most nodes have. @type {string[]} */ let common = [];
 let countedVersion = -1;
+/** Where a range begins. */ let lastPicked = "";
 
 /** @param {FleetNode} node */
 const away = (node) => Number(AWAY.has(node.state));
@@ -22,7 +24,9 @@ const away = (node) => Number(AWAY.has(node.state));
 const table = new LongTable({
   label: "nodes",
   items: fleet.nodes,
-  usual: (a, b) => away(b) - away(a) || away(a) && b.since_ms - a.since_ms || (a.id < b.id ? -1 : 1),
+  usual: (a, b) =>
+    away(b) - away(a) || away(a) && b.since_ms - a.since_ms || Number(isAiling(b)) - Number(isAiling(a)) ||
+    (a.id < b.id ? -1 : 1),
   sortText: (node, column) =>
     column === "node" ? node.id : column === "since" ? String(node.since_ms) : cell(node, column),
   pick,
@@ -90,6 +94,13 @@ export function fleetTable(text, found) {
   return table.view(heads, (node) => cells(node, names), ({ id }) => picked.has(id) ? "picked" : null);
 }
 
+/** Go to the fleet with exactly these nodes found and selected. @param {string[]} ids */
+export function showSelection(ids) {
+  picked.clear();
+  for (const id of ids) picked.add(id);
+  go(query("/console/", { find: listText(ids) }));
+}
+
 /** No act reaches a node that the box hides. @param {FleetNode[]} found */
 function acts(found) {
   const ids = found.map(({ id }) => id).filter((id) => picked.has(id));
@@ -127,7 +138,7 @@ function cells(node, names) {
         type: "checkbox",
         "aria-label": `select ${node.id}`,
         checked: picked.has(node.id),
-        onclick: () => pick(node.id),
+        onclick: (/** @type {MouseEvent} */ event) => pick(node.id, event.shiftKey),
       }),
     ),
     h("td", null, h("a", { href: `/console/nodes/${node.id}` }, node.id)),
@@ -136,6 +147,7 @@ function cells(node, names) {
       { class: !AWAY.has(node.state) && "quiet" },
       marked(node.state),
       flagged(node),
+      isAiling(node) && h("span", { class: "note" }, mark("warning"), listed(node.conditions ?? [], 1)),
     ),
     h("td", null, time(node.since_ms)),
     names.map((name) => h("td", { class: "quiet" }, cell(node, name))),
@@ -143,8 +155,14 @@ function cells(node, names) {
   ];
 }
 
-/** @param {string} id */
-function pick(id) {
-  if (!picked.delete(id)) picked.add(id);
+/** Select a node, or drop it. With `isRange`, all from the one before go the same way. @param {string} id */
+function pick(id, isRange = false) {
+  const isPicked = !picked.has(id), ends = [lastPicked, id].map((one) => table.order.indexOf(one));
+  const ids = isRange && !ends.includes(-1) ? table.order.slice(Math.min(...ends), Math.max(...ends) + 1) : [id];
+  for (const one of ids) {
+    if (isPicked) picked.add(one);
+    else picked.delete(one);
+  }
+  lastPicked = id;
   draw();
 }

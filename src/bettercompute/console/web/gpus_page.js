@@ -34,7 +34,8 @@ function look() {
 
 /** @param {string} key @param {Set<string>} outlined nodes that are shown whatever the address asks */
 function count(key, outlined) {
-  const { requirements, words } = parse(asked("find")), time = period(), now = Date.now();
+  const { requirements, words, names } = parse(asked("find"), (name) => hosts.items.has(name));
+  const time = period(), now = Date.now();
   const own = requirements.filter(({ key }) => OWN_KEYS.includes(key));
   const ofNode = requirements.filter((one) => !own.includes(one));
   /** @param {string} id @param {Parameters<typeof meets>[1]} wanted */
@@ -61,7 +62,7 @@ function count(key, outlined) {
       const gpus = host?.gpus.filter(({ model }) => isShown || !asked("model") || model === asked("model")) ?? [];
       const lanes = gpus.map((one) => one.device_id);
       if (host && !(gpus.length && (host.enabled || all.length))) return [];
-      if (!isShown && !isNode(node_id, { requirements: ofNode, words: [] })) return [];
+      if (!isShown && !isNode(node_id, { requirements: ofNode, words: [], names })) return [];
       const left = words.filter((word) =>
         !isNode(node_id, { requirements: [], words: [word] }) &&
         !gpus.some((one) => one.model.toLowerCase().includes(word))

@@ -1,5 +1,6 @@
 // @ts-check
 /** Values from what people type. Each reader throws an error that says how to write it. */
+import { parseWall, wall } from "./zone.js";
 
 /** @type {Record<string, number>} */
 const UNITS_MS = { s: 1_000, m: 60_000, min: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 };
@@ -45,12 +46,12 @@ export function whole(text = "") {
 /** The value of a `datetime-local` field in Unix ms; undefined for an empty one. @param {string} [text] */
 export function moment(text = "") {
   if (!text) return undefined;
-  if (!/^\d{4}-/.test(text) || Number.isNaN(Date.parse(text))) throw new Error(`"${text}" is no time: check its year.`);
-  return Date.parse(text);
+  if (!/^\d{4}-/.test(text) || Number.isNaN(parseWall(text))) throw new Error(`"${text}" is no time: check its year.`);
+  return parseWall(text);
 }
 
 /** The reverse of `moment`, to the minute. @param {number} at */
-export const localMoment = (at) => new Date(at - new Date(at).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
+export const localMoment = (at) => wall(at).toISOString().slice(0, 16);
 
 /** A text as the API takes bytes. @param {string} text */
 export const base64 = (text) =>

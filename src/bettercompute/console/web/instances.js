@@ -1,8 +1,9 @@
 // @ts-check
 /** The instances and their hosts as this page holds them: read whole once, then their changes, while a view shows them. */
 import { ask, news } from "./api.js";
-import { EVERY_MS, fleet, staleness_s } from "./fleet.js";
+import { EVERY_MS, fleet } from "./fleet.js";
 import { customer, draw, frame } from "./frame.js";
+import { Freshness } from "./freshness.js";
 import { query } from "./lists.js";
 import { counted } from "./words.js";
 
@@ -14,8 +15,8 @@ import { counted } from "./words.js";
 
 /** The states that need somebody's attention. */
 export const BROKEN = new Set(["failed", "lost"]);
-// A view is drawn at least once a second.
-const UNSEEN_MS = 3_000;
+// One slow read must not blind the page just after an incident.
+const PAUSE_MS_MAX = 5_000;
 // After a long pause, deleted rows may have left the database, and no change would name them.
 const TAG_LASTS_MS = 3_600_000;
 
@@ -27,15 +28,12 @@ export class Feed {
   /** @type {import("./api.js").Failure | null} */ failure = null;
   #read;
   #pausePerRead;
-  #pause_ms = 0;
-  /** When the last pause ended, or ends. */
+  #freshness = new Freshness();
+  /** When to read next. */
   #due_ms = 0;
   #tag = "";
   #scope = "";
-  #asked_ms = 0;
-  #heard_ms = 0;
-  #shown_ms = 0;
-  #watched_ms = 0;
+  #isHurried = false;
   #isReading = false;
 
   /** @param {(since: string) => Promise<{tag: string, whole: boolean, gone: string[], changed: [string, Item][]}>} read
@@ -48,51 +46,45 @@ export class Feed {
 
   /** Read at the next drawing. */
   hurry() {
-    this.#asked_ms = 0;
+    this.#isHurried = true;
   }
 
   /** A view calls this whenever it is drawn. A hidden tab asks nothing. */
   watch() {
-    const now = Date.now();
-    if (now - this.#watched_ms > UNSEEN_MS) this.#shown_ms = now;
-    this.#watched_ms = now;
-    const isDue = now - this.#asked_ms >= Math.max(EVERY_MS, this.#pause_ms);
+    this.#freshness.show();
+    const isDue = this.#isHurried || Date.now() >= this.#due_ms;
     if (isDue && !this.#isReading && !document.hidden) this.#refresh();
     return this;
   }
 
   async #refresh() {
     const began_ms = Date.now();
-    [this.#isReading, this.#asked_ms, this.#pause_ms] = [true, began_ms, 0];
+    [this.#isReading, this.#isHurried, this.#due_ms] = [true, false, began_ms + EVERY_MS];
+    this.#freshness.asked();
     // No change tells of a node that has entered or left the token's scope.
     const scope = frame.me?.labels ? [...fleet.nodes.keys()].join() : "";
-    if (scope !== this.#scope || Date.now() - this.#heard_ms > TAG_LASTS_MS) this.#tag = "";
+    if (scope !== this.#scope || began_ms - this.#freshness.heard_ms > TAG_LASTS_MS) this.#tag = "";
     try {
       const { tag, whole, gone, changed } = await this.#read(this.#tag);
       if (whole) this.items.clear();
       for (const [id, item] of changed) this.items.set(id, item);
       for (const id of gone) this.items.delete(id);
       if (whole || gone.length || changed.length) this.version++;
-      [this.#tag, this.#scope, this.#heard_ms, this.failure] = [tag, scope, Date.now(), null];
-      this.#pause_ms = this.#pausePerRead * (Date.now() - began_ms);
-      this.#due_ms = Date.now() + this.#pause_ms;
+      [this.#tag, this.#scope, this.failure] = [tag, scope, null];
+      this.#freshness.answered();
+      const pause_ms = Math.min(PAUSE_MS_MAX, this.#pausePerRead * (Date.now() - began_ms));
+      this.#due_ms = Math.max(this.#due_ms, Date.now() + pause_ms);
     } catch (failure) {
       // The control plane may come back with a restored database.
       [this.#tag, this.failure] = ["", /** @type {import("./api.js").Failure} */ (failure)];
+      this.#freshness.failed(this.failure);
     }
     this.#isReading = false;
     draw();
   }
 
   get isRead() {
-    return this.#heard_ms > 0;
-  }
-
-  /** How old this is, in seconds. 0: the connection is good, or no view shows it. */
-  get age_s() {
-    const isShown = Date.now() - this.#watched_ms <= UNSEEN_MS, isFirstRead = !this.isRead && !this.failure;
-    const awaited_ms = Math.max(this.#shown_ms, this.#due_ms);
-    return isShown && !isFirstRead ? staleness_s(this.#heard_ms, awaited_ms) : 0;
+    return this.#freshness.heard_ms > 0;
   }
 }
 

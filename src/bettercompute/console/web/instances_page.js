@@ -27,7 +27,8 @@ let view = { key: "", found: [], chosen: null, hosts: [], idle: 0, broken: 0, un
 function look(text) {
   const key = `${instances.version} ${hosts.version} ${fleet.version} ${text}`;
   if (key === view.key) return view;
-  const { requirements, words } = parse(text);
+  const taken = new Set(text ? [...instances.items.values()].map(({ name }) => name) : []);
+  const { requirements, words, names } = parse(text, (name) => taken.has(name) || hosts.items.has(name));
   const own = requirements.filter(({ key }) => OWN_KEYS.includes(key));
   const ofHost = { requirements: requirements.filter((one) => !own.includes(one)), words: [] };
   /** @type {Map<string, boolean>} */ const known = new Map();
@@ -40,7 +41,7 @@ function look(text) {
   }
   /** @param {Instance} one */
   const isWanted = (one) =>
-    own.every(({ key, values, negated }) => {
+    (!names || names.has(one.name) || names.has(one.node_id)) && own.every(({ key, values, negated }) => {
       const value = /** @type {any} */ (one)[key];
       return (values ? values.includes(value) : value !== "") !== negated;
     }) && words.every((word) =>
@@ -51,7 +52,7 @@ function look(text) {
   return view = {
     key,
     found,
-    chosen: own.length || words.length ? new Set(found) : null,
+    chosen: own.length || words.length || names ? new Set(found) : null,
     hosts: [...hosts.items.values()].filter((host) => isHost(host) && isWantedHost(host.node_id)),
     idle: found.filter(({ state }) => state !== "running").length,
     broken: found.filter(({ state }) => BROKEN.has(state)).length,

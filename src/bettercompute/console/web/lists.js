@@ -3,10 +3,9 @@
 import { read } from "./api.js";
 import { h } from "./dom.js";
 import { address, asked, draw, want } from "./frame.js";
-import { clock, dayAndTime, number, utc } from "./words.js";
+import { clock, inZone, number, utc } from "./words.js";
 
 const NAMES_MAX = 20;
-const MOMENT = /\d{4}-\d\d-\d\dT[\d:.]+Z/g;
 
 /** @param {any} headline @param {...any} controls */
 export const top = (headline, ...controls) =>
@@ -33,16 +32,15 @@ export const quiet = (...words) => h("p", { class: "quiet" }, words);
 
 /** The API writes commands between backticks, and times in UTC. @param {string} text */
 export const withCode = (text) =>
-  text.split("`").map((part, index) =>
-    index % 2 ? h("code", null, part) : part.replace(MOMENT, (at) => Date.parse(at) ? dayAndTime(at) : at)
-  );
+  text.split("`").map((part, index) => index % 2 ? h("code", null, part) : inZone(part));
 
 /** What stands in for an answer that has not come. @param {{failure: Error | null}} reading */
 export const missing = ({ failure }) =>
   failure ? quiet(withCode(failure.message)) : h("p", { class: "quiet", "aria-busy": "true" }, "…");
 
 /** @param {number | string | null} moment */
-export const time = (moment) => moment ? h("time", { title: utc(moment) }, clock(moment)) : null;
+export const time = (moment, { seconds = false } = {}) =>
+  moment ? h("time", { title: utc(moment) }, clock(moment, { seconds })) : null;
 
 /** @param {string} text */
 export const pre = (text) => h("pre", { tabindex: 0 }, text);
@@ -129,13 +127,13 @@ export const table = (items, key, columns) =>
 
 /** Things that happened. @param {any[]} items @param {(item: any) => {key: any, at: string, line: any}} entry */
 export const log = (items, entry) =>
-  h("ol", null, items.map(entry).map(({ key, at, line }) => h("li", { key }, time(at), line)));
+  h("ol", null, items.map(entry).map(({ key, at, line }) => h("li", { key }, time(at, { seconds: true }), line)));
 
 /** The entries of a timeline. @param {any[]} entries */
 export const timelineLog = (entries) =>
   log(entries, ({ at, source, type, text, details }) => {
     const key = `${at} ${source} ${type}`;
-    return { key, at, line: opened(key, text, () => json({ type, ...details })) };
+    return { key, at, line: opened(key, inZone(text), () => json({ type, ...details })) };
   });
 
 /** A path with a query; empty values are left out. @param {string} path @param {Record<string, string>} values */

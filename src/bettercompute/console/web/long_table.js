@@ -1,7 +1,7 @@
 // @ts-check
 /** A table of any length: its order, its heads and the keys. Only visible rows are drawn. */
 import { h } from "./dom.js";
-import { draw } from "./frame.js";
+import { asked, draw, want } from "./frame.js";
 
 const ROW_PX = 32, ROWS_BEYOND = 10;
 const compare = new Intl.Collator("en", { numeric: true }).compare;
@@ -13,13 +13,20 @@ let shown = null;
 export class LongTable {
   /** The ids in the table. @type {string[]} */ order = [];
   /** The id of the row that the keys are at. */ current = "";
-  /** @type {{key: string, falling: boolean} | null} */ #sorted = null;
+  /** @type {Element | null} */ #element = null;
+  /** How far it was scrolled, for the way back from another view. */ #top_px = 0;
   /** What `order` was made from. */ #arranged = { wish: "", version: -1, isHeld: false };
 
   /** `usual`: the order until a head is pressed. `pick`: what the key x does.
    * @param {{label: string, items: Map<string, Item>, usual: (a: Item, b: Item) => number, sortText: (item: Item, column: string) => string, pick?: (id: string) => void}} kind */
   constructor(kind) {
     this.kind = kind;
+  }
+
+  /** The address says `sort=site`, or `sort=-site` for a falling order. */
+  get #sorted() {
+    const key = asked("sort").replace(/^-/, "");
+    return key ? { key, falling: key !== asked("sort") } : null;
   }
 
   /** While somebody works in the table, its rows keep their places and new ones go to the end.
@@ -29,6 +36,7 @@ export class LongTable {
     isUsed ||= document.querySelector(".table:hover, .table tbody:focus-within") !== null;
     const isHeld = isUsed && wish === before.wish;
     if (wish === before.wish && version === before.version && (isHeld || !before.isHeld)) return;
+    if (wish !== before.wish && !this.#element?.isConnected) this.#top_px = 0;
     this.#arranged = { wish, version, isHeld };
     this.order = isHeld
       ? [...new Set([...this.order.filter((id) => this.kind.items.has(id)), ...found.map(({ id }) => id)])]
@@ -39,7 +47,10 @@ export class LongTable {
   #inOrder(found) {
     if (!this.#sorted) return found.toSorted(this.kind.usual);
     const { key, falling } = this.#sorted;
-    return found.map((item) => ({ item, text: this.kind.sortText(item, key) }))
+    // The collator would take "1,024" for two numbers. The address may name a column that there is not.
+    const sortText = (/** @type {Item} */ item) =>
+      String(this.kind.sortText(item, key) ?? "").replaceAll(/(?<=\d),(?=\d{3}\b)/g, "");
+    return found.map((item) => ({ item, text: sortText(item) }))
       .sort((a, b) => (falling ? -1 : 1) * compare(a.text, b.text) || (a.item.id < b.item.id ? -1 : 1))
       .map(({ item }) => item);
   }
@@ -47,10 +58,7 @@ export class LongTable {
   /** A head that sorts by its column. @param {string} name */
   head(name) {
     const sorted = this.#sorted?.key === name ? this.#sorted : null;
-    const onclick = () => {
-      this.#sorted = sorted?.falling ? null : { key: name, falling: sorted !== null };
-      draw();
-    };
+    const onclick = () => want({ sort: !sorted ? name : sorted.falling ? "" : `-${name}` });
     const [direction, arrow] = !sorted ? [null, ""] : sorted.falling ? ["descending", " ↓"] : ["ascending", " ↑"];
     return h("th", { "aria-sort": direction }, h("button", { type: "button", class: "head", onclick }, name + arrow));
   }
@@ -59,7 +67,14 @@ export class LongTable {
   view(heads, cells, classOf = () => null) {
     shown = this;
     const { order } = this, drawn = Math.ceil(innerHeight / ROW_PX) + 2 * ROWS_BEYOND;
-    const scrolled = Math.floor((document.querySelector(".table")?.scrollTop ?? 0) / ROW_PX);
+    if (this.#element?.isConnected) this.#top_px = this.#element.scrollTop;
+    const scrolled = Math.floor(this.#top_px / ROW_PX);
+    const mounted = (/** @type {Element} */ element) => {
+      this.#element = element;
+      const top = this.#top_px;
+      // Once it is in the page.
+      queueMicrotask(() => element.scrollTo({ top }));
+    };
     const first = Math.max(0, Math.min(scrolled - ROWS_BEYOND, order.length - drawn));
     const space = (/** @type {string} */ key, /** @type {number} */ rows) =>
       h("tr", { key, class: "space", "aria-hidden": "true" }, h("td", { height: rows * ROW_PX }));
@@ -72,7 +87,7 @@ export class LongTable {
     );
     return h(
       "div",
-      { key: "table", class: "table", onscroll: draw },
+      { key: "table", class: "table", onscroll: draw, mounted },
       h(
         "table",
         { role: "grid", "aria-label": this.kind.label, "aria-rowcount": order.length + 1 },

@@ -38,10 +38,10 @@ export function machinesPage() {
 
 /** @param {string} text */
 function find(text) {
-  const { requirements, words } = parse(text);
+  const { requirements, words, names } = parse(text, (name) => machines.items.has(name));
   return [...machines.items.values()].filter((one) => {
     const asNode = { ...one, since_ms: 0, role: "", address: one.mac, flags: 0 };
-    return meets(asNode, { requirements, words: [] }) &&
+    return meets(asNode, { requirements, words: [], names }) &&
       words.every((word) =>
         meets(asNode, { requirements: [], words: [word] }) ||
         [one.mac, one.serial.toLowerCase(), one.state, one.image, one.tenant?.toLowerCase() ?? ""].some((fact) =>

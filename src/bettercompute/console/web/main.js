@@ -1,32 +1,33 @@
 // @ts-check
 /** The frame around the views: where we are, whether the connection is good, and who is signed in. */
-import { ask, news, read, reread, session, SESSION_KEY } from "./api.js";
+import { ask, news, read, reread, RETRY_MS, session, SESSION_KEY } from "./api.js";
 import { approvalsPage } from "./approvals_page.js";
-import { holds } from "./bookings.js";
 import { calendarKeys } from "./calendar.js";
 import { closeDialog, dialogView, openDialog } from "./dialog.js";
 import { h, render } from "./dom.js";
-import { fleet, staleness_s } from "./fleet.js";
+import { guardDrafts } from "./drafts.js";
+import { fleet } from "./fleet.js";
 import { fleetPage } from "./fleet_page.js";
 import { customer, draw, frame, go, refusal } from "./frame.js";
+import { takeFreshness } from "./freshness.js";
 import { gpusPage } from "./gpus_page.js";
 import { healthPage } from "./health_page.js";
 import { auditPage, eventsPage } from "./history_pages.js";
 import { instancePage, readInstance } from "./instance_page.js";
-import { hosts, instances } from "./instances.js";
 import { instancesPage } from "./instances_page.js";
 import { joinPage } from "./join_page.js";
 import { facts, quiet, top } from "./lists.js";
 import { tableKeys } from "./long_table.js";
 import { machinePage } from "./machine_page.js";
-import { hasSiteAgent, machines } from "./machines.js";
+import { hasSiteAgent } from "./machines.js";
 import { machinesPage } from "./machines_page.js";
 import { nodePage } from "./node_page.js";
 import { runPage } from "./run_page.js";
 import { runsPage } from "./runs_page.js";
 import { settingsPage } from "./settings_page.js";
 import { signIn, signInView, signOut, takeTokenFromAddress } from "./sign_in.js";
-import { clock, labelled } from "./words.js";
+import { clock, labelled, timeZone } from "./words.js";
+import { zone } from "./zone.js";
 
 /** `whole`: closed to a token with a label scope. `provider`: closed to a customer's token.
  * `below`: it is not in the bar, but belongs to this view.
@@ -58,12 +59,19 @@ const KEYS = {
   "↑ ↓ Page Home End": "move in the table or the calendar",
   "← →": "move in the picture of the hosts, or among a node's bookings",
   Enter: "open the node, the instance, the booking or the machine",
-  x: "select the node",
+  x: "select the node; Shift and a click select a range",
   Esc: "leave the box, or close a dialog",
 };
 const WARN_MS = 600_000, BOOKED_EVERY_MS = 30_000;
+// Data that are older are not called live, even if every request is answered.
+const LIVE_S = 10;
+const UTC_KEY = "better-compute.utc";
 
 let hasEnded = false, isDrawing = false, firstRelease = "", firstName = "";
+/** Why it is not known yet whether the session is valid, or "". Null: it is known. @type {string | null} */
+let resuming = null;
+/** How far the page was scrolled at an address, for the way back. @type {Map<string, number>} */
+const places = new Map();
 
 function paint() {
   isDrawing = false;
@@ -71,8 +79,17 @@ function paint() {
   const [, , here = "", id = ""] = location.pathname.toLowerCase().split("/");
   const { me } = frame, view = VIEWS.get(id ? `${here}/ID` : here) ?? UNKNOWN;
   firstRelease ||= fleet.release;
-  const content = !me ? signInView(start) : refusal(view) ? [top(view.name), quiet(refusal(view))] : view.page(id);
-  const instance = me && view.page === instancePage ? readInstance(id) : null, age_s = oldest(instance);
+  const content = me
+    ? refusal(view) ? [top(view.name), quiet(refusal(view))] : view.page(id)
+    : resuming === null
+    ? signInView(start)
+    : resumingView(resuming);
+  const instance = me && view.page === instancePage ? readInstance(id) : null;
+  const bar = me && links(view.below ?? here),
+    over = hasEnded ? h("div", { class: "over" }, signInView(start)) : dialogView();
+  if (me && !customer()) fleet.freshness.show();
+  // After everything that reads.
+  const freshness = takeFreshness();
   document.title = `${view.name || instance?.value?.name || id} · better-compute`;
   render(
     document.body,
@@ -80,20 +97,33 @@ function paint() {
       "header",
       null,
       h("a", { class: "brand", href: "/console/" }, "better-compute"),
-      h("nav", { "aria-label": "views" }, me && links(view.below ?? here)),
+      h("nav", { "aria-label": "views" }, bar),
       !isSecureContext && h("span", { class: "alarm" }, "not encrypted"),
       fleet.release !== firstRelease &&
         h("button", { onclick: () => location.reload() }, `Reload for version ${fleet.release}`),
-      me && [connection(age_s), ending(me), who(me)],
+      me && [connection(freshness), ending(me), zoneSwitch(), who(me)],
     ),
     h(
       "main",
-      { key: `${here}/${id}`, class: me && age_s > 0 && "old", inert: hasEnded },
+      { key: `${here}/${id}`, class: freshness.isLate && "old", inert: hasEnded, onscroll: keepPlace },
       content,
     ),
-    hasEnded ? h("div", { class: "over" }, signInView(start)) : dialogView(),
+    over,
   );
 }
+
+/** @param {string} problem */
+const resumingView = (problem) =>
+  problem
+    ? [
+      top("The control plane does not answer"),
+      quiet(problem),
+      quiet("This page keeps trying, and you stay signed in."),
+    ]
+    : top("…");
+
+/** @param {any} event */
+const keepPlace = ({ target }) => places.set(location.href, target.scrollTop);
 
 /** @param {string} current */
 const links = (current) =>
@@ -108,21 +138,25 @@ function isInUse(path) {
   return customer() ? read("/v1/bookings?all=true&limit=1", BOOKED_EVERY_MS).value?.items.length : fleet.hasGpus;
 }
 
-/** How old the oldest data on the page are, in seconds, or 0 while they are live.
- * @param {import("./api.js").Reading | null} instance */
-function oldest(instance) {
-  const own_s = instance?.failure && instance.value ? staleness_s(instance.heard_ms, 0) : 0;
-  return Math.max(customer() ? 0 : fleet.age_s, instances.age_s, hosts.age_s, holds.age_s, machines.age_s, own_s);
-}
-
-/** @param {number} age_s */
-function connection(age_s) {
-  const trouble = hasEnded ? "signed out" : age_s && `no connection: this is ${age_s} s old`;
+/** @param {ReturnType<typeof takeFreshness>} freshness */
+function connection({ isLate, isHeard, age_s, problem }) {
+  const age = isHeard ? `this is ${age_s} s old` : `waiting for ${age_s} s`;
+  const trouble = hasEnded ? "signed out" : isLate && `no connection: ${age}`;
   return h(
     "span",
-    { role: "status", class: trouble ? "alarm" : "quiet" },
-    trouble || (fleet.isRead || customer() ? "live" : "…"),
+    { role: "status", class: trouble ? "alarm" : "quiet", title: problem || null },
+    trouble || (!fleet.isRead && !customer() ? "…" : age_s > LIVE_S ? age : "live"),
   );
+}
+
+function zoneSwitch() {
+  const onclick = () => {
+    zone.isUtc = !zone.isUtc;
+    localStorage.setItem(UTC_KEY, String(zone.isUtc));
+    draw();
+  };
+  const title = `All times are in this zone. Switch to ${zone.isUtc ? "the browser's" : "UTC"}.`;
+  return h("button", { type: "button", class: "head", title, onclick }, timeZone());
 }
 
 /** @param {import("./api.js").Me} me */
@@ -159,6 +193,27 @@ async function start() {
   reread();
 }
 
+/** Who the kept session belongs to, or null if it has ended. Only a refusal says that, so anything else is tried again.
+ * @returns {Promise<import("./api.js").Me | null>} */
+async function resume() {
+  let me = null;
+  resuming = "";
+  draw();
+  while (session.token && !me) {
+    try {
+      me = await ask("/v1/me");
+    } catch (error) {
+      const failure = /** @type {import("./api.js").Failure} */ (error);
+      if (failure.isRefusal) break;
+      resuming = failure.status ? failure.message : "There is no connection to it.";
+      draw();
+      await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+    }
+  }
+  resuming = null;
+  return me;
+}
+
 function end() {
   hasEnded = frame.me !== null;
   draw();
@@ -192,7 +247,13 @@ document.addEventListener("keydown", (event) => {
     openDialog("Keys", () => facts(KEYS));
   } else moveKeys(event);
 });
-addEventListener("popstate", closeDialog);
+addEventListener("popstate", () => {
+  const place = places.get(location.href) ?? 0;
+  closeDialog();
+  // After the drawing.
+  queueMicrotask(() => document.querySelector("main")?.scrollTo(0, place));
+});
+guardDrafts();
 addEventListener("resize", draw);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
 news.addEventListener("change", drawSoon);
@@ -200,7 +261,7 @@ news.addEventListener("ended", end);
 // Tabs share the session, so signing in or out in one does it in all.
 addEventListener("storage", async ({ key, newValue }) => {
   if (key !== SESSION_KEY) return;
-  const me = newValue && await ask("/v1/me").catch(() => null);
+  const me = newValue && await resume();
   if (!me) return end();
   frame.me = me;
   start();
@@ -209,8 +270,9 @@ fleet.addEventListener("change", drawSoon);
 // Ages grow without any news.
 setInterval(() => document.hidden || draw(), 1_000);
 
+zone.isUtc = localStorage.getItem(UTC_KEY) === "true";
 const given = takeTokenFromAddress();
-if (session.token) frame.me = await ask("/v1/me").catch(() => null);
+frame.me = await resume();
 if (!frame.me && given) await signIn(given);
 firstName = frame.me?.name ?? "";
 draw();

@@ -1,7 +1,7 @@
 // @ts-check
 /** The map: a row for each site, and in it a block for each rack, all of one size. A node that is well is part of its
- * block. Only nodes that are away, or found, are drawn. */
-import { AWAY } from "./fleet.js";
+ * block. Only nodes that are away, have a condition, or are found, are drawn. */
+import { AWAY, isAiling } from "./fleet.js";
 import { held } from "./selector.js";
 import { number } from "./words.js";
 
@@ -91,7 +91,7 @@ export function paint(canvas, { bands, size, height }, found) {
   for (const band of bands) {
     context.textAlign = "left";
     context.font = "600 13px Inter, system-ui, sans-serif";
-    write(band.name, "text", 0, band.y + 13);
+    write(fitting(context, band.name, LEFT - GAP), "text", 0, band.y + 13);
     context.font = "13px Inter, system-ui, sans-serif";
     write(number(band.count), "quiet", 0, band.y + 30);
     context.font = "11px Inter, system-ui, sans-serif";
@@ -104,12 +104,20 @@ export function paint(canvas, { bands, size, height }, found) {
       context.fill();
       paintNodes(context, block, size, found, colour);
       context.globalAlpha = 1;
-      if (size >= NAMED_FROM) write(short(block.name), "quiet", block.x + size / 2, block.y + size + 12);
+      if (size >= NAMED_FROM) {
+        write(fitting(context, block.name, size + GAP / 2), "quiet", block.x + size / 2, block.y + size + 12);
+      }
     }
   }
 }
 
-const short = (/** @type {string} */ name) => name.length > 7 ? `${name.slice(0, 6)}…` : name;
+/** As much of a name as fits. Its end stays, as neighbours differ there.
+ * @param {Pick<CanvasRenderingContext2D, "measureText">} context @param {string} name @param {number} width */
+export function fitting(context, name, width) {
+  let text = name;
+  for (let cut = 1; cut < name.length && context.measureText(text).width > width; cut++) text = `…${name.slice(cut)}`;
+  return text;
+}
 
 /** @param {CanvasRenderingContext2D} context @param {Block} block @param {number} size
  * @param {((node: FleetNode) => boolean) | null} found @param {(name: string) => string} colour */
@@ -118,9 +126,9 @@ function paintNodes(context, block, size, found, colour) {
   const side = Math.max(cell - (cell > 4 ? 0.8 : 0), CELL_MIN);
   block.nodes.forEach((node, index) => {
     const away = AWAY.has(node.state), match = found?.(node) ?? false;
-    if (!away && !match) return;
+    if (!away && !match && !isAiling(node)) return;
     context.globalAlpha = found && !match ? 0.25 : 1;
-    context.fillStyle = colour(away ? node.state : "match");
+    context.fillStyle = colour(away ? node.state : isAiling(node) ? "disconnected" : "match");
     context.fillRect(
       block.x + Math.min((index % columns) * cell, size - side),
       block.y + Math.min(Math.floor(index / columns) * cell, size - side),

@@ -1,6 +1,8 @@
 // @ts-check
 /** Which nodes a text means: requirements as every `--selector` takes them, and words to look for in names, addresses
  * and labels. `web-7` means the node, not a label of that name. */
+import { flagWords, isAiling } from "./fleet.js";
+import { listedNames } from "./name_lists.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
 /** @typedef {{key: string, values: string[] | null, negated: boolean}} Requirement */
@@ -11,9 +13,13 @@ const ABSENT = new RegExp(`^!\\s*(${KEY})$`);
 const COMPARED = new RegExp(`^(${KEY})\\s*(!=|==?)\\s*(${VALUE})$`);
 const LISTED = new RegExp(`^(${KEY})\\s+(in|notin)\\s*\\(([^()]*)\\)$`);
 const FIELDS = ["site", "state", "role"];
+/** These words narrow a list of names, and are no part of it. */
+const MARKS = ["condition", "locked", "revoked", "quarantined"];
 
-/** @param {string} text @returns {{requirements: Requirement[], words: string[]}} */
-export function parse(text) {
+/** `names`: the words were a list of names, of which any may match. That needs `isName`.
+ * @param {string} text @param {(name: string) => boolean} [isName]
+ * @returns {{requirements: Requirement[], words: string[], names?: Set<string> | null}} */
+export function parse(text, isName) {
   /** @type {Requirement[]} */ const requirements = [];
   /** @type {string[]} */ const words = [];
   /** @param {string} part @returns {boolean} whether it was a requirement */
@@ -22,13 +28,14 @@ export function parse(text) {
     if (found) requirements.push(found);
     return found !== null;
   };
-  // A comma within parentheses separates values.
-  for (const part of text.split(/,(?![^(]*\))/).map((one) => one.trim()).filter(Boolean)) {
+  // A comma within parentheses or brackets separates values.
+  for (const part of text.split(/,(?![^(]*\))(?![\d,-]*\])/).map((one) => one.trim()).filter(Boolean)) {
     if (take(part)) continue;
     // In a search box, people also join terms by spaces.
     for (const word of part.split(/\s+/)) if (!take(word)) words.push(word.toLowerCase());
   }
-  return { requirements, words };
+  const names = isName && listedNames(words.filter((word) => !MARKS.includes(word)), isName);
+  return { requirements, words: words.filter((word) => !names || MARKS.includes(word)), names };
 }
 
 /** @param {string} text @returns {Requirement | null} */
@@ -49,12 +56,16 @@ export function held(node, key) {
 }
 
 /** @param {FleetNode} node @param {ReturnType<typeof parse>} wanted */
-export function meets(node, { requirements, words }) {
+export function meets(node, { requirements, words, names }) {
+  if (names && !names.has(node.id)) return false;
   return requirements.every(({ key, values, negated }) => {
     const value = held(node, key);
     return (value !== undefined && (values === null || values.includes(value))) !== negated;
   }) && words.every((word) =>
     node.id.includes(word) || node.site.includes(word) || node.address.startsWith(word) ||
+    node.peer_address?.startsWith(word) || node.hostname?.toLowerCase().includes(word) ||
+    flagWords(node).includes(word) ||
+    word === "condition" && isAiling(node) || node.conditions?.some((type) => type.toLowerCase().startsWith(word)) ||
     Object.entries(node.labels).some(([key, value]) => key.toLowerCase() === word || value.toLowerCase().includes(word))
   );
 }

@@ -3,6 +3,7 @@
 import { ask, read } from "./api.js";
 import { attempt, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
+import { keptDrafts } from "./drafts.js";
 import { act, draw, refusal } from "./frame.js";
 import { parsed } from "./inputs.js";
 import { facts, missing, quiet, section, table, time } from "./lists.js";
@@ -12,6 +13,7 @@ import { facts, missing, quiet, section, table, time } from "./lists.js";
 const OPERATOR = { needs: "operator" };
 /** By node. A draft outlives a look at other views. @type {Map<string, Draft>} */
 const drafts = new Map();
+keptDrafts.add(() => [...drafts.values()].some(({ text, spec }) => text !== written(spec)));
 
 /** `access` goes last: its long keys would push the operator's sections out of sight. @param {any} spec */
 function written(spec) {

@@ -1,10 +1,12 @@
 // @ts-check
 /** Numbers, times and states in words. */
+import { wall, zone } from "./zone.js";
 
 const DAY_MS = 86_400_000;
 const NUMBER = new Intl.NumberFormat("en");
-const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
-const WEEKDAY = new Intl.DateTimeFormat("en-GB", { weekday: "long" });
+const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", timeZone: "UTC" });
+const WEEKDAY = new Intl.DateTimeFormat("en-GB", { weekday: "long", timeZone: "UTC" });
+const BROWSER_ZONE = new Intl.DateTimeFormat().resolvedOptions().timeZone.replaceAll("_", " ");
 
 /** @param {number} count */
 export const number = (count) => NUMBER.format(count);
@@ -25,37 +27,41 @@ export const listed = (names, most = 4) =>
 /** @param {Record<string, string> | null} labels */
 export const labelled = (labels) => Object.entries(labels ?? {}).map((pair) => pair.join("=")).join(", ");
 
-/** The local time, with the day unless it is today. Far off, only the date. @param {number | string} moment */
-export function clock(moment) {
-  const at = new Date(moment), now = new Date(), time = at.toTimeString().slice(0, 5);
-  if (at.toDateString() === now.toDateString()) return time;
-  const isFar = at.getFullYear() !== now.getFullYear() && Math.abs(at.getTime() - now.getTime()) > 31 * DAY_MS;
-  return `${DAY.format(at)} ${isFar ? at.getFullYear() : time}`;
+/** "14:00", or "14:00:59". @param {number | string} moment */
+export const timeOfDay = (moment, { seconds = false } = {}) => wall(moment).toISOString().slice(-13, seconds ? -5 : -8);
+
+/** @param {number | string} moment */
+const isToday = (moment) => Math.floor(+wall(moment) / DAY_MS) === Math.floor(+wall(Date.now()) / DAY_MS);
+
+/** The time, with the day unless it is today. Far off, only the date, unless seconds are wanted.
+ * @param {number | string} moment */
+export function clock(moment, { seconds = false } = {}) {
+  const at = wall(moment), now = wall(Date.now()), time = timeOfDay(moment, { seconds });
+  if (isToday(moment)) return time;
+  const isFar = at.getUTCFullYear() !== now.getUTCFullYear() && Math.abs(+at - +now) > 31 * DAY_MS;
+  return [DAY.format(at), isFar && at.getUTCFullYear(), (seconds || !isFar) && time].filter(Boolean).join(" ");
 }
 
 /** "31 Dec". @param {number} moment */
-export const day = (moment) => DAY.format(moment);
+export const day = (moment) => DAY.format(wall(moment));
 
 /** @param {number} moment */
-export const weekday = (moment) => WEEKDAY.format(moment);
+export const weekday = (moment) => WEEKDAY.format(wall(moment));
 
 /** "today at 14:00", "on Thursday 14:00", or further off with the date. @param {number} moment */
 export function when(moment) {
-  const at = new Date(moment), ahead_ms = moment - Date.now();
-  if (at.toDateString() === new Date().toDateString()) return `today at ${clock(moment)}`;
-  return `on ${ahead_ms > 0 && ahead_ms < 6 * DAY_MS ? weekday(moment) : dated(moment)} ${
-    at.toTimeString().slice(0, 5)
-  }`;
+  const ahead_ms = moment - Date.now();
+  if (isToday(moment)) return `today at ${clock(moment)}`;
+  return `on ${ahead_ms > 0 && ahead_ms < 6 * DAY_MS ? weekday(moment) : dated(moment)} ${timeOfDay(moment)}`;
 }
 
 /** "Thu 31 Dec", with the year if it is far off. @param {number} moment */
 const dated = (moment) =>
   `${weekday(moment).slice(0, 3)} ${day(moment)}` +
-  (Math.abs(moment - Date.now()) > 180 * DAY_MS ? ` ${new Date(moment).getFullYear()}` : "");
+  (Math.abs(moment - Date.now()) > 180 * DAY_MS ? ` ${wall(moment).getUTCFullYear()}` : "");
 
 /** "Thu 31 Dec 14:00". @param {number | string} moment */
-export const dayAndTime = (moment) =>
-  `${dated(new Date(moment).getTime())} ${new Date(moment).toTimeString().slice(0, 5)}`;
+export const dayAndTime = (moment) => `${dated(new Date(moment).getTime())} ${timeOfDay(moment)}`;
 
 /** "Thu 31 Dec 14:00 to 18:00". @param {number | string} from @param {number | string} until */
 export function during(from, until) {
@@ -63,8 +69,17 @@ export function during(from, until) {
   return `${first} to ${first.slice(0, -5) === last.slice(0, -5) ? last.slice(-5) : last}`;
 }
 
-/** The browser's, such as "Europe/Berlin". */
-export const timeZone = () => DAY.resolvedOptions().timeZone.replaceAll("_", " ");
+/** Such as "Europe/Berlin". */
+export const timeZone = () => zone.isUtc ? "UTC" : BROWSER_ZONE;
+
+const API_MOMENT = /\d{4}-\d\d-\d\d[T ][\d:.]+(?:Z| UTC)/g;
+
+/** A sentence of the API, which writes times in UTC, with its times in the page's zone. @param {string} text */
+export const inZone = (text) =>
+  text.replace(API_MOMENT, (written) => {
+    const at = Date.parse(written.replace(" UTC", "Z").replace(" ", "T"));
+    return at ? dayAndTime(at) : written;
+  });
 
 /** A time as the API and the command line take it. @param {number | string} moment */
 export const iso = (moment) => new Date(moment).toISOString().replace(".000", "");
