@@ -287,7 +287,11 @@ def _vault(stack: contextlib.AsyncExitStack, config: ServerConfig) -> Vault | No
         for name in ("ca_file", "token_file", "role_id_file", "secret_id_file")
         if (path := getattr(section, name))
     }
-    vault = Vault(VaultSettings(address=section.address, namespace=section.namespace, **files))
+    vault = Vault(
+        VaultSettings(
+            address=section.address, namespace=section.namespace, approle_mount=section.approle_mount, **files
+        )
+    )
     stack.push_async_callback(vault.close)
     return vault
 

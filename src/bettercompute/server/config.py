@@ -252,6 +252,7 @@ class VaultSection(_Section):
     token_file: _Path = ""
     role_id_file: _Path = ""
     secret_id_file: _Path = ""
+    approle_mount: Annotated[str, Field(min_length=1)] = "approle"
 
     @model_validator(mode="after")
     def _has_login(self) -> VaultSection:

@@ -1,7 +1,7 @@
 """Read secrets from HashiCorp Vault's key-value store, version 2.
 
-Vault answers 403 both for a missing permission and for a token that has expired, so the client logs in again once
-before it reports a missing permission. See docs/secrets.md, "Vault".
+Logins are scarce: each may use up the secret id, and five refused ones lock the role. So the client keeps a token until
+Vault says that it is over, and does not repeat a refused login. See docs/secrets.md, "Vault".
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
-from dataclasses import dataclass
+import time
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
@@ -27,6 +28,18 @@ REQUEST_S: Final = 3.0
 BEHIND_RETRY_S: Final = 0.1
 BEHIND_ATTEMPTS_MAX: Final = 5
 
+# One read with all its waiting and retries. It ends before the node gives up.
+_READ_S: Final = 9.0
+_READS_AT_ONCE: Final = 8
+# Vault sends `Retry-After` with a 429 only if it is configured to. Its limits count by the second by default.
+_RATE_LIMIT_PAUSE_S: Final = 1.0
+_RATE_LIMIT_PAUSE_S_MAX: Final = 60
+# Vault forgets refused logins only after 15 minutes without one, so any shorter pause locks the role in the end.
+_REFUSED_LOGIN_PAUSE_S: Final = 16 * 60
+# After a login that was of no use, but does not count towards the lock.
+_LOGIN_PAUSE_S: Final = 60
+_MOUNTS: Final = "sys/internal/ui/mounts"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultSettings:
@@ -38,6 +51,16 @@ class VaultSettings:
     token_file: Path | None = None
     role_id_file: Path | None = None
     secret_id_file: Path | None = None
+    approle_mount: str = "approle"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _LoginPause:
+    """No login is tried with these credentials for a while. Reads get the refusal instead."""
+
+    credentials: dict[str, str] = field(repr=False)
+    until_s: float
+    why: str
 
 
 class Vault:
@@ -47,16 +70,59 @@ class Vault:
         self._settings = settings
         self._token = ""
         self._login_lock = asyncio.Lock()
+        self._login_pause: _LoginPause | None = None
+        self._mounts: set[str] = set()
+        self._reads: dict[str, asyncio.Task[dict[str, Any] | NoSecret]] = {}
+        self._read_slots = asyncio.Semaphore(_READS_AT_ONCE)
+        self._rate_limited_until_s = 0.0
         self._client: httpx.AsyncClient | None = None
 
     async def read(self, reference: VaultReference) -> bytes:
-        """Return a field of a secret. A field that is not a string is returned as JSON. Raises `NoSecret`."""
-        where = f"vault://{reference.mount}/{reference.path}"
-        path = f"/v1/{quote(reference.mount)}/data/{quote(reference.path)}"
+        """Return a field of a secret. A field that is not a string is returned as JSON. Raises `NoSecret`.
+
+        Callers that want the same secret at the same time share one read. No value is kept after it.
+        """
+        path = f"{reference.mount}/{reference.path}"
+        if path not in self._reads:
+            self._reads[path] = asyncio.create_task(self._shared_read(path), name="vault read")
+        fields = await asyncio.shield(self._reads[path])
+        if isinstance(fields, NoSecret):
+            raise NoSecret(fields.error, fields.why)
+        if reference.field not in fields:
+            raise NoSecret(SecretError.NOT_FOUND, f"vault://{path} has no field {reference.field}")
+        value = fields[reference.field]
+        return (value if isinstance(value, str) else json.dumps(value)).encode()
+
+    async def close(self) -> None:
+        """End the reads and close the connections."""
+        for read in self._reads.values():
+            read.cancel()
+        await asyncio.gather(*self._reads.values(), return_exceptions=True)
+        if self._client is not None:
+            await self._client.aclose()
+
+    async def _shared_read(self, path: str) -> dict[str, Any] | NoSecret:
+        """Return a refusal instead of raising it, because all callers may have left."""
+        try:
+            async with asyncio.timeout(_READ_S), self._read_slots:
+                return await self._fields(path)
+        except NoSecret as refusal:
+            return refusal
+        except TimeoutError:
+            limited = time.monotonic() < self._rate_limited_until_s + REQUEST_S
+            cause = "it answers 429, so raise its rate limit quota" if limited else "it is too slow"
+            return NoSecret(SecretError.UNAVAILABLE, f"Vault has not given vault://{path} in {_READ_S:g} s: {cause}")
+        finally:
+            del self._reads[path]
+
+    async def _fields(self, path: str) -> dict[str, Any]:
+        where = f"vault://{path}"
         token = self._token or await self._log_in(refused="")
-        response = await self._get(path, token=token)
-        if response.status_code == HTTPStatus.FORBIDDEN:
-            response = await self._get(path, token=await self._log_in(refused=token))
+        response = await self._get_secret(path, token=token)
+        if response.status_code == HTTPStatus.FORBIDDEN and await self._may_replace(token):
+            response = await self._get_secret(path, token=await self._log_in(refused=token))
+        if not response.is_success:
+            self._mounts = {mount for mount in self._mounts if not path.startswith(mount)}  # the store may have moved
         if response.status_code == HTTPStatus.FORBIDDEN:
             raise NoSecret(
                 SecretError.ACCESS_DENIED,
@@ -68,21 +134,45 @@ class Vault:
             )
         if response.status_code != HTTPStatus.OK:
             raise _unavailable(response)
-        fields = _child_object(_child_object(_body(response), "data"), "data")
-        if reference.field not in fields:
-            raise NoSecret(SecretError.NOT_FOUND, f"{where} has no field {reference.field}")
-        value = fields[reference.field]
-        return (value if isinstance(value, str) else json.dumps(value)).encode()
+        return _child_object(_child_object(_body(response), "data"), "data")
 
-    async def close(self) -> None:
-        """Close the connections."""
-        if self._client is not None:
-            await self._client.aclose()
+    async def _get_secret(self, path: str, *, token: str) -> httpx.Response:
+        mount = await self._mount_of(path, token=token)
+        return await self._get(f"{mount}data/{path.removeprefix(mount)}", token=token)
+
+    async def _mount_of(self, path: str, *, token: str) -> str:
+        """Return the mount with its final slash. It may have several segments, and no mount lies within another."""
+        if known := next((mount for mount in self._mounts if path.startswith(mount)), None):
+            return known
+        response = await self._get(f"{_MOUNTS}/{path}", token=token)
+        if response.is_server_error:
+            raise _unavailable(response)
+        mount = _child_object(_body(response), "data").get("path") if response.is_success else None
+        if not (isinstance(mount, str) and mount.endswith("/") and path.startswith(mount)):
+            # A proxy may pass only the paths of secrets. Any other cause makes the read fail too.
+            return path.partition("/")[0] + "/"
+        self._mounts.add(mount)
+        return mount
+
+    async def _may_replace(self, token: str) -> bool:
+        """Return whether to get another token after a 403, which Vault also gives for a missing permission."""
+        if self._settings.token_file is not None or token != self._token:
+            return True  # this takes no login
+        # A token without the policy `default` may not look itself up, but every valid token may list its mounts.
+        for path in ("auth/token/lookup-self", _MOUNTS):
+            response = await self._get(path, token=token)
+            if response.is_server_error:
+                raise _unavailable(response)
+            if response.is_success:
+                return False
+        return True
 
     async def _get(self, path: str, *, token: str) -> httpx.Response:
         attempts = 1
         while True:
             response = await self._request("GET", path, headers={"X-Vault-Token": token})
+            if response.is_success and token == self._token:
+                self._login_pause = None
             if response.status_code != HTTPStatus.PRECONDITION_FAILED or attempts == BEHIND_ATTEMPTS_MAX:
                 return response
             attempts += 1
@@ -99,32 +189,55 @@ class Vault:
                 return self._token
             if settings.role_id_file is None or settings.secret_id_file is None:
                 raise NoSecret(SecretError.UNAVAILABLE, "[secrets.vault] has neither token_file nor an AppRole's files")
-            response = await self._request(
-                "POST",
-                "/v1/auth/approle/login",
-                body={
-                    "role_id": _read_credential(settings.role_id_file),
-                    "secret_id": _read_credential(settings.secret_id_file),
-                },
-            )
-            if response.status_code in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
-                raise NoSecret(
-                    SecretError.ACCESS_DENIED,
-                    f"Vault refuses the AppRole: write a new secret id into {settings.secret_id_file}",
-                )
-            if response.status_code != HTTPStatus.OK:
-                raise _unavailable(response)
-            self._token = str(_child_object(_body(response), "auth").get("client_token", ""))
+            credentials = {
+                "role_id": _read_credential(settings.role_id_file),
+                "secret_id": _read_credential(settings.secret_id_file),
+            }
+            self._token = await self._approle_token(credentials)
             return self._token
+
+    async def _approle_token(self, credentials: dict[str, str]) -> str:
+        def pause(seconds: float, why: str) -> NoSecret:
+            self._login_pause = _LoginPause(credentials=credentials, until_s=time.monotonic() + seconds, why=why)
+            return NoSecret(SecretError.ACCESS_DENIED, why)
+
+        last = self._login_pause
+        if last is not None and last.credentials == credentials and time.monotonic() < last.until_s:
+            raise NoSecret(SecretError.ACCESS_DENIED, last.why)
+        mount = f"auth/{self._settings.approle_mount.strip('/').removeprefix('auth/')}"
+        response = await self._request("POST", f"{mount}/login", body=credentials)
+        if response.status_code == HTTPStatus.BAD_REQUEST:
+            cure = f"write a new secret id into {self._settings.secret_id_file}"
+            raise pause(_REFUSED_LOGIN_PAUSE_S, f"Vault refuses the AppRole: {cure}")
+        if response.status_code == HTTPStatus.FORBIDDEN:
+            raise pause(
+                _LOGIN_PAUSE_S,
+                f"Vault forbids the login at {mount}: if `vault read sys/locked-users` lists the role, unlock it or "
+                "wait for the lock to end; if not, check approle_mount and namespace under [secrets.vault]",
+            )
+        if response.status_code != HTTPStatus.OK:
+            raise _unavailable(response)
+        # This pause ends as soon as the token has worked.
+        pause(_LOGIN_PAUSE_S, "Vault refuses the token that it has just made: check token_bound_cidrs of the role")
+        return str(_child_object(_body(response), "auth").get("client_token", ""))
 
     async def _request(
         self, method: str, path: str, *, headers: dict[str, str] | None = None, body: dict[str, str] | None = None
     ) -> httpx.Response:
-        try:
-            return await self._http_client().request(method, path, headers=headers, json=body)
-        except (httpx.HTTPError, httpx.InvalidURL) as error:
-            why = str(error) or type(error).__name__
-            raise NoSecret(SecretError.UNAVAILABLE, f"{self._settings.address} does not answer: {why}") from error
+        """Send a request, and repeat it after each 429 until the read's time is over. A 429 holds back all reads."""
+        while True:
+            if (wait_s := self._rate_limited_until_s - time.monotonic()) > 0:
+                await asyncio.sleep(wait_s)
+            try:
+                response = await self._http_client().request(method, f"/v1/{quote(path)}", headers=headers, json=body)
+            except (httpx.HTTPError, httpx.InvalidURL) as error:
+                why = str(error) or type(error).__name__
+                raise NoSecret(SecretError.UNAVAILABLE, f"{self._settings.address} does not answer: {why}") from error
+            if response.status_code != HTTPStatus.TOO_MANY_REQUESTS:
+                return response
+            asked = response.headers.get("retry-after", "")
+            asked_s = min(float(asked), _RATE_LIMIT_PAUSE_S_MAX) if asked.isdecimal() else 0
+            self._rate_limited_until_s = time.monotonic() + max(asked_s, _RATE_LIMIT_PAUSE_S)
 
     def _http_client(self) -> httpx.AsyncClient:
         if self._client is None:
