@@ -11,7 +11,7 @@ from bettercompute.cli.client import ApiClient
 from bettercompute.errors import BetterComputeError
 from tests.e2e.conftest import WAIT_S, until
 from tests.e2e.owned_node import OwnedNode
-from tests.unit.daemon.unit_peers import EXPIRED, JOIN, TOKEN, attributes, install_kubeadm, receiving
+from tests.unit.daemon.unit_peers import JOIN, TOKEN, WRONG, attributes, install_kubeadm, receiving
 
 KEY = "key-of-the-receiver"
 
@@ -36,7 +36,7 @@ def test_a_fleet_joins_once_and_sends_its_figures(stack, tmp_path):
         until(
             lambda: "host.k8s_join.token_ref is" in stack.run("spec", "get", "k8s-1").stdout, what="the missing value"
         )
-        set_secret(stack, "k8s", EXPIRED)
+        set_secret(stack, "k8s", WRONG)
         desire({"k8s_join": JOIN})
         until(lambda: "token-refused" in stack.run("spec", "get", "k8s-1").stdout, what="the refusal")
 
@@ -66,7 +66,7 @@ def test_a_fleet_joins_once_and_sends_its_figures(stack, tmp_path):
     assert join["config"]["nodeRegistration"]["kubeletExtraArgs"][0]["value"] == "example.com/gpu=h100,rack=7"
     for path in tmp_path.rglob("*"):
         if path.is_file():
-            assert not any(secret[-16:] in path.read_text("latin-1") for secret in (TOKEN, EXPIRED, KEY)), path
+            assert not any(secret[-16:] in path.read_text("latin-1") for secret in (TOKEN, WRONG, KEY)), path
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,16 @@ _VERSION = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+-]*", re.ASCII)
 _ENVIRONMENT_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}", re.ASCII)
 _CA_HASH = re.compile(r"sha256:[0-9a-f]{64}", re.ASCII | re.IGNORECASE)
 _LABEL_WORD = r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?"
-_NODE_LABEL = re.compile(rf"(?:[a-z0-9.-]{{1,253}}/)?{_LABEL_WORD}=(?:{_LABEL_WORD})?")
+_DNS_WORD = r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?"
+_NODE_LABEL = re.compile(rf"(?:(?=[^/]{{1,253}}/){_DNS_WORD}(?:\.{_DNS_WORD})*/)?{_LABEL_WORD}=(?:{_LABEL_WORD})?")
+# A kubelet does not start with a label of Kubernetes' own domains, except those that `kubelet --help` lists.
+_RESERVED_LABEL = re.compile(r"(?:[^/]*\.)?(?:kubernetes|k8s)\.io/")
+_KUBELET_LABEL = re.compile(
+    r"(?:[^/]*\.)?(?:kubelet|node)\.kubernetes\.io/"
+    r"|kubernetes\.io/(?:arch|hostname|os)="
+    r"|beta\.kubernetes\.io/(?:arch|instance-type|os)="
+    r"|(?:topology|failure-domain\.beta)\.kubernetes\.io/(?:region|zone)="
+)
 _ENDPOINT = re.compile(r"(?i:https?)://(?P<authority>[^/?#]+)(?:[/?][!-~]*)?", re.ASCII)
 _PRIVATE_JWK_FIELDS = frozenset({"d", "p", "q", "dp", "dq", "qi", "oth", "k"})
 
@@ -179,8 +188,13 @@ def _k8s_join(unit: messages.KubernetesJoin) -> Iterator[Fault]:
     for index, text in enumerate(unit.node_labels):
         if not _NODE_LABEL.fullmatch(text):
             yield Fault(f"{path}.node_labels[{index}]", text, "must be a Kubernetes label, as in example.com/gpu=h100")
-        elif text.startswith("node-role.kubernetes.io/"):
-            yield Fault(f"{path}.node_labels[{index}]", text, "must be set by `kubectl label`: a kubelet refuses it")
+        elif _RESERVED_LABEL.match(text) and not _KUBELET_LABEL.match(text):
+            yield Fault(
+                f"{path}.node_labels[{index}]",
+                text,
+                "must be set by `kubectl label`, or have another prefix, such as node.kubernetes.io: a kubelet "
+                "refuses it",
+            )
 
 
 def _telemetry(unit: messages.HostTelemetry) -> Iterator[Fault]:

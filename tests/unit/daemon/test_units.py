@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import gc
 import itertools
+import os
 import shutil
 import socket
 import subprocess
@@ -21,7 +22,7 @@ from bettercompute.daemon.commands.programs import Programs
 from bettercompute.daemon.journal.journal import Journal
 from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.units import telemetry
-from bettercompute.daemon.units.k8s_join import CLUSTER_CA, KubernetesJoin, join_configuration
+from bettercompute.daemon.units.k8s_join import CLUSTER_CA, KUBELET_CONFIG, KubernetesJoin, join_configuration
 from bettercompute.daemon.units.runner import UnitRunner
 from bettercompute.daemon.units.telemetry import Telemetry, parse_headers
 from bettercompute.daemon.units.unit import UnitParts
@@ -30,10 +31,41 @@ from bettercompute.pki import certificates
 from bettercompute.protocol import messages
 from bettercompute.system import system_world
 from tests.unit.daemon.journal_samples import SMALL
-from tests.unit.daemon.unit_peers import EXPIRED, JOIN, KUBELET_ENDS, TOKEN, attributes, install_kubeadm, receiving
+from tests.unit.daemon.unit_peers import (
+    EXPIRED,
+    JOIN,
+    KUBELET_ENDS,
+    TOKEN,
+    WRONG,
+    attributes,
+    install_kubeadm,
+    receiving,
+)
 
 WORLD = system_world()
 MEMBER = messages.HostSection(k8s_join=JOIN)
+# Whether a kubelet starts with the label. tests/hosts/test_kubernetes.py asks a real one.
+LABELS = {
+    "kubernetes.io/role=gpu": False,
+    "kubernetes.io/osx=a": False,
+    "node-restriction.kubernetes.io/team=a": False,
+    "mynode.kubernetes.io/a=b": False,
+    "k8s.io/a=b": False,
+    "node.k8s.io/a=b": False,
+    "topology.kubernetes.io/rack=7": False,
+    "a..b/c=d": False,
+    "a.-b/c=d": False,
+    "a" * 254 + "/c=d": False,
+    "a" * 253 + "/c=d": True,
+    "topology.kubernetes.io/zone=a": True,
+    "failure-domain.beta.kubernetes.io/region=a": True,
+    "beta.kubernetes.io/instance-type=a": True,
+    "kubernetes.io/hostname=a": True,
+    "node.kubernetes.io/pool=": True,
+    "gpu.kubelet.kubernetes.io/a=b": True,
+    "cluster.x-k8s.io/a=b": True,
+    "kubernetes.io=a": True,
+}
 
 
 @contextlib.asynccontextmanager
@@ -74,10 +106,20 @@ def exporting(url):
 async def test_a_refused_token_is_not_tried_again_even_after_a_restart(tmp_path):
     joins = install_kubeadm(tmp_path)
     for _ in range(2):
-        async with daemon(tmp_path, EXPIRED) as parts:
+        async with daemon(tmp_path, WRONG) as parts:
             unit = KubernetesJoin(parts)
             assert [(await failure(unit)).reason for _ in range(2)] == ["token-refused"] * 2
     assert len(joins()) == 1
+
+
+async def test_a_token_without_a_signature_is_tried_again(tmp_path):
+    joins = install_kubeadm(tmp_path)
+    async with daemon(tmp_path, EXPIRED) as parts:
+        unit = KubernetesJoin(parts)
+        for _ in range(2):
+            failed = await failure(unit)
+            assert (failed.reason, "kube-controller-manager" in failed.message) == ("token-refused", True)
+    assert len(joins()) == 2
 
 
 async def test_other_failures_are_tried_again_and_never_show_the_token(tmp_path):
@@ -113,6 +155,34 @@ async def test_a_host_that_was_joined_by_hand_after_a_failure_keeps_its_files(tm
         (tmp_path / "var/lib/kubelet/pki/kubelet-client-current.pem").touch()
         await unit.apply(MEMBER)
     assert (len(joins()), (tmp_path / CLUSTER_CA).exists()) == (1, True)
+
+
+@pytest.mark.parametrize("token", [EXPIRED, KUBELET_ENDS])
+async def test_a_member_whose_certificate_is_elsewhere_keeps_its_files(tmp_path, token):
+    joins = install_kubeadm(tmp_path)
+    async with daemon(tmp_path, token) as parts:
+        unit = KubernetesJoin(parts)
+        await failure(unit)
+        (tmp_path / KUBELET_CONFIG).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / KUBELET_CONFIG).write_text("client-certificate-data: LS0t")
+        await unit.apply(MEMBER)
+    assert (len(joins()), (tmp_path / KUBELET_CONFIG).exists()) == (1, True)
+
+
+async def test_the_unfinished_join_of_somebody_else_is_neither_removed_nor_a_success(tmp_path):
+    joins = install_kubeadm(tmp_path)
+    async with daemon(tmp_path, KUBELET_ENDS) as parts:
+        unit = KubernetesJoin(parts)
+        await failure(unit)
+        os.utime(tmp_path / CLUSTER_CA, (1, 1))  # another kubeadm has written it
+        for _ in range(2):
+            assert "finish that join" in (await failure(unit)).message
+    assert (len(joins()), (tmp_path / CLUSTER_CA).exists(), (tmp_path / KUBELET_CONFIG).exists()) == (1, True, True)
+
+
+@pytest.mark.parametrize(("label", "is_allowed"), LABELS.items())
+def test_a_label_is_refused_if_a_kubelet_refuses_it(label, is_allowed):
+    assert bool(unit_faults(messages.HostSection(k8s_join=JOIN | {"node_labels": [label]}), "k8s_join")) != is_allowed
 
 
 async def test_a_unit_starts_again_only_when_its_own_settings_change(tmp_path):

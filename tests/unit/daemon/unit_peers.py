@@ -11,6 +11,7 @@ from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportM
 
 TOKEN = "abcdef." + "good" * 4
 EXPIRED = "abcdef." + "past" * 4
+WRONG = "abcdef." + "typo" * 4
 KUBELET_ENDS = "abcdef." + "half" * 4
 JOIN = {
     "api_server": "127.0.0.1:1",
@@ -31,16 +32,22 @@ with open(root / "joins", "a") as joins:
 if token.endswith("past"):
     sys.exit("error execution phase preflight: couldn't validate the identity of the API Server: "
              'could not find a JWS signature in the cluster-info ConfigMap for token ID "abcdef"')
+if token.endswith("typo"):
+    sys.exit("error execution phase preflight: couldn't validate the identity of the API Server: "
+             "failed to verify JWS signature of received cluster info object, can't trust this API Server")
 if not token.endswith(("good", "half")):
-    sys.exit("[ERROR CRI]: container runtime is not running " + token)
+    sys.exit("error execution phase preflight: [ERROR CRI]: container runtime is not running " + token)
 files = [root / "etc/kubernetes/kubelet.conf", root / "etc/kubernetes/pki/ca.crt"]
 if any(file.exists() for file in files):
-    sys.exit("[ERROR FileAvailable--etc-kubernetes]: already exists")
+    sys.exit("error execution phase preflight: [ERROR FileAvailable--etc-kubernetes]: already exists")
 files[1].parent.mkdir(parents=True, exist_ok=True)
-for file in files:  # as the real ones do, before the cluster has accepted the kubelet
-    file.touch()
+# The real ones write both before the cluster has accepted the kubelet.
+files[0].write_text("    client-certificate: /var/lib/kubelet/pki/kubelet-client-current.pem")
+files[1].touch()
 if token.endswith("half"):
     sys.exit("error execution phase kubelet-wait-bootstrap: the kubelet is not healthy")
+(root / "var/lib/kubelet/pki").mkdir(parents=True, exist_ok=True)
+(root / "var/lib/kubelet/pki/kubelet-client-current.pem").touch()
 """
 
 

@@ -32,7 +32,7 @@ _KUBELET_CERTIFICATE: Final = Path("var/lib/kubelet/pki/kubelet-client-current.p
 _JOIN_FILES: Final = (KUBELET_CONFIG, CLUSTER_CA, Path("etc/kubernetes/bootstrap-kubelet.conf"))
 _UNFINISHED_DOCUMENT: Final = "k8s-unfinished-join"
 PROGRAM_FOLDERS: Final = ("usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin", "sbin", "bin", "opt/bin")
-# A hash of the last refused token and its cluster. That token is not tried again, even after a restart.
+# A hash of the last token that can never work, and of its cluster. That token is not tried again.
 REFUSED_DOCUMENT: Final = "k8s-refused-token"
 
 # kubeadm itself waits 5 minutes for the cluster and 5 for the kubelet's certificate.
@@ -43,10 +43,11 @@ V1BETA4_SINCE: Final = (1, 31)
 
 _TOKEN = re.compile(r"[a-z0-9]{6}\.[a-z0-9]{16}")
 _VERSION = re.compile(rb"v(\d+)\.(\d+)")
-# kubeadm has no exit code for a token that is unknown, has expired, has a wrong secret, or may not authenticate.
-_TOKEN_REFUSED = re.compile(
-    rb"could not find a JWS signature|is invalid for this cluster|failed to verify JWS signature|: Unauthorized"
-)
+# kubeadm has no exit code for a token that has a wrong secret, or may not authenticate.
+_TOKEN_REFUSED = re.compile(rb"failed to verify JWS signature|: Unauthorized")
+# It says the same of a token that is unknown or has expired as of one that will be signed in a moment.
+_TOKEN_UNSIGNED = re.compile(rb"could not find a JWS signature|is invalid for this cluster")
+_NOTHING_WRITTEN: Final = b"error execution phase preflight"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +63,8 @@ class _UnfinishedJoin:
     """Those of `_JOIN_FILES` that did not exist before it."""
     certificate_ns: int
     """When the kubelet's certificate was written, as last seen by that join; 0: there was none."""
+    authority_ns: int | None = None
+    """The same for the cluster's CA, which each join writes once. None: bcd has not seen kubeadm end."""
 
 
 class KubernetesJoin:
@@ -103,18 +106,31 @@ class KubernetesJoin:
         return min(PAUSE_S_MIN * max(failures, 1), PAUSE_S_MAX)
 
     def _clean_up(self, join: _UnfinishedJoin) -> None:
-        """Remove what a failed join has left. A kubelet with a certificate may run pods, so its files are kept."""
-        certificate_ns = self._certificate_ns()
-        if not certificate_ns or not (self._parts.root / KUBELET_CONFIG).exists():
+        """Remove what a failed join has left, unless the kubelet may run pods or somebody else has begun a join."""
+        if join.authority_ns is not None and self._written_ns(CLUSTER_CA) not in (0, join.authority_ns):
+            return
+        if not (self._parts.root / KUBELET_CONFIG).exists() or self._lacks_certificate():
             for name in join.own_files:
                 (self._parts.root / name).unlink(missing_ok=True)
-        elif certificate_ns == join.certificate_ns:  # a newer one shows that the host has joined since
+        elif 0 < self._written_ns(_KUBELET_CERTIFICATE) == join.certificate_ns:  # a newer one: it has joined since
             cure = "the kubelet has a certificate, so bcd removes nothing: run `kubeadm reset` for another attempt"
             raise SectionFailed("join-failed", f"{cure}; {join.error}")
 
-    def _certificate_ns(self) -> int:
+    def _lacks_certificate(self) -> bool:
+        """Return whether the kubelet's configuration names a certificate that the cluster has not issued.
+
+        Other installers keep the certificate in that file, or at another place.
+        """
         try:
-            return (self._parts.root / _KUBELET_CERTIFICATE).stat().st_mtime_ns
+            if f" /{_KUBELET_CERTIFICATE}".encode() in (self._parts.root / KUBELET_CONFIG).read_bytes():
+                (self._parts.root / _KUBELET_CERTIFICATE).lstat()  # a link that may lead out of `root`
+        except OSError as error:
+            return isinstance(error, FileNotFoundError)
+        return False
+
+    def _written_ns(self, name: Path) -> int:
+        try:
+            return (self._parts.root / name).lstat().st_mtime_ns
         except OSError:
             return 0
 
@@ -122,8 +138,12 @@ class KubernetesJoin:
         return _UnfinishedJoin(
             error="bcd was stopped while kubeadm ran",
             own_files=[str(name) for name in _JOIN_FILES if not (self._parts.root / name).exists()],
-            certificate_ns=self._certificate_ns(),
+            certificate_ns=self._written_ns(_KUBELET_CERTIFICATE),
         )
+
+    def _ended(self, join: _UnfinishedJoin, *, error: str) -> _UnfinishedJoin:
+        certificate_ns, authority_ns = self._written_ns(_KUBELET_CERTIFICATE), self._written_ns(CLUSTER_CA)
+        return replace(join, error=error, certificate_ns=certificate_ns, authority_ns=authority_ns)
 
     async def _note(self, join: _UnfinishedJoin | None) -> None:
         document = b"" if join is None else json.dumps(asdict(join)).encode()
@@ -137,6 +157,12 @@ class KubernetesJoin:
             return False
         except PermissionError as error:
             raise SectionFailed("not-permitted", f"bcd may not read {error.filename}: run it as root") from None
+        if self._lacks_certificate():
+            raise SectionFailed(
+                "join-failed",
+                "the kubelet has no certificate, and bcd has no record of the join that left it so: finish that join, "
+                "or run `kubeadm reset`",
+            )
         try:
             authorities = x509.load_pem_x509_certificates((self._parts.root / CLUSTER_CA).read_bytes())
         except (OSError, ValueError):
@@ -162,9 +188,17 @@ class KubernetesJoin:
         ending = "took too long" if outcome.timed_out else f"ended with exit code {outcome.exit_code}"
         stderr = printable(outcome.stderr.decode(errors="replace")) or f"it has not written /{KUBELET_CONFIG}"
         error = f"kubeadm {ending}: {stderr}"
-        await self._note(replace(join, error=error, certificate_ns=await asyncio.to_thread(self._certificate_ns)))
+        # kubeadm may wait for minutes in its first phase. Files that appear meanwhile are somebody else's.
+        has_written = _NOTHING_WRITTEN not in outcome.stderr
+        await self._note(await asyncio.to_thread(self._ended, join, error=error) if has_written else None)
         if _TOKEN_REFUSED.search(outcome.stderr):
             return False
+        if _TOKEN_UNSIGNED.search(outcome.stderr):
+            raise SectionFailed(
+                "token-refused",
+                f"{settings.api_server} has no signature for the token: check that kube-controller-manager runs; if "
+                f"the token has expired, put the output of `kubeadm token create` into {settings.token_ref}",
+            )
         raise SectionFailed("join-failed", error)
 
     async def _run(self, *argv: str, stdin: bytes = b"", secrets: tuple[bytes, ...] = ()) -> ProgramOutcome:
