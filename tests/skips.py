@@ -21,6 +21,8 @@ EXCUSED = (
     r"not a git checkout|history of this checkout",
     # The recordings of real BMCs belong to others, and no package has them.
     r"BC_REDFISH_RECORDINGS names no folder",
+    # So do the certificates of real TPMs.
+    r"BC_TPM_CERTIFICATES names no folder",
     *([r"\broot\b"] if os.geteuid() != 0 else []),
 )
 

@@ -72,7 +72,7 @@ def manufacturer() -> CertificateAuthority:
 
 
 @contextlib.contextmanager
-def running(folder: Path, *, maker: CertificateAuthority | None = None) -> Iterator[Tpm]:
+def running(folder: Path, *, maker: CertificateAuthority | None = None, certified: bool = True) -> Iterator[Tpm]:
     """Run an emulated TPM, whose state is in `folder`, and give it its certificate."""
     folder.mkdir(parents=True, exist_ok=True)
     place = folder / "tpm.sock"
@@ -91,8 +91,8 @@ def running(folder: Path, *, maker: CertificateAuthority | None = None) -> Itera
         )
     try:
         made = Tpm(place)
-        if made.endorsement_certificate() is None:
-            _store_certificate(made, endorse(maker or manufacturer(), made.endorsement_key()))
+        if certified and made.endorsement_certificate() is None:
+            store(made, tpm.CERTIFICATE_INDEX, endorse(maker or manufacturer(), made.endorsement_key()))
         yield made
     finally:
         process.terminate()
@@ -115,19 +115,19 @@ def _certificate(subject: x509.Name, issuer: x509.Name, key) -> x509.Certificate
     )
 
 
-def _store_certificate(made: Tpm, der: bytes) -> None:
-    index = tpm.CERTIFICATE_INDEX
+def store(made: Tpm, index: int, content: bytes, *, owner_only: bool = False) -> None:
+    """Write an NV index, as a manufacturer does."""
     public = (
         tpm._uint32(index)
         + tpm._uint16(0x000B)
-        + tpm._uint32(_NV_ATTRIBUTES)
+        + tpm._uint32(_NV_ATTRIBUTES & ~(owner_only << 18))
         + with_size_prefix(b"")
-        + tpm._uint16(len(der))
+        + tpm._uint16(len(content))
     )
     with made._commands() as commands:
         commands.run(_NV_DEFINE_SPACE, [tpm.OWNER], with_size_prefix(b"") + with_size_prefix(public))
-        for at in range(0, len(der), 512):
-            data = with_size_prefix(der[at : at + 512]) + tpm._uint16(at)
+        for at in range(0, len(content), 512):
+            data = with_size_prefix(content[at : at + 512]) + tpm._uint16(at)
             commands.run(_NV_WRITE, [index, index], data, sessions=[tpm._PASSWORD])
 
 

@@ -49,6 +49,7 @@ from bettercompute.pki import (
     join_challenge,
     join_token,
     jwt,
+    lenient_certificates,
     signatures,
     tickets,
     tpm,
@@ -335,6 +336,9 @@ def _tpm_vectors() -> dict[str, str]:
 
 
 def endorsement(data: bytes) -> None:
+    for der in lenient_certificates.split(data):
+        with suppress(ValueError):
+            lenient_certificates.summarize(der)
     root = certificates.load_certificate(bytes.fromhex(_tpm_vectors()["manufacturer"]))
     tpm.verify_endorsement([data], roots=[root], now_ms=NOW_MS)
 

@@ -275,20 +275,23 @@ def install_unit(options: argparse.Namespace) -> int:
 def tpm_show(options: argparse.Namespace) -> int:
     """Print the digest that an operator needs to register this machine's TPM."""
     from bettercompute.daemon.identity.tpm import Tpm
-    from bettercompute.pki.certificates import load_certificate
+    from bettercompute.daemon.identity.tpm_endorsement import read_certificate_file, read_endorsement
     from bettercompute.pki.tpm import endorsement_sha256
 
     config = _config(options)
     tpm = Tpm(config.tpm_device)
-    digest, certificate = endorsement_sha256(tpm.endorsement_key()), tpm.endorsement_certificate()
-    issuer = load_certificate(certificate).issuer.rfc4514_string() if certificate else ""
-    facts = {"device": str(tpm.device), "ek_sha256": digest, "certificate_issuer": issuer}
+    endorsement = read_endorsement(tpm, configured=read_certificate_file(config.tpm_certificate))
+    digest = endorsement_sha256(endorsement.key)
+    facts = {"device": str(tpm.device), "ek_sha256": digest, "certificate_issuer": endorsement.issuer}
+    if endorsement.problem:
+        _note(
+            f"{endorsement.problem}: get this TPM's from the manufacturer and set `certificate` under [tpm], or set "
+            "`require_certificate = false` under [tpm] on the control plane"
+        )
     if options.json:
         _print_json(facts)
         return 0
     _print_facts(facts)
-    if not issuer and config.tpm_certificate is None:
-        _note("the TPM has no certificate: get one from the manufacturer, and set `certificate` under [tpm]")
     _note(f"to register it:  better-compute token create --attestor tpm --ek-sha256 {digest} --node-id NODE")
     return 0
 

@@ -24,6 +24,7 @@ from bettercompute.daemon.identity.join import JoinSettings, attestor_of, join
 from bettercompute.daemon.identity.join_attempt import Dial
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity, MachineChange
 from bettercompute.daemon.identity.tpm import Tpm
+from bettercompute.daemon.identity.tpm_endorsement import read_certificate_file
 from bettercompute.daemon.identity.tpm_key import TpmKey
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.journal.database import DATABASE_NAME, JournalDatabase
@@ -33,7 +34,7 @@ from bettercompute.daemon.state_folder import FolderLock, prepare_folder
 from bettercompute.daemon.status import control
 from bettercompute.daemon.status.control import Rejoined, RejoinRequest
 from bettercompute.errors import Refused, Unavailable
-from bettercompute.pki import certificates, join_token
+from bettercompute.pki import join_token
 from bettercompute.pki.identity_file import NewerIdentity
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session.node.effects import StoreTime
@@ -139,7 +140,7 @@ async def join_with(identities: IdentityStore, request: JoinRequest, *, root: Ho
         node_id=request.node_id,
         attestor=request.attestor,
         evidence=request.evidence,
-        tpm_certificate=b"" if config.tpm_certificate is None else _certificate(config.tpm_certificate),
+        tpm_certificate=read_certificate_file(config.tpm_certificate),
         metadata_url=config.cloud_metadata_url,
         hardware=machine.hardware_claims(root, boot_id=machine.read_boot_id(root, config.reboot.boot_id_file)),
         machine=machine.read_machine(root),
@@ -150,15 +151,6 @@ async def join_with(identities: IdentityStore, request: JoinRequest, *, root: Ho
         rejoin=request.rejoin,
     )
     return await join(identities, settings, world=request.world, dial=request.dial)
-
-
-def _certificate(path: Path) -> bytes:
-    """Return the first certificate of a file in PEM or DER, as DER."""
-    try:
-        data = path.read_bytes()
-    except OSError as error:
-        raise refuse(Reason.INVALID_CONFIG, f"tpm.certificate {path} cannot be read: {error.strerror}") from None
-    return data if data.startswith(b"\x30") else certificates.chain_from_pem(data)[0]
 
 
 def rejoined(identity: LoadedIdentity) -> Rejoined:

@@ -14,21 +14,19 @@ import hashlib
 import hmac
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from enum import IntEnum, IntFlag
 
-from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from cryptography.x509 import verification
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 
 from bettercompute.errors import Refused
-from bettercompute.pki import certificates
+from bettercompute.pki import lenient_certificates
 from bettercompute.pki.identity import UNREADABLE
+from bettercompute.pki.lenient_certificates import AnyCertificate
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 
@@ -37,12 +35,18 @@ CREDENTIAL_BYTES_MAX = 32  # the secret in a credential may be no longer than a 
 SEED_BYTES = 32
 # Generous: a TPM's structures for our keys have at most 200 bytes.
 STRUCTURE_BYTES_MAX = 1024
+CHAIN_LENGTH_MAX = 8  # Intel's is the longest: seven certificates with the root
 
 _GENERATED_BY_TPM = 0xFF544347  # TPM_GENERATED_VALUE: a restricted key refuses outside data with this prefix
 _ATTEST_CERTIFY = 0x8017  # TPM_ST_ATTEST_CERTIFY
 _CLOCK_AND_FIRMWARE_BYTES = 17 + 8  # TPMS_CLOCK_INFO and the firmware's version
 _AES_BLOCK_BYTES = 16
 _ROOTS_HINT = "the file `roots` under [tpm] in the control plane's configuration, and restart the control plane"
+_WITHOUT_HINT = "or set `require_certificate = false` under [tpm] in the control plane's configuration"
+_DOWNLOAD_HINT = (
+    "download this TPM's endorsement certificate from its manufacturer, and set `certificate` under [tpm] in bcd's "
+    f"configuration to that file; {_WITHOUT_HINT}"
+)
 
 
 class Algorithm(IntEnum):
@@ -186,56 +190,54 @@ def verify_key(
     return attestation_key
 
 
-def verify_endorsement(
-    chain_der: Sequence[bytes], *, roots: Sequence[x509.Certificate], now_ms: int
-) -> rsa.RSAPublicKey:
+def verify_endorsement(chain_der: Sequence[bytes], *, roots: Sequence[AnyCertificate], now_ms: int) -> rsa.RSAPublicKey:
     """Return the endorsement key that one of the listed manufacturers certifies. Refuse any other with ATTESTATION."""
     if not roots:
-        raise refuse_tpm(f"no manufacturer is trusted here: add the TPM manufacturer's certificates to {_ROOTS_HINT}")
-    if not 1 <= len(chain_der) <= certificates.CHAIN_LENGTH_MAX:
         raise refuse_tpm(
-            f"the machine sent {len(chain_der)} endorsement certificates, but 1 to {certificates.CHAIN_LENGTH_MAX} "
-            "are needed: download this TPM's endorsement certificate from its manufacturer, and set `certificate` "
-            "under [tpm] in bcd's configuration to that file"
+            f"no manufacturer is trusted here: add the manufacturer's certificates to {_ROOTS_HINT}; {_WITHOUT_HINT}"
         )
-    try:
-        leaf, *intermediates = map(certificates.load_certificate, chain_der)
-        issuer = leaf.issuer.rfc4514_string()[:200]
-        begin, end = leaf.not_valid_before_utc, leaf.not_valid_after_utc
-    except Refused as refusal:
-        raise refuse_tpm(f"its endorsement certificate cannot be read: {refusal.message}") from None
-    except UNREADABLE:
-        raise refuse_tpm("the issuer or dates of its endorsement certificate cannot be read") from None
-    now = datetime.fromtimestamp(now_ms / 1000, UTC)
-    if not begin <= now <= end:
+    if not 1 <= len(chain_der) <= CHAIN_LENGTH_MAX:
         raise refuse_tpm(
-            f"its endorsement certificate is valid only from {begin:%F} to {end:%F}: join with an ordinary token "
-            "instead (`better-compute token create` without --attestor)"
+            f"the machine sent {len(chain_der)} endorsement certificates, but 1 to {CHAIN_LENGTH_MAX} are needed: "
+            f"{_DOWNLOAD_HINT}"
         )
-    permit_all = verification.ExtensionPolicy.permit_all()
-    ca_policy = permit_all.require_present(x509.BasicConstraints, verification.Criticality.AGNOSTIC, _check_authority)
-    builder = (
-        verification.PolicyBuilder()
-        .store(verification.Store(list(roots)))
-        .time(now.replace(tzinfo=None))
-        .extension_policies(ca_policy=ca_policy, ee_policy=permit_all)
-    )
+    # Imported late, because nodes use this module too and have no pyOpenSSL.
+    from bettercompute.pki import openssl_chains
+
     try:
-        builder.build_client_verifier().verify(leaf, intermediates)
-        key = leaf.public_key()
-    except (verification.VerificationError, *UNREADABLE):
+        leaf = lenient_certificates.summarize(chain_der[0])
+        key = openssl_chains.verify(chain_der, roots=roots, now_ms=now_ms)
+    except openssl_chains.NotValidNowError as error:
+        raise refuse_tpm(f"{error}: join with an ordinary token; {_WITHOUT_HINT}") from None
+    except openssl_chains.ChainError as error:
         raise refuse_tpm(
-            f"its endorsement certificate does not chain to a listed manufacturer (issued by {issuer!a}): "
-            f"if you trust that issuer, add its certificate to {_ROOTS_HINT}"
+            f"its endorsement certificate does not chain to a listed manufacturer (issued by {leaf.issuer!a}): "
+            f"{error}; if you trust that issuer, add its certificate to {_ROOTS_HINT}"
         ) from None
-    if not isinstance(key, rsa.RSAPublicKey) or key.key_size != ENDORSEMENT_KEY_BITS:
-        raise refuse_tpm(f"its endorsement key is not an RSA key of {ENDORSEMENT_KEY_BITS} bits")
-    return key
+    except UNREADABLE as error:
+        raise refuse_tpm(f"its endorsement certificate cannot be read ({error}): {_DOWNLOAD_HINT}") from None
+    return _require_rsa(key)
+
+
+def claimed_endorsement(evidence: messages.TpmEvidence) -> rsa.RSAPublicKey:
+    """Return the endorsement key that the machine names, with no manufacturer's word for it."""
+    try:
+        key_der = evidence.endorsement_key
+        if not key_der:  # an older bcd sends only the certificate
+            key_der = lenient_certificates.summarize(next(iter(evidence.endorsement_certificates), b"")).key_der
+        return _require_rsa(load_der_public_key(key_der))
+    except UNREADABLE:
+        raise refuse_tpm("the machine sent no endorsement key that can be read: upgrade bcd") from None
+
+
+def endorsement_der(key: rsa.RSAPublicKey) -> bytes:
+    """Return the key as a SubjectPublicKeyInfo."""
+    return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
 def endorsement_sha256(key: rsa.RSAPublicKey) -> str:
     """Return the digest by which an operator registers a TPM: the SHA-256 of the SubjectPublicKeyInfo, in hex."""
-    return hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
+    return hashlib.sha256(endorsement_der(key)).hexdigest()
 
 
 def make_credential(
@@ -296,9 +298,10 @@ def _read_certification(data: bytes) -> tuple[bytes, bytes]:
     return extra, name
 
 
-def _check_authority(_: verification.Policy, certificate: x509.Certificate, constraints: x509.BasicConstraints) -> None:
-    if not constraints.ca:
-        raise ValueError(f"{certificate.subject.rfc4514_string()} is not an authority")
+def _require_rsa(key: object) -> rsa.RSAPublicKey:
+    if not isinstance(key, rsa.RSAPublicKey) or key.key_size != ENDORSEMENT_KEY_BITS:
+        raise refuse_tpm(f"its endorsement key is not an RSA key of {ENDORSEMENT_KEY_BITS} bits")
+    return key
 
 
 def _derive_key(seed: bytes, label: bytes, context: bytes, *, bits: int) -> bytes:

@@ -245,6 +245,7 @@ async def _open_join_parts(
         installation=installation,
         world=world,
         tpm_manufacturers=read_certificates(config.tpm.roots, key="tpm.roots"),
+        tpm_require_certificate=config.tpm.require_certificate,
         cloud_signers=CloudSignerFiles(config.cloud).current,
     )
     secrets = SecretStore(SecretKeyFile(folder))

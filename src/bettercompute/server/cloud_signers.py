@@ -32,4 +32,5 @@ class CloudSignerFiles:
         return self._last[cloud]
 
     def _read(self, cloud: Cloud) -> list[x509.Certificate]:
-        return read_certificates(self._paths[cloud], key=f"cloud.{cloud}_certificates")
+        found = read_certificates(self._paths[cloud], key=f"cloud.{cloud}_certificates", skip_damaged=False)
+        return [certificate for certificate in found if isinstance(certificate, x509.Certificate)]

@@ -218,9 +218,10 @@ class PkiSection(_Section):
 
 
 class TpmSection(_Section):
-    """Machines that join with their TPM. `roots` is a PEM file of manufacturers' certificates. Empty: off."""
+    """Machines that join with their TPM. `roots` is a PEM file of manufacturers' certificates. Empty: none."""
 
     roots: _Path = ""
+    require_certificate: bool = True
 
 
 class CloudSection(_Section):

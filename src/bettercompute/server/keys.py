@@ -14,13 +14,14 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from bettercompute.errors import Refused
-from bettercompute.pki import certificates, durable_files, keyfiles
+from bettercompute.pki import certificates, durable_files, keyfiles, lenient_certificates
 from bettercompute.pki.certificates import Use
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.pki.identity import UNREADABLE
 from bettercompute.pki.intent import IntentSigner, make_signer
 from bettercompute.pki.join_token import check_gateway_url
 from bettercompute.pki.keyfiles import KeyFolder
+from bettercompute.pki.lenient_certificates import AnyCertificate
 from bettercompute.protocol.addresses import is_host
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server.config import ServerConfig
@@ -59,20 +60,43 @@ OFFLINE_KEYS = (keyfiles.SERVING_CA, keyfiles.COMMAND_ROOT)
 _log = structlog.get_logger("bettercompute.server.keys")
 
 
-def read_certificates(path: str, *, key: str) -> list[x509.Certificate]:
-    """Read a PEM or DER certificate file. An empty `path` gives none. `key` is the configuration key, for errors."""
+def read_certificates(path: str, *, key: str, skip_damaged: bool = True) -> list[AnyCertificate]:
+    """Read a PEM or DER certificate file. An empty `path` gives none. `key` is the configuration key, for errors.
+
+    A damaged certificate is logged and skipped, so that it costs only the machines that need it. Without
+    `skip_damaged` the whole file is refused.
+    """
     if not path:
         return []
     try:
         data = Path(path).read_bytes()
-        if data.startswith(b"\x30"):  # DER, the format that manufacturers publish
-            return [x509.load_der_x509_certificate(data)]
-        # Google publishes its PEM certificates as JSON strings, so undo the JSON escapes.
-        return x509.load_pem_x509_certificates(data.replace(rb"\n", b"\n").replace(rb"\u003d", b"="))
     except OSError as error:
         raise refuse(Reason.INVALID_CONFIG, f"{key} = {path!r}: it cannot be read: {error.strerror}") from None
+    entries = lenient_certificates.split(data)
+    if not entries:
+        raise refuse(Reason.INVALID_CONFIG, f"{key} = {path!r}: it is not a PEM or DER certificate file")
+    found = []
+    for number, der in enumerate(entries, start=1):
+        try:
+            found.append(_load_leniently(der))
+        except ValueError:
+            damage = f"{key} = {path!r}: certificate {number} of {len(entries)} cannot be read"
+            cure = "download it again from its issuer, or remove it"
+            if not skip_damaged:
+                raise refuse(Reason.INVALID_CONFIG, f"{damage}: {cure}") from None
+            _log.warning(f"{damage} and is skipped: {cure}")
+    return found
+
+
+def _load_leniently(der: bytes) -> AnyCertificate:
+    try:
+        return x509.load_der_x509_certificate(der)
     except UNREADABLE:
-        raise refuse(Reason.INVALID_CONFIG, f"{key} = {path!r}: it is not a PEM or DER certificate file") from None
+        # Imported late, because few files need it.
+        from bettercompute.pki import openssl_chains
+
+        openssl_chains.load(der)
+        return der
 
 
 def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -> None:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import base64
 from collections.abc import Mapping, Sequence
 
-from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.pki import join_token
 from bettercompute.pki.identity import check_node_id, node_id_of_host, role_of
+from bettercompute.pki.lenient_certificates import AnyCertificate
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
@@ -58,8 +58,9 @@ class JoinService:
         keys: KeySource,
         installation: Installation,
         world: World,
-        tpm_manufacturers: Sequence[x509.Certificate] = (),
+        tpm_manufacturers: Sequence[AnyCertificate] = (),
         cloud_signers: CloudSigners = lambda _: (),
+        tpm_require_certificate: bool = True,
     ) -> None:
         self._database = database
         self._keys = keys
@@ -70,7 +71,7 @@ class JoinService:
             x509pop.NAME: X509PopAttestor(self._issuer),
             provisioned.NAME: ProvisionedAttestor(Challenges(provisioned.NAME, keys, world)),
             discovery.NAME: DiscoveryAttestor(Challenges(discovery.NAME, keys, world), self._issuer),
-            tpm.NAME: TpmAttestor(Challenges(tpm.NAME, keys, world), tpm_manufacturers),
+            tpm.NAME: TpmAttestor(Challenges(tpm.NAME, keys, world), tpm_manufacturers, tpm_require_certificate),
             cloud_iid.NAME: CloudAttestor(Challenges(cloud_iid.NAME, keys, world), cloud_signers),
         }
         self._attestor_names = ", ".join(self._attestors)

@@ -14,13 +14,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from bettercompute.cli import bcd
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.identity import tpm_tls
-from bettercompute.daemon.identity.tpm import DEFAULT_DEVICE, Tpm, _Socket
+from bettercompute.daemon.identity.tpm import _ENDORSEMENT_KEY, DEFAULT_DEVICE, Tpm, _Socket
+from bettercompute.daemon.identity.tpm_endorsement import read_certificate_file, read_endorsement
 from bettercompute.daemon.identity.tpm_key import TpmKey, read_key
 from bettercompute.errors import Refused
 from bettercompute.pki import certificates, join_token, keyfiles, signatures, tpm
 from bettercompute.pki.join_token import JoinToken
 from bettercompute.protocol.statuses import Reason
 from tests import swtpm
+from tests.unit.pki.quirky_certificates import pem, quirky_chain
 
 
 @swtpm.needs_swtpm
@@ -132,3 +134,60 @@ def test_a_machine_without_a_tpm_is_told_so(tmp_path, capsys):
     config.write_text(f'[tpm]\ndevice = "{tmp_path / "tpmrm0"}"\n')
     assert bcd.run(["tpm", "show", "--config", str(config)]) == 2
     assert "tpmrm0: enable TPM 2.0 in the firmware, or set `device`" in capsys.readouterr().err
+
+
+def show(made, folder, capsys, more=""):
+    config = folder / "config.toml"
+    config.write_text(f'[tpm]\ndevice = "{made.device}"\n{more}')
+    assert bcd.run(["tpm", "show", "--config", str(config)]) == 0
+    return "".join(capsys.readouterr())
+
+
+@swtpm.needs_swtpm
+def test_a_chain_that_is_not_strict_der_is_passed_on_from_the_tpm(tmp_path, capsys):
+    with swtpm.running(tmp_path, certified=False) as made:
+        assert "the TPM has no certificate" in show(made, tmp_path, capsys)
+        leaf, issuer, root = quirky_chain("unsorted-name", made.endorsement_key())
+        swtpm.store(made, 0x01C00002, leaf.ljust(1600, b"\xff"), owner_only=True)
+        swtpm.store(made, 0x01C00100, issuer[:100])
+        swtpm.store(made, 0x01C00101, issuer[100:] + root + bytes(9))
+        assert read_endorsement(made, configured=b"").chain == (leaf, issuer, root)
+        assert "certificate_issuer  O=Example TPMs+CN=Issuing CA\n" in show(made, tmp_path, capsys)
+
+
+@swtpm.needs_swtpm
+def test_a_certificate_file_is_sent_whole_and_one_of_another_key_is_noticed(machine, tmp_path, capsys):
+    made, _ = machine
+    file = tmp_path / "chain.pem"
+    leaf, issuer, root = quirky_chain("spelled-default", made.endorsement_key())
+    file.write_text(pem(root, b"damaged", issuer, leaf), encoding="utf-16", newline="\r\n")
+    assert read_endorsement(made, configured=read_certificate_file(file)).chain == (leaf, root, issuer)
+    file.write_bytes(swtpm.endorse(swtpm.manufacturer(), certificates.generate_key().public_key()))
+    shown = show(made, tmp_path, capsys, f'certificate = "{file}"')
+    assert ("is for another key" in shown, "Example TPMs" in shown) == (True, False)
+    file.write_text("<html>")
+    with pytest.raises(Refused, match="holds no PEM or DER certificate: download it again"):
+        read_certificate_file(file)
+
+
+@swtpm.needs_swtpm
+@pytest.mark.parametrize(
+    "indices",
+    [
+        {0x01C00012: b"\x30\x81\0"},
+        {0x01C00003: b"a nonce"},
+        {0x01C00004: _ENDORSEMENT_KEY[:-1] + b"\1" + b"padding"},
+    ],
+    ids=["high-range", "nonce", "template"],
+)
+def test_the_endorsement_key_is_the_one_that_the_manufacturer_describes(tmp_path, indices):
+    with swtpm.running(tmp_path, certified=False) as made:
+        default = made.endorsement_key()
+        for index, content in indices.items():
+            swtpm.store(made, index, content)
+        described = made.endorsement_key()
+        assert described != default
+        assert made.endorsement_certificate() == indices.get(0x01C00012)
+        attester = tpm.read_public(made.attest(made.create_key(), csr_der=b"").attestation_public)
+        credential = tpm.make_credential(described, attestation_key=attester, secret=b"secret", seed=bytes(32))
+        assert made.open_credential(*credential) == b"secret"

@@ -18,6 +18,7 @@ from bettercompute.daemon.renewal.rejoin import rejoin
 from bettercompute.daemon.renewal.renewal import CertificateRenewal, RenewalParts
 from bettercompute.errors import Refused
 from bettercompute.pki import certificates, identity, join_token
+from bettercompute.pki.tpm import endorsement_der
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason
 from bettercompute.store import nodes, tokens
@@ -241,3 +242,34 @@ async def test_a_new_key_is_certified_by_the_same_attestation_key(plane, machine
 def test_a_key_on_disk_has_no_attestation(tmp_path):
     pending = IdentityStore(tmp_path).pending(RequestPurpose.RENEW, label="1")
     assert attestation_of(pending.key, pending.csr_der) == b""
+
+
+async def test_a_certificate_of_another_key_is_named(plane, machine):
+    request = machine.request()
+    evidence = messages.TpmEvidence.FromString(request.evidence)
+    evidence.endorsement_key = b"another"
+    request.evidence = evidence.SerializeToString()
+    await refused(plane, request, Reason.ATTESTATION, "its endorsement certificate is for another key")
+
+
+@swtpm.needs_swtpm
+async def test_without_certificates_the_registered_digest_decides(database, tmp_path):
+    await postgres.freeze_clock(database, now_ms=NOW_MS)
+    plane = await make_plane(database, tmp_path, tpm_require_certificate=False)
+    site = Site(plane)
+    with swtpm.running(tmp_path / "tpm", certified=False) as bare:
+        store, text = IdentityStore(tmp_path / "state", tpm=bare), site.token(join_token.NO_SECRET, "tpm")
+        with pytest.raises(Refused, match="it is not registered"):
+            await site.join(store, text)
+        await expect(plane, swtpm.digest(bare))
+        # An older bcd, which sends only a certificate. It cannot pass its own answer off as the other TPM's.
+        older = Machine(plane, SoftTpm(swtpm.make_manufacturer("Strangers")))
+        await expect(plane, older.tpm.ek_sha256, node_id="n2")
+        answer = await older.answered()
+        evidence = messages.TpmEvidence.FromString(answer.evidence)
+        evidence.endorsement_key = endorsement_der(bare.endorsement_key())
+        answer.evidence = evidence.SerializeToString()
+        await refused(plane, answer, Reason.BAD_PROOF, "altered, or issued for another request")
+        assert (await older.joined()).node_id == "n2"
+        assert (await site.join(store, text)).record.node_id == "n1"
+    await site.server.close()

@@ -13,7 +13,7 @@ from typing import Protocol
 from bettercompute.daemon.identity.tpm import Tpm
 from bettercompute.daemon.identity.tpm_key import TpmKey
 from bettercompute.errors import BetterComputeError, Refused
-from bettercompute.pki import cloud_documents, join_token
+from bettercompute.pki import cloud_documents, join_token, lenient_certificates
 from bettercompute.pki.identity import role_of
 from bettercompute.pki.join_token import JOIN_TOKEN, JoinToken
 from bettercompute.protocol import messages
@@ -124,14 +124,16 @@ class TpmEvidence:
     key: TpmKey
     tpm: Tpm
     certificate_der: bytes
-    """The certificate of the endorsement key. Empty: there is none."""
+    """The certificate of the endorsement key, then those of its issuers. Empty: there is none."""
     attestor: str = TPM
+    endorsement_key_der: bytes = b""
 
     def show(self, request: messages.JoinRequest) -> None:
         """Have the TPM certify the key for this request."""
         TokenEvidence(token=self.token, clock=self.clock, attestor=self.attestor).show(request)
         request.evidence = messages.TpmEvidence(
-            endorsement_certificates=[self.certificate_der] if self.certificate_der else [],
+            endorsement_certificates=lenient_certificates.split(self.certificate_der),
+            endorsement_key=self.endorsement_key_der,
             key_attestation=self.key.attest(request.csr),
         ).SerializeToString()
 

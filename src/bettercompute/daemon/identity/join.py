@@ -27,11 +27,13 @@ from bettercompute.daemon.identity.evidence import (
 from bettercompute.daemon.identity.join_attempt import Dial, JoinAttempt, JoinClaims, Route
 from bettercompute.daemon.identity.store import IdentityStore, LoadedIdentity, Machine, PendingRequest, RequestPurpose
 from bettercompute.daemon.identity.tpm import Tpm
+from bettercompute.daemon.identity.tpm_endorsement import read_endorsement
 from bettercompute.daemon.identity.tpm_key import TpmKey
 from bettercompute.errors import Refused
 from bettercompute.pki import join_token
 from bettercompute.pki.identity import check_role
 from bettercompute.pki.join_token import JoinToken
+from bettercompute.pki.tpm import endorsement_der
 from bettercompute.pki.trust import Trust
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
@@ -60,7 +62,7 @@ class JoinSettings:
     evidence: bytes = field(default=b"", repr=False)
     """What the attestor needs in addition to the token."""
     tpm_certificate: bytes = b""
-    """The certificate of the TPM's endorsement key in DER. Empty: the TPM holds it."""
+    """The certificates of the TPM's endorsement key and its issuers, in DER. Empty: the TPM holds them."""
     metadata_url: str = ""
     """Empty: the metadata service of the cloud."""
     hardware: messages.HardwareClaims = field(default_factory=messages.HardwareClaims)
@@ -157,10 +159,15 @@ async def _evidence(
             return TokenEvidence(token=token, clock=clock)
         case evidence.TPM:
             assert isinstance(request.key, TpmKey), "the request was created with in_tpm"
-            certificate = settings.tpm_certificate or await asyncio.to_thread(
-                lambda: tpm.endorsement_certificate() or b""
+            endorsement = await asyncio.to_thread(read_endorsement, tpm, configured=settings.tpm_certificate)
+            return TpmEvidence(
+                token=token,
+                clock=clock,
+                key=request.key,
+                tpm=tpm,
+                certificate_der=b"".join(endorsement.chain),
+                endorsement_key_der=endorsement_der(endorsement.key),
             )
-            return TpmEvidence(token=token, clock=clock, key=request.key, tpm=tpm, certificate_der=certificate)
         case evidence.CLOUD:
             # Imported late, because most nodes need no HTTP client.
             from bettercompute.daemon.identity.cloud_metadata import fetch_document

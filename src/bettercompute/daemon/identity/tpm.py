@@ -12,6 +12,7 @@ docs/joining.md, "Machines with a TPM".
 from __future__ import annotations
 
 import hashlib
+import itertools
 import os
 import socket
 import stat
@@ -22,11 +23,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import rsa
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from bettercompute.errors import Refused
+from bettercompute.pki import lenient_certificates
 from bettercompute.pki.tpm import BOUND_TO_TPM, CURVE_P256, Algorithm, Attribute, Reader, with_size_prefix
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
@@ -36,6 +36,13 @@ TIMEOUT_S = 30.0  # a TPM may take seconds to make an RSA key
 
 # Where manufacturers put the certificate of the RSA endorsement key (TCG EK Credential Profile, 2.2.1.4).
 CERTIFICATE_INDEX = 0x01C00002
+_NONCE_INDEX = 0x01C00003
+_TEMPLATE_INDEX = 0x01C00004
+# The same for the "high range" (2.2.1.5), which has no nonce.
+_HIGH_CERTIFICATE_INDEX = 0x01C00012
+_HIGH_TEMPLATE_INDEX = 0x01C00013
+# The issuers' certificates, one after the other. A certificate may continue in the next index.
+_CHAIN_INDICES = range(0x01C00100, 0x01C00200)
 
 OWNER = 0x40000001
 ENDORSEMENT = 0x4000000B
@@ -51,6 +58,8 @@ _RESPONSE_BYTES_MAX = 4096
 _RETRYABLE = frozenset({0x908, 0x90A, 0x922})  # TPM_RC_YIELDED, TPM_RC_TESTING, TPM_RC_RETRY
 _ATTEMPTS_MAX = 5
 _NV_PART_BYTES = 512  # every TPM can read this much at once
+_NV_OWNER_READ, _NV_AUTH_READ, _NV_WRITTEN = 1 << 17, 1 << 18, 1 << 29  # TPMA_NV
+_MODULUS_BYTES = 256
 
 _ACTIVATE_CREDENTIAL = 0x147
 _CERTIFY = 0x148
@@ -118,7 +127,19 @@ _ENDORSEMENT_KEY = (
     + _AES_128_CFB
     + _uint16(Algorithm.NULL, 2048)
     + _uint32(0)
-    + with_size_prefix(bytes(256))
+    + with_size_prefix(bytes(_MODULUS_BYTES))
+)
+# Template H-1, for a certificate in the high range. Its policy is the profile's PolicyB.
+_HIGH_ENDORSEMENT_KEY = (
+    _uint16(Algorithm.RSA, Algorithm.SHA256)
+    + _uint32(
+        BOUND_TO_TPM | Attribute.USER_WITH_AUTH | Attribute.ADMIN_WITH_POLICY | Attribute.RESTRICTED | Attribute.DECRYPT
+    )
+    + with_size_prefix(bytes.fromhex("ca3d0a99a2b93906f7a3342414efcfb3a385d44cd1fd459089d19b5071c0b7a0"))
+    + _AES_128_CFB
+    + _uint16(Algorithm.NULL, 2048)
+    + _uint32(0)
+    + with_size_prefix(b"")
 )
 
 
@@ -179,38 +200,38 @@ class Tpm:
         with (
             self._commands() as commands,
             commands.primary(ENDORSEMENT, _ATTESTATION_KEY) as attester,
-            commands.primary(ENDORSEMENT, _ENDORSEMENT_KEY) as endorsement,
+            commands.primary(ENDORSEMENT, _endorsement_template(commands)) as endorsement,
             commands.endorsement_policy() as session,
         ):
+            takes_password = Attribute.USER_WITH_AUTH in Attribute(int.from_bytes(endorsement.public[4:8], "big"))
             reader = commands.run(
                 _ACTIVATE_CREDENTIAL,
                 [attester.handle, endorsement.handle],
                 with_size_prefix(credential) + with_size_prefix(encrypted_seed),
-                sessions=[_PASSWORD, session],
+                sessions=[_PASSWORD, _PASSWORD if takes_password else session],
             )
             return reader.sized()
 
     def endorsement_key(self) -> rsa.RSAPublicKey:
         """Return the RSA endorsement key."""
-        with self._commands() as commands, commands.primary(ENDORSEMENT, _ENDORSEMENT_KEY) as endorsement:
-            modulus = int.from_bytes(endorsement.public[-256:], "big")
+        with self._commands() as commands, commands.primary(ENDORSEMENT, _endorsement_template(commands)) as key:
+            modulus = int.from_bytes(key.public[-_MODULUS_BYTES:], "big")
             return rsa.RSAPublicNumbers(e=65537, n=modulus).public_key()
 
     def endorsement_certificate(self) -> bytes | None:
         """Return the manufacturer's certificate in DER. None: the TPM holds none."""
         with self._commands() as commands:
-            try:
-                public = Reader(commands.run(_NV_READ_PUBLIC, [CERTIFICATE_INDEX], b"", sessions=[]).sized())
-            except Refused:
-                return None
-            public.take(4 + 2 + 4)  # index, name algorithm, attributes
-            public.sized()  # the policy for its use
-            size_bytes = public.uint16()
-            data = b""
-            for offset in range(0, size_bytes, _NV_PART_BYTES):
-                part = _uint16(min(_NV_PART_BYTES, size_bytes - offset), offset)
-                data += commands.run(_NV_READ, [CERTIFICATE_INDEX] * 2, part, sessions=[_PASSWORD]).sized()
+            data = commands.read_index(CERTIFICATE_INDEX) or commands.read_index(_HIGH_CERTIFICATE_INDEX)
         return _without_padding(data)
+
+    def endorsement_chain(self) -> list[bytes]:
+        """Return the manufacturer's certificate and those of its issuers that the TPM holds, in DER."""
+        certificate = self.endorsement_certificate()
+        if certificate is None:
+            return []
+        with self._commands() as commands:
+            issuers = b"".join(itertools.takewhile(bool, map(commands.read_index, _CHAIN_INDICES)))
+        return [certificate, *lenient_certificates.split(issuers)]
 
     @contextmanager
     def _commands(self) -> Iterator[_Commands]:
@@ -239,6 +260,25 @@ class _Commands:
         """Run a command and return a reader of its answer. Without `sessions`, each handle has an empty password."""
         _, reader = self._run(code, handles, parameters, sessions=sessions)
         return reader
+
+    def read_index(self, index: int) -> bytes:
+        """Return the content of an NV index. Empty: there is none, or only the firmware may read it."""
+        try:
+            public = Reader(self.run(_NV_READ_PUBLIC, [index], b"", sessions=[]).sized())
+        except Refused:
+            return b""
+        public.take(4 + 2)  # index, name algorithm
+        attributes = public.uint32()
+        public.sized()  # the policy for its use
+        size_bytes = public.uint16()
+        if not (attributes & _NV_WRITTEN and attributes & (_NV_AUTH_READ | _NV_OWNER_READ)):
+            return b""
+        handles = [index if attributes & _NV_AUTH_READ else OWNER, index]
+        data = b""
+        for offset in range(0, size_bytes, _NV_PART_BYTES):
+            part = _uint16(min(_NV_PART_BYTES, size_bytes - offset), offset)
+            data += self.run(_NV_READ, handles, part, sessions=[_PASSWORD]).sized()
+        return data
 
     @contextmanager
     def primary(self, hierarchy: int, template: bytes) -> Iterator[_Primary]:
@@ -389,9 +429,27 @@ def _explain_code(result: int) -> str:
 
 def _without_padding(data: bytes) -> bytes | None:
     """Return the certificate at the start of `data`: some manufacturers append padding."""
-    long_form = data[:2] == b"\x30\x82"
-    der = data[: 4 + int.from_bytes(data[2:4], "big")] if long_form else data
+    return next(iter(lenient_certificates.split(data)), None)
+
+
+def _endorsement_template(commands: _Commands) -> bytes:
+    """Return the template of the key that the manufacturer has certified (TCG EK Credential Profile, 2.2.1.9)."""
+    if commands.read_index(_HIGH_CERTIFICATE_INDEX) and not commands.read_index(CERTIFICATE_INDEX):
+        template, nonce = commands.read_index(_HIGH_TEMPLATE_INDEX) or _HIGH_ENDORSEMENT_KEY, b""
+    else:
+        template, nonce = commands.read_index(_TEMPLATE_INDEX) or _ENDORSEMENT_KEY, commands.read_index(_NONCE_INDEX)
+    reader = Reader(template)
     try:
-        return x509.load_der_x509_certificate(der).public_bytes(Encoding.DER)
-    except ValueError:
-        return None
+        reader.expect(Algorithm.RSA, Algorithm.SHA256)
+        reader.uint32()  # its attributes
+        reader.sized()  # the policy for its use
+        reader.expect(Algorithm.AES, 128, Algorithm.CFB, Algorithm.NULL, 2048)
+        reader.uint32()  # the exponent
+        rest = reader.rest()
+        unique = Reader(rest).sized()  # padding may follow
+    except ValueError as error:
+        raise unusable(
+            f"its template for the endorsement key is not for RSA-2048 with SHA-256 and AES-128 ({error}): "
+            "join with an ordinary token"
+        ) from None
+    return template.removesuffix(rest) + with_size_prefix(nonce.ljust(_MODULUS_BYTES, b"\0") if nonce else unique)

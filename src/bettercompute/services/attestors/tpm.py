@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from bettercompute.errors import Refused
 from bettercompute.pki import join_challenge, tpm
 from bettercompute.pki.join_challenge import JoinChallenge
+from bettercompute.pki.lenient_certificates import AnyCertificate
 from bettercompute.pki.tpm import PublicArea
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import decode_message
@@ -34,7 +34,7 @@ NAME = "tpm"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TpmClaim:
-    """Verified evidence that a TPM from a listed manufacturer generated the request's key."""
+    """Verified evidence that a TPM generated the request's key."""
 
     endorsement_key: rsa.RSAPublicKey
     attestation_key: PublicArea
@@ -109,18 +109,16 @@ class TpmAttestor:
     """Verifies evidence from TPMs of the listed manufacturers."""
 
     challenges: Challenges
-    manufacturers: Sequence[x509.Certificate]
+    manufacturers: Sequence[AnyCertificate]
+    require_certificate: bool = True
+    """False: the digest that an operator registered is enough, and no manufacturer is asked."""
 
     def examine(self, request: messages.JoinRequest, csr: Request, *, role: str) -> TpmClaim:
         """Verify the endorsement certificate, the certification of the request's key, and any answer."""
         # This token has no secret. Decrypting it only shows which join keys the machine pins.
         _, key = self.challenges.open(request.sealed_token, csr, role=role)
         evidence = decode_message(messages.TpmEvidence, request.evidence, limit=MAX_JOIN_BYTES)
-        endorsement_key = tpm.verify_endorsement(
-            evidence.endorsement_certificates,
-            roots=self.manufacturers,
-            now_ms=self.challenges.world.clock.now_ms(),
-        )
+        endorsement_key = self._endorsement_key(evidence)
         attestation_key = tpm.verify_key(evidence.key_attestation, csr_der=csr.csr_der, public_key=csr.public_key)
         answered = None
         if request.challenge_answer:
@@ -137,6 +135,19 @@ class TpmAttestor:
             sealed_to=key.public_key(),
             challenges=self.challenges,
         )
+
+    def _endorsement_key(self, evidence: messages.TpmEvidence) -> rsa.RSAPublicKey:
+        if not self.require_certificate:
+            return tpm.claimed_endorsement(evidence)
+        key = tpm.verify_endorsement(
+            evidence.endorsement_certificates, roots=self.manufacturers, now_ms=self.challenges.world.clock.now_ms()
+        )
+        if evidence.endorsement_key and evidence.endorsement_key != tpm.endorsement_der(key):
+            raise tpm.refuse_tpm(
+                "its endorsement certificate is for another key: set `certificate` under [tpm] in bcd's configuration "
+                "to the one that the manufacturer has for this TPM"
+            )
+        return key
 
 
 def _key_digests(endorsement_key: rsa.RSAPublicKey, attestation_key: PublicArea) -> bytes:

@@ -3631,6 +3631,9 @@ class TpmEvidence(_message.Message):
 
     ENDORSEMENT_CERTIFICATES_FIELD_NUMBER: _builtins.int
     KEY_ATTESTATION_FIELD_NUMBER: _builtins.int
+    ENDORSEMENT_KEY_FIELD_NUMBER: _builtins.int
+    endorsement_key: _builtins.bytes
+    """The endorsement key (SubjectPublicKeyInfo), for a control plane that requires no certificate."""
     @_builtins.property
     def endorsement_certificates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The TPM's endorsement certificate in DER, and what leads to a listed manufacturer."""
@@ -3644,10 +3647,11 @@ class TpmEvidence(_message.Message):
         *,
         endorsement_certificates: _abc.Iterable[_builtins.bytes] | None = ...,
         key_attestation: Global___KeyAttestation | None = ...,
+        endorsement_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["key_attestation", b"key_attestation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endorsement_certificates", b"endorsement_certificates", "key_attestation", b"key_attestation"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endorsement_certificates", b"endorsement_certificates", "endorsement_key", b"endorsement_key", "key_attestation", b"key_attestation"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
