@@ -8,7 +8,7 @@ import os
 import signal
 
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.light_command import Argument, LightCommand, TrailingArguments
+from bettercompute.cli.light_command import Argument, LightCommand, TrailingArguments, say
 from bettercompute.cli.raw_terminal import EscapeKeys, RawTerminal, window_size
 from bettercompute.cli.tunnel_client import ClientTunnel, open_tunnel
 from bettercompute.cli.tunnel_ends import finish
@@ -85,6 +85,8 @@ async def _run(api: ApiClient, node: str, request: ExecRequest, *, with_input: b
             closed = await _in_terminal(tunnel)
         else:
             closed = await attach(tunnel, LocalStreams(input=0 if with_input else None))
+        if closed.message and not closed.reason:
+            say(f"{node}: {closed.message}")
         return finish(closed, node=node)
     finally:
         tunnel.close()

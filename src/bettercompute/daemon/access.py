@@ -6,15 +6,19 @@ cannot bypass it. See docs/daemon.md, "Access".
 
 from __future__ import annotations
 
+import grp
 import ipaddress
 import os
 import pwd
 import shutil
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from bettercompute.daemon.login.home import ordinary_home
+from bettercompute.daemon.login.host_files import LoginSettings, read_login_settings
+from bettercompute.daemon.login.limits import Account
 from bettercompute.errors import Refused
 from bettercompute.protocol.powers import POWERS, Consent
 from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
@@ -95,6 +99,7 @@ class HostUser:
     home: str
     shell: str
     """A working shell, even for a user whose login is disabled."""
+    login: LoginSettings = field(default_factory=LoginSettings)
 
 
 def check_power(settings: AccessSettings, name: str) -> None:
@@ -159,13 +164,16 @@ def user_for(settings: AccessSettings, *, root: bool, name: str = "") -> HostUse
 
 
 def base_environment(user: HostUser, extra: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a program: the few variables that a login has, and `extra`."""
+    """Return the environment of a program: the variables that a login has, and `extra`."""
+    # The standard folders always follow the host's, so that a mistake in its PATH cannot close the way in.
+    folders = f"{user.login.environment.get('PATH', '')}:{_PATH}".split(":")
     return {
-        "PATH": _PATH,
         "HOME": user.home,
         "SHELL": user.shell,
         "USER": user.name,
         "LOGNAME": user.name,
+        **user.login.environment,
+        "PATH": ":".join(dict.fromkeys(filter(None, folders))),
         **extra,
     }
 
@@ -190,14 +198,23 @@ def _listed_user(settings: AccessSettings, name: str) -> HostUser:
 
 
 def _user(entry: pwd.struct_passwd) -> HostUser:
+    groups = {gid: _group_name(gid) for gid in os.getgrouplist(entry.pw_name, entry.pw_gid)}
     return HostUser(
         name=entry.pw_name,
         uid=entry.pw_uid,
         gid=entry.pw_gid,
-        groups=tuple(os.getgrouplist(entry.pw_name, entry.pw_gid)),
-        home=entry.pw_dir or "/",
+        groups=tuple(groups),
+        home=ordinary_home(entry) if entry.pw_name == ORDINARY_USER else entry.pw_dir or "/",
         shell=_usable_shell(entry.pw_shell),
+        login=read_login_settings(Account(name=entry.pw_name, uid=entry.pw_uid, gid=entry.pw_gid, groups=groups)),
     )
+
+
+def _group_name(gid: int) -> str:
+    try:
+        return grp.getgrgid(gid).gr_name
+    except KeyError:
+        return str(gid)
 
 
 def _current_user() -> HostUser:

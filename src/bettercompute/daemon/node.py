@@ -25,6 +25,7 @@ from bettercompute.daemon.commands.execution import ExecutorParts
 from bettercompute.daemon.commands.executor import Executor
 from bettercompute.daemon.commands.process_groups import process_space
 from bettercompute.daemon.commands.programs import Programs, ProgramStarter, stop_leftover_programs
+from bettercompute.daemon.commands.script_files import remove_leftover_scripts
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.device_settings import DEVICES_FOLDER
 from bettercompute.daemon.handlers import Handler, HandlerDependencies, HandlerFailed, Ramdisk, load_handlers
@@ -653,6 +654,7 @@ class NodeRuntime:
         """End the programs that a killed daemon left running, and return their number."""
         processes = self._journal.contents.processes
         ended = await stop_leftover_programs(processes, space=space)
+        remove_leftover_scripts(self._state_dir)
         await self._journal.write(*(DropProcess(mark.process_group) for mark in processes))
         if ended:
             log.warning("stopped processes that an earlier bcd left running", process_groups=len(ended))

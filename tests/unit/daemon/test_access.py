@@ -62,7 +62,7 @@ def test_a_daemon_that_is_not_root_runs_all_as_itself(monkeypatch: pytest.Monkey
 def test_the_environment_is_that_of_a_login() -> None:
     user = user_for(AccessSettings(user="root"), root=False)
     environment = base_environment(user, {"TERM": "xterm"})
-    assert environment.keys() == {"PATH", "HOME", "SHELL", "USER", "LOGNAME", "TERM"}
+    assert environment.keys() == {"PATH", "HOME", "SHELL", "USER", "LOGNAME", "TERM", *user.login.environment}
     assert environment["HOME"] == user.home
 
 

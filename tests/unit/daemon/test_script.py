@@ -73,7 +73,7 @@ async def test_a_signal_is_an_exit_code_as_a_shell_has_it(bench: HandlerBench) -
 @pytest.mark.parametrize(
     ("script", "expected"),
     [
-        ("echo $1 $0\n", b"you /dev/fd/"),
+        ("echo $1 ${0##*/}\n", b"you script\n"),
         ("#!/bin/bash -e\necho $1 ${BASH_VERSION:+bash}; false; echo no", b"you bash\n"),
         ("\ufeff#!/bin/sh\r\necho $1\r\nexit 1\r\n", b"you\n"),
         ("#!/bin/sh\nprintf 'a\r\n'\n", b"a\r\n"),

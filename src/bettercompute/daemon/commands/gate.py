@@ -1,9 +1,9 @@
 """The gate: a wrapper that starts each program of a command or tunnel once the journal has recorded it.
 
 `programs.py` starts this file with `python -I -S`. The gate waits on a socket for its launch order, which bcd sends
-once the journal has the gate's process id. Then the gate switches to the user, enters the directory and executes the
-program. If that works, the socket closes without an answer; otherwise the answer is the step that failed, its errno and
-its path.
+once the journal has the gate's process id. Then the gate sets the limits, switches to the user, enters the directory
+and executes the program. If that works, the socket closes without an answer; otherwise the answer is the step that
+failed, its errno and its path.
 
 The gate is a separate program because `preexec_fn` is unsafe in a process with threads, and uvloop's subprocesses
 cannot do these steps. It costs about 20 ms of CPU, and no memory once the program runs.
@@ -12,6 +12,7 @@ cannot do these steps. It costs about 20 ms of CPU, and no memory once the progr
 import errno
 import marshal
 import os
+import resource
 import signal
 import sys
 
@@ -33,6 +34,7 @@ def main(control: int) -> None:
             os.login_tty(0)
         step = "user"
         if order["user"] is not None:
+            _apply_login(*order["login_settings"])
             _switch_user(*order["user"])
         step = "directory"
         _enter_directory(order["directories"])
@@ -56,8 +58,28 @@ def _reset_inherited_state() -> None:
         pass
 
 
+def _apply_login(limits: list[tuple[int, int | None, int | None]], priority: int | None, umask: int) -> None:
+    """Apply the user's settings while the gate is still root, because only root can raise a hard limit."""
+    os.umask(umask)
+    if priority is not None:
+        try:  # noqa: SIM105 - importing contextlib would slow the start
+            os.setpriority(os.PRIO_PROCESS, 0, priority)
+        except PermissionError:
+            pass
+    for number, soft, hard in limits:
+        soft_now, hard_now = resource.getrlimit(number)
+        wanted_soft, wanted_hard = soft_now if soft is None else soft, hard_now if hard is None else hard
+        try:
+            resource.setrlimit(number, (_lower(wanted_soft, wanted_hard), wanted_hard))
+        except (ValueError, OSError):  # bcd may not raise it, as in a container: give as much as it has
+            resource.setrlimit(number, (_lower(wanted_soft, hard_now), hard_now))
+
+
+def _lower(*limits: int) -> int:
+    return min(limits, key=lambda limit: limit % 2**64)  # RLIM_INFINITY is -1
+
+
 def _switch_user(uid: int, gid: int, groups: tuple[int, ...]) -> None:
-    os.umask(0o022)
     if os.geteuid() == 0 and uid != 0:
         os.setgroups(groups)
         os.setresgid(gid, gid, gid)

@@ -30,6 +30,9 @@ _POLL_S = 0.1
 # The delay before reaping a zombie, in case other code in this process waits for it. asyncio reaps its own at once.
 _REAP_DELAY_S = 0.2
 
+# How long a process that was left running has to leave the session. After `setsid PROGRAM &` the shell can end first.
+_DETACH_S = 0.25
+
 _PROC = Path("/proc")
 
 
@@ -58,6 +61,15 @@ def session_started_at(session_id: int, ticks: int) -> bool:
     leader_ticks = start_ticks(session_id)
     # Once the leader has ended, the kernel does not reuse its id while a group or session with this id exists.
     return leader_ticks == ticks if leader_ticks is not None else session_is_alive(session_id)
+
+
+async def left_running(session_id: int) -> tuple[str, ...]:
+    """Return the name of each process that stays in the session after its leader has ended."""
+    members = await asyncio.to_thread(_live_members, session_id)
+    if members:
+        await asyncio.sleep(_DETACH_S)
+        members = await asyncio.to_thread(_live_members, session_id)
+    return tuple(_name(member.process_id) for member in members)
 
 
 async def end_session(
@@ -177,6 +189,13 @@ def _stat(process_id: int) -> list[str] | None:
     except OSError:
         return None
     return kernel_text.fields(text.rpartition(")")[2])
+
+
+def _name(process_id: int) -> str:
+    try:
+        return (_PROC / str(process_id) / "comm").read_text(errors="replace").removesuffix("\n")
+    except OSError:
+        return "?"
 
 
 def _signal(members: Sequence[_Member], number: signal.Signals) -> None:

@@ -50,6 +50,7 @@ from bettercompute.daemon.commands import deadline
 from bettercompute.daemon.commands.process_groups import (
     TERM_GRACE_S,
     end_session,
+    left_running,
     session_started_at,
     start_ticks,
 )
@@ -302,6 +303,8 @@ class RunningProgram:
     _terminal: int | None
     """The program's end of its terminal. It stays open here: a terminal that nothing has open cannot be read."""
     _end_task: asyncio.Task[None] | None = None
+    left_running: tuple[str, ...] = ()
+    """The name of each process that outlived the program and was ended."""
 
     @property
     def process_id(self) -> int:
@@ -360,7 +363,10 @@ class RunningProgram:
                     stream.close()
 
     async def _end(self) -> None:
-        await end_session(self.process_id, signals=self.ending.signals, grace_s=self.ending.grace_s)
+        if exited := self.exited:
+            self.left_running = await left_running(self.process_id)
+        if self.left_running or not exited:
+            await end_session(self.process_id, signals=self.ending.signals, grace_s=self.ending.grace_s)
         await self._child.exited.wait()
         if self._terminal is not None:
             os.close(self._terminal)
@@ -439,6 +445,7 @@ async def _open_gate(control: socket.socket, program: Program) -> None:
     order = {
         "terminal": program.terminal is not None,
         "user": None if user is None else (user.uid, user.gid, user.groups),
+        "login_settings": user and (list(map(tuple, user.login.limits)), user.login.priority, user.login.umask),
         "directories": tuple(map(os.fsencode, (program.directory,) if program.directory else (home, "/"))),
         "argv": list(map(os.fsencode, program.argv)),
         "login": program.login,
@@ -552,6 +559,7 @@ class Programs:
                 truncated=bool(stdout.dropped_bytes or stderr.dropped_bytes),
                 stdout_dropped_bytes=stdout.dropped_bytes,
                 stderr_dropped_bytes=stderr.dropped_bytes,
+                left_running=running.left_running,
             )
 
     async def _wait(self, running: RunningProgram, timeout_s: float, *, interruptible: bool) -> tuple[bool, bool]:

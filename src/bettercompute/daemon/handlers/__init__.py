@@ -63,6 +63,7 @@ class ProgramOutcome:
     truncated: bool = False  # the output exceeded `limit_bytes`; the rest was read and dropped
     stdout_dropped_bytes: int = 0
     stderr_dropped_bytes: int = 0
+    left_running: tuple[str, ...] = ()  # the name of each process that outlived the program and was ended
 
 
 class ProgramRunner(Protocol):

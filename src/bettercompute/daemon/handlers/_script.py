@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import re
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.access import HostUser, base_environment, check_op, user_for
+from bettercompute.daemon.commands.script_files import script_file
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed, ProgramOutcome
 from bettercompute.daemon.program_ends import exit_status, explain_start_failure
 from bettercompute.errors import Refused
@@ -23,6 +22,7 @@ from bettercompute.protocol.kinds import KINDS, encode_result
 from bettercompute.protocol.limits import MAX_OUTPUT_BYTES, MAX_TIMEOUT_MS
 from bettercompute.session.node.authority import CommandAuthority
 from bettercompute.session.tunnels import TunnelReason
+from bettercompute.text.left_running import distinct_names
 
 ROOT_KIND: Final = "script.root"
 _USER_KIND: Final = "script.user"
@@ -61,7 +61,6 @@ class Script:
                     user=user,
                     directory=payload.directory,
                     stdin=payload.input,
-                    inherited=() if script is None else (script,),
                     secrets=secrets,
                 )
             except OSError as error:
@@ -101,6 +100,8 @@ class Script:
             stdout=messages.ScriptOutput(data=outcome.stdout, dropped_bytes=outcome.stdout_dropped_bytes),
             stderr=messages.ScriptOutput(data=outcome.stderr, dropped_bytes=outcome.stderr_dropped_bytes),
             user=user.name,
+            ended_processes=len(outcome.left_running),
+            ended_process_names=distinct_names(outcome.left_running),
         )
         encoded = encode_result(KINDS[self.kind], result)
         if exit_code:
@@ -128,12 +129,8 @@ async def _variables(payload: messages.ScriptPayload, context: HandlerContext) -
 
 
 @contextlib.contextmanager
-def _script_file(text: str, folder: Path, user: HostUser) -> Iterator[int | None]:
-    """Yield the descriptor of a user-owned file with the script, or None. The file has no name, to leave no trace.
-
-    The file is passed to its interpreter, not executed, so a `noexec` mount works. It is not run from a memfd,
-    because security tools treat that as an attack.
-    """
+def _script_file(text: str, state_dir: Path, user: HostUser) -> Iterator[Path | None]:
+    """Yield the path of the script, or None. Its interpreter reads the file, so a `noexec` mount works."""
     if not text:
         yield None
         return
@@ -142,18 +139,15 @@ def _script_file(text: str, folder: Path, user: HostUser) -> Iterator[int | None
     if clean.partition("\n")[0].endswith("\r"):
         clean = clean.replace("\r\n", "\n")
     try:
-        with tempfile.TemporaryFile(dir=folder) as file:
-            file.write(clean.encode())
-            file.flush()
-            if os.geteuid() == 0:
-                os.fchown(file.fileno(), user.uid, user.gid)
-            yield file.fileno()
+        with script_file(clean.encode(), user=user, state_dir=state_dir) as path:
+            yield path
     except OSError as error:
-        raise HandlerFailed("disk", f"the script cannot be written below {folder}: {error.strerror}") from None
+        why = f"the script cannot be written to /run, /var/lib, /tmp or /dev/shm: {error.strerror}"
+        raise HandlerFailed("disk", f"{why}; make room with `exec`, or with a program after --") from None
 
 
-def _interpreter_argv(text: str, descriptor: int) -> list[str]:
+def _interpreter_argv(text: str, path: Path) -> list[str]:
     """Return the argv that runs the script. As in the kernel, a `#!` line has at most one argument."""
     first_line = text.removeprefix("\ufeff").partition("\n")[0].strip()
     words = first_line.removeprefix("#!").split(maxsplit=1) if first_line.startswith("#!") else []
-    return [*(words or [_SHELL]), f"/dev/fd/{descriptor}"]
+    return [*(words or [_SHELL]), str(path)]

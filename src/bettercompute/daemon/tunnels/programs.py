@@ -21,6 +21,7 @@ from bettercompute.delivery.access_section import EXEC_ENVIRONMENT
 from bettercompute.protocol import messages
 from bettercompute.protocol.tunnel_requests import TERMINAL_SIZE_MAX, ExecRequest, TerminalSize
 from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
+from bettercompute.text.left_running import describe_left_running
 
 STDOUT, STDERR = 0, 1
 """Channels of `TunnelData`."""
@@ -71,7 +72,8 @@ async def tunnel_exec(
         except OSError as error:
             raise refuse_tunnel(*explain_start_failure(error)) from error
         await run_with_background(_send_output(stream, running), _receive_input(stream, running))
-        return messages.TunnelClosed(exit_code=exit_status(running.returncode))
+        note = describe_left_running(len(running.left_running), running.left_running)
+        return messages.TunnelClosed(exit_code=exit_status(running.returncode), message=note)
 
 
 async def _send_output(stream: TunnelStream, running: RunningProgram) -> None:
