@@ -61,12 +61,14 @@ from bettercompute.store import controller_runs
 router = APIRouter()
 
 
+@router.head("/healthz", include_in_schema=False)  # as uptime monitors ask
 @router.get("/healthz", tags=["health"])
 async def healthz() -> dict[str, str]:
     """Succeed while the process is running."""
     return {"status": "ok"}
 
 
+@router.head("/readyz", include_in_schema=False)
 @router.get("/readyz", tags=["health"])
 async def readyz(context: Context) -> dict[str, str]:
     """Succeed while the database is reachable; return 503 otherwise."""

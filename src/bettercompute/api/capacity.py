@@ -247,7 +247,7 @@ class _HostsCopy:
         self._version += bool(changed)
         self._hosts.update({node_id: (self._version, found.get(node_id)) for node_id in changed})
         now_ms = world.clock.monotonic_ms()
-        self._stale_at_ms = now_ms + _AGE_PER_READ * (now_ms - began_ms)
+        self._stale_at_ms = now_ms + min(fleet.AGE_MS_MAX, _AGE_PER_READ * (now_ms - began_ms))
 
 
 @router.get("")

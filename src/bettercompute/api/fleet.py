@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
-from collections.abc import Iterable
-from typing import Annotated, Final
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any, Final, NamedTuple
 
 from fastapi import APIRouter, Depends, Header, Query, Request, Response
 from pydantic import BaseModel, StringConstraints
 
 import bettercompute
-from bettercompute.api import label_scopes
+from bettercompute.api import hosts, label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext
 from bettercompute.api.fields import Storable
@@ -25,9 +25,13 @@ from bettercompute.store import booking_table, instance_views, nodes
 from bettercompute.store.nodes import FleetNode
 
 # The copy stays fresh for AGE_PER_READ times as long as reading it took, and for at least AGE_MS_MIN. Refreshing thus
-# costs at most a twentieth of a core, however many callers there are.
+# costs at most a twentieth of a core, however many callers there are. AGE_MS_MAX goes before that: a read that the
+# database has held up must not freeze the picture just after an incident.
 AGE_MS_MIN: Final = 1_000
+AGE_MS_MAX: Final = 5_000
 AGE_PER_READ: Final = 20
+# How many nodes' inventories one refresh decodes. The others follow in the next ones.
+_HOSTS_PER_READ: Final = 5_000
 # How many deleted nodes are remembered for deltas.
 # Beyond that, all tags are invalidated and every caller reloads the whole fleet.
 GONE_MAX: Final = 10_000
@@ -39,6 +43,17 @@ WHOLE_LEVEL: Final = 5
 CHANGES_LEVEL: Final = 1
 
 router = APIRouter(prefix="/v1/fleet", tags=["nodes"])
+
+
+class FleetDetailsShape(BaseModel):
+    """What only some nodes have. A field that would say nothing new is left out."""
+
+    hostname: str = ""
+    """The host's name, if it is not the node's id."""
+    peer_address: str = ""
+    """Where its session came from, if that is not its address, as behind NAT or a load balancer."""
+    conditions: list[str] = []
+    """The types of the conditions that hold."""
 
 
 class FleetShape(BaseModel):
@@ -56,12 +71,24 @@ class FleetShape(BaseModel):
     nodes: list[tuple[str, str, int, str, str, str, int, int]]
     """Id, state, since when (Unix ms), site, role, address, flags and the index of its labels in `labels`.
 
+    The address is the node's own, as `/v1/nodes` has it. Until the node has reported one, it is that of its session.
     Flags are the sum of 1: locked, 2: revoked, 4: quarantined.
     """
     has_instances: bool = False
     """Whether a host is enabled for instances, or an instance exists."""
     has_gpus: bool = False
     """Whether a node with GPUs is enabled, or a booking exists."""
+    details: dict[str, FleetDetailsShape] = {}
+    """By id, for those of `nodes` that have any."""
+
+
+class _Host(NamedTuple):
+    reported_ms: int = 0
+    hostname: str = ""
+    address: str = ""
+
+
+_UNREPORTED: Final = _Host()
 
 
 class FleetCopy:
@@ -72,12 +99,19 @@ class FleetCopy:
         self._tag_prefix = ""
         self._version = 0
         self._nodes: dict[str, FleetNode] = {}
+        self._hosts: dict[str, _Host] = {}
         self._changed_in_version: dict[str, int] = {}
         self._deleted_in_version: dict[str, int] = {}
         self._answers: dict[int | None, bytes] = {}
         self._in_use: dict[str, bool] = {}
+        self._read_at_ms = 0
         self._stale_at_ms = 0
         self._lock = asyncio.Lock()
+
+    @property
+    def age_ms(self) -> int:
+        """How long ago the read of this copy began."""
+        return self._context.world.clock.monotonic_ms() - self._read_at_ms
 
     async def answer(self, since: str) -> bytes:
         """Return the compressed response for a tag. An empty tag gets the whole fleet."""
@@ -103,6 +137,7 @@ class FleetCopy:
         )
         return _encoded(
             [node for node in fleet_nodes if in_scope is None or node.node_id in in_scope],
+            self._hosts,
             in_use=self._in_use,
             level=CHANGES_LEVEL,
         )
@@ -122,10 +157,14 @@ class FleetCopy:
             "has_instances": await instance_views.in_use(self._context.database),
             "has_gpus": await booking_table.in_use(self._context.database),
         }
+        new_hosts = await self._read_hosts(fleet_nodes.values())
+        self._hosts.update(new_hosts)
         if in_use != self._in_use:
             self._in_use = in_use
             self._answers.clear()
-        changed = [node_id for node_id, node in fleet_nodes.items() if self._nodes.get(node_id) != node]
+        changed = [
+            node_id for node_id, node in fleet_nodes.items() if self._nodes.get(node_id) != node or node_id in new_hosts
+        ]
         gone = self._nodes.keys() - fleet_nodes.keys()
         if not self._tag_prefix or len(self._deleted_in_version) > GONE_MAX:
             self._tag_prefix = self._context.world.ids.random_bytes(6).hex()
@@ -137,24 +176,42 @@ class FleetCopy:
             self._changed_in_version.update(dict.fromkeys(changed, self._version))
             for node_id in gone:
                 del self._changed_in_version[node_id]
+                self._hosts.pop(node_id, None)
                 self._deleted_in_version[node_id] = self._version
             for node_id in changed:
                 self._deleted_in_version.pop(node_id, None)
         self._nodes = fleet_nodes
         now_ms = clock.monotonic_ms()
-        self._stale_at_ms = now_ms + max(AGE_MS_MIN, AGE_PER_READ * (now_ms - began_ms))
+        self._read_at_ms = began_ms
+        self._stale_at_ms = now_ms + min(AGE_MS_MAX, max(AGE_MS_MIN, AGE_PER_READ * (now_ms - began_ms)))
+
+    async def _read_hosts(self, fleet_nodes: Iterable[FleetNode]) -> dict[str, _Host]:
+        """Return the hosts whose inventory is newer than what the copy has."""
+        outdated = [
+            node
+            for node in fleet_nodes
+            if node.host_reported_ms != self._hosts.get(node.node_id, _UNREPORTED).reported_ms
+        ][:_HOSTS_PER_READ]
+        found = await hosts.read(self._context.database, [node.node_id for node in outdated]) if outdated else {}
+        return {
+            node.node_id: _Host(node.host_reported_ms, host.hostname, host.address)
+            if (host := found.get(node.node_id))
+            else _UNREPORTED
+            for node in outdated
+        }
 
     def _encode(self, after: int | None) -> bytes:
         tag = f"{self._tag_prefix}.{self._version}"
         if after is None:
-            return _encoded(self._nodes.values(), tag=tag, in_use=self._in_use, level=WHOLE_LEVEL)
+            return _encoded(self._nodes.values(), self._hosts, tag=tag, in_use=self._in_use, level=WHOLE_LEVEL)
         changed = [self._nodes[node_id] for node_id, version in self._changed_in_version.items() if version > after]
         gone = [node_id for node_id, version in self._deleted_in_version.items() if version > after]
-        return _encoded(changed, tag=tag, gone=gone, whole=False, in_use=self._in_use, level=CHANGES_LEVEL)
+        return _encoded(changed, self._hosts, tag=tag, gone=gone, whole=False, in_use=self._in_use, level=CHANGES_LEVEL)
 
 
 def _encoded(
     fleet_nodes: Iterable[FleetNode],
+    known_hosts: Mapping[str, _Host],
     *,
     tag: str = "",
     gone: Iterable[str] = (),
@@ -163,11 +220,28 @@ def _encoded(
     level: int,
 ) -> bytes:
     label_indexes: dict[str, int] = {}
-    rows = [(*node[:-1], label_indexes.setdefault(node.labels, len(label_indexes))) for node in fleet_nodes]
+    rows, details = [], {}
+    for node in fleet_nodes:
+        host = known_hosts.get(node.node_id, _UNREPORTED)
+        label_index = label_indexes.setdefault(node.labels, len(label_indexes))
+        rows.append((*node[:5], host.address or node.address, node.flags, label_index))
+        if more := _details(node, host):
+            details[node.node_id] = more
     head = {"tag": tag, "release": bettercompute.__version__, "whole": whole, "gone": list(gone), **in_use}
-    rest = json.dumps({**head, "nodes": rows}, separators=(",", ":"))[1:]
+    rest = json.dumps({**head, "nodes": rows, "details": details}, separators=(",", ":"))[1:]
     # The labels come from the database as JSON text, so splice them in without parsing.
     return gzip.compress(f'{{"labels":[{",".join(label_indexes)}],{rest}'.encode(), level)
+
+
+def _details(node: FleetNode, host: _Host) -> dict[str, Any]:
+    details: dict[str, Any] = {}
+    if host.hostname not in {"", node.node_id}:
+        details["hostname"] = host.hostname
+    if host.address and node.address not in {"", host.address}:
+        details["peer_address"] = node.address
+    if node.conditions:
+        details["conditions"] = json.loads(node.conditions)
+    return details
 
 
 @router.get("", response_model=FleetShape)
@@ -180,10 +254,10 @@ async def get_fleet(
     ] = "",
     accept_encoding: Annotated[str, Header()] = "",
 ) -> Response:
-    """Return every node in a few columns, or what has changed. In a large fleet it may lag by a few seconds."""
+    """Return every node in a few columns, or what has changed. The header `Age` says how many seconds old it is."""
     copy: FleetCopy = request.app.state.fleet
     body = await copy.answer(since) if caller.labels is None else await copy.within(caller)
-    headers = {"cache-control": "no-store", "vary": "accept-encoding"}
+    headers = {"cache-control": "no-store", "vary": "accept-encoding", "age": str(copy.age_ms // 1_000)}
     if "gzip" in accept_encoding:
         headers["content-encoding"] = "gzip"
     else:

@@ -113,6 +113,10 @@ class FleetNode(NamedTuple):
     """A bit mask. 1: locked, 2: revoked, 4: quarantined."""
     labels: str
     """A JSON object of all labels. System labels have a prefix, so no key is there twice."""
+    conditions: str = ""
+    """A JSON array of the types of the conditions that hold. Empty if none does."""
+    host_reported_ms: int = 0
+    """When the inventory with its host name and addresses last arrived. 0: never."""
 
 
 async def lock_session(transaction: Transaction, *, node_id: str) -> bool:

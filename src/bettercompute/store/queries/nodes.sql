@@ -141,9 +141,14 @@ SELECT n.node_id, n.state, to_ms(n.state_changed_at) AS since_ms, n.site, n.role
        coalesce(s.peer_address, '') AS address,
        (n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now()))::int
          + 2 * (n.revoked_at IS NOT NULL)::int + 4 * (n.quarantined_at IS NOT NULL)::int AS flags,
-       coalesce(l.labels, '{}') AS labels
+       coalesce(l.labels, '{}') AS labels, coalesce(d.types, '') AS conditions,
+       coalesce(to_ms(i.received_at), 0) AS host_reported_ms
   FROM nodes n
   JOIN node_sessions s ON s.node_id = n.node_id
+  LEFT JOIN (SELECT node_id, json_agg(type ORDER BY type)::text AS types
+               FROM node_conditions WHERE status = 'true' GROUP BY node_id) d ON d.node_id = n.node_id
+  LEFT JOIN (SELECT node_id, max(received_at) AS received_at
+               FROM inventory_sections WHERE section IN ('network', 'system') GROUP BY node_id) i ON i.node_id = n.node_id
   LEFT JOIN (SELECT node_id, json_object_agg(key, value ORDER BY key)::text AS labels
                FROM node_labels GROUP BY node_id) l ON l.node_id = n.node_id
  WHERE (n.role <> 'ramdisk' OR n.state = 'connected')
