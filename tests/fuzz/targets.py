@@ -95,6 +95,7 @@ from tests import clouds
 from tests.e2e.releases import make_release
 from tests.unit.capacity import test_image_header
 from tests.unit.cli import test_guest_files
+from tests.unit.daemon import test_login_files
 from tests.unit.metal import (
     test_bmc_address,
     test_boot_file,
@@ -736,6 +737,7 @@ TARGETS = {
         lambda: [b"postgresql://a:b@[::1]:5432,c/d?sslmode=require", b"host=a user='b c' password=\\'"],
     ),
     "journal_file": Target(journal_file, lambda: [_journal()[DATABASE_NAME]], slow=True),
+    "login_file": Target(test_login_files.any_file, lambda: test_login_files.SEEDS),
     "selector": Target(selector, lambda: [b"gpu=h100,site!=x"]),
     "tunnel_frame": Target(
         tunnel_frames.decode_frame, lambda: [tunnel_frames.encode_data(b"abc"), b"\x22\x07\x08\x03\x12\x01r\x1a\x00"]
