@@ -14,6 +14,7 @@ import uvicorn
 
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, Status
+from bettercompute.transport.listeners import bind
 
 BACKLOG = 512
 # How long open requests may run at shutdown. Only long polls need more, and clients repeat those.
@@ -110,7 +111,7 @@ def listen(host: str, port: int, *, purpose: str) -> socket.socket:
     """Return a listening socket. Raises `Refused` if the address is not available."""
     try:
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        listener = socket.create_server(address[:2], family=family, backlog=BACKLOG)
+        listener = _open_listener(family, address[:2])
     except OSError as error:
         raise Refused(
             f"{purpose}: cannot listen on {host} port {port}: {_reason(error)}; choose another address with "
@@ -122,6 +123,20 @@ def listen(host: str, port: int, *, purpose: str) -> socket.socket:
     # Connections inherit this option. Otherwise a body after its headers waits 40 ms for the client's delayed ACK.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNREAD_MS_MAX)
+    return listener
+
+
+def _open_listener(family: socket.AddressFamily, address: tuple[Any, ...]) -> socket.socket:
+    listener = socket.socket(family)
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        bind(listener, address)
+        listener.listen(BACKLOG)
+    except OSError:
+        listener.close()
+        raise
     return listener
 
 

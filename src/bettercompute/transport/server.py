@@ -24,6 +24,7 @@ from bettercompute.transport.h2_connection import MemoryBudget
 from bettercompute.transport.h2_protocol import bound_stdlib_tls, read_buffer
 from bettercompute.transport.handshake_queue import HandshakeQueue
 from bettercompute.transport.limits import DEFAULT_LIMITS, SOCKET_BUFFER_BYTES, TransportLimits
+from bettercompute.transport.listeners import bind
 from bettercompute.transport.server_protocol import ServerProtocol, SocketServerCall
 from bettercompute.transport.tls_errors import explain_client_refusal
 from bettercompute.world import World
@@ -337,7 +338,7 @@ async def serve(
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BUFFER_BYTES)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BUFFER_BYTES)
         listener.setblocking(False)
-        listener.bind(address)
+        bind(listener, address)
         listener.listen(BACKLOG)
     except OSError:
         listener.close()

@@ -1,0 +1,34 @@
+"""Bind a listener, even to an address that the machine does not have yet."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from typing import Any, Final
+
+import structlog
+
+__all__ = ["bind"]
+
+_IP_FREEBIND: Final = 15  # for IPv6 too
+
+_log = structlog.get_logger("bettercompute.transport")
+
+
+def bind(listener: socket.socket, address: tuple[Any, ...]) -> None:
+    """Bind a socket. Raises `OSError`.
+
+    During a boot the address of a VPN may come after the service has started. A mistyped address looks the same, so
+    the log names it.
+    """
+    try:
+        listener.bind(address)
+    except OSError as error:
+        if error.errno != errno.EADDRNOTAVAIL:
+            raise
+        listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+        listener.bind(address)
+        _log.warning(
+            f"this machine does not have the address {address[0]} yet: port {listener.getsockname()[1]} answers as "
+            "soon as it does; if the address is wrong, change `host` in the configuration"
+        )
