@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import dataclasses
+import email.utils
 import gc
 import itertools
 import os
@@ -16,6 +17,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import example, given
 from hypothesis import strategies as st
+from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceResponse
 
 from bettercompute.daemon.commands.process_groups import process_space
 from bettercompute.daemon.commands.programs import Programs
@@ -251,6 +253,42 @@ async def test_the_secret_is_read_again_only_when_the_receiver_refuses_it(tmp_pa
     assert [headers["key"] for _, headers, _ in receiver.exports.queue] == ["1", "1", "1", "2"]
 
 
+async def test_what_the_receiver_rejects_is_reported_in_its_words(tmp_path):
+    def partial(count):
+        success = {"rejected_data_points": count, "error_message": "series limit"}
+        return ExportMetricsServiceResponse(partial_success=success).SerializeToString()
+
+    async with daemon(tmp_path, "Authorization: Bearer a-long-key") as parts:
+        with receiving() as receiver:
+            unit, host = Telemetry(parts), exporting(receiver.url)
+            for receiver.body in (partial(0), b"\xff", b"\x08\x01"):  # a warning, and two that are not OTLP
+                await unit.apply(host)
+            receiver.body = partial(13)
+            assert (await failure(unit, host)).message.endswith("rejected 13 points: 'series limit'")
+            receiver.status, receiver.body = 400, b"\x08\x03\x12\x0fbad a-long-key\n"
+            assert (await failure(unit, host)).message.endswith(r"status 400: 'bad ***\n'")
+            receiver.headers["content-type"] = "text/plain"
+            assert (await failure(unit, host)).message.endswith("status 400")
+
+
+async def test_an_overloaded_receiver_gets_the_pause_that_it_asks_for(tmp_path):
+    in_an_hour = email.utils.formatdate(WORLD.clock.now_ms() / 1000 + 3600, usegmt=True)
+    async with daemon(tmp_path, "key=1") as parts:
+        with receiving() as receiver:
+            unit, host = Telemetry(parts), exporting(receiver.url)
+            host.telemetry.interval_ms = 600_000
+            for receiver.status, receiver.headers["retry-after"], pause_s in (
+                (429, "900", 900),
+                (429, "1", 600),
+                (503, "soon", 600),
+                (503, in_an_hour, pytest.approx(3600, abs=300)),
+                (429, "9" * 500, 86_400),
+                (500, "900", 60),
+            ):
+                await failure(unit, host)
+                assert unit.pause_s(host, failures=1) == pause_s
+
+
 async def test_an_hour_of_exports_to_a_receiver_that_is_away_costs_no_memory_and_one_report(tmp_path, monkeypatch):
     monkeypatch.setattr(telemetry, "INTERVAL_S", 0.001)
     minutes, changed = asyncio.Semaphore(0), mock.Mock()
@@ -285,7 +323,7 @@ async def test_link_local_and_metadata_addresses_get_nothing(tmp_path, monkeypat
     # Both the lookup and the request are replaced: nothing leaves this test even if the guard fails.
     found = [(0, 0, 0, "", (address, 80))]
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", mock.AsyncMock(return_value=found))
-    monkeypatch.setattr(telemetry.upload, "send", mock.AsyncMock(return_value=200))
+    monkeypatch.setattr(telemetry.upload, "request", mock.Mock(side_effect=AssertionError))
     async with daemon(tmp_path, "") as parts:
         assert (await failure(Telemetry(parts), exporting("http://collector.invalid"))).reason == "not-allowed"
 

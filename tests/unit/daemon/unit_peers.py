@@ -66,14 +66,18 @@ class _Export(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["content-length"]))
         self.server.exports.put((self.path, self.headers, ExportMetricsServiceRequest.FromString(body)))
         self.send_response_only(self.server.status)
+        for header in self.server.headers.items():
+            self.send_header(*header)
         self.end_headers()
+        self.wfile.write(self.server.body)
 
 
 @contextlib.contextmanager
 def receiving():
-    """Provide a receiver with `url`, the queue `exports`, and the `status` of its answers."""
+    """Provide a receiver with `url`, the queue `exports`, and the `status`, `headers` and `body` of its answers."""
     with HTTPServer(("127.0.0.1", 0), _Export) as server:
         server.url, server.exports, server.status = f"http://127.0.0.1:{server.server_port}", queue.Queue(), 200
+        server.headers, server.body = {"content-type": "application/x-protobuf"}, b""
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:

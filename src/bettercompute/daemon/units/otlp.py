@@ -1,4 +1,4 @@
-"""Encodes gauges as an `ExportMetricsServiceRequest` of OpenTelemetry.
+"""Encodes gauges as an `ExportMetricsServiceRequest` of OpenTelemetry, and reads the answer.
 
 The field numbers are those of opentelemetry.proto.metrics.v1, which is stable. Only the tests use the
 `opentelemetry-proto` package, because it would restrict the protobuf version on every host.
@@ -9,9 +9,16 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
+
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 _FIXED_64 = 1
 _LENGTH_DELIMITED = 2
+
+_Value = TypeVar("_Value", int, bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +43,27 @@ def encode(gauges: Iterable[Gauge], *, resource: Mapping[str, str], scope: str, 
     metrics = (_field(2, _metric(gauge, at_ms)) for gauge in gauges if gauge.points)
     scope_metrics = _field(2, _field(1, _text(1, scope)), *metrics)
     return _field(1, _field(1, _attributes(1, resource)), scope_metrics)
+
+
+def rejection(response: bytes) -> tuple[int, str]:
+    """Return how many points an `ExportMetricsServiceResponse` rejects, and why."""
+    partial_success = _read(response, 1, b"")
+    return _read(partial_success, 1, 0), _read(partial_success, 2, b"").decode(errors="replace")
+
+
+def status_message(status: bytes) -> str:
+    """Return the message of a `google.rpc.Status`, which is the body of a refusal."""
+    return _read(status, 2, b"").decode(errors="replace")
+
+
+def _read(message: bytes, number: int, default: _Value) -> _Value:
+    """Return a field of a message, or `default` if it has no such field or is not a message."""
+    try:
+        fields = UnknownFieldSet(Empty.FromString(message))
+    except DecodeError:
+        return default
+    values = (one.data for one in fields if one.field_number == number)
+    return next((value for value in values if isinstance(value, type(default))), default)
 
 
 def _metric(gauge: Gauge, at_ms: int) -> bytes:

@@ -9,8 +9,9 @@ import asyncio
 import re
 import socket
 from collections.abc import Mapping
-from dataclasses import replace
-from typing import Final
+from dataclasses import dataclass, replace
+from datetime import UTC
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote, urlsplit
 
 from bettercompute import __version__
@@ -18,18 +19,35 @@ from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.handlers import _upload as upload
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.daemon.sections import SectionFailed
-from bettercompute.daemon.units.otlp import Gauge, Point, encode
+from bettercompute.daemon.units.otlp import Gauge, Point, encode, rejection, status_message
 from bettercompute.daemon.units.unit import UnitParts
 from bettercompute.protocol import messages
+
+if TYPE_CHECKING:
+    import httpx
 
 INTERVAL_S: Final = 60.0
 TIMEOUT_S: Final = 10.0
 METRICS_PATH: Final = "/v1/metrics"
+RETRY_AFTER_S_MAX: Final = 86_400.0
 
 # The destinations allowed for log uploads, plus loopback and plain HTTP: a collector often runs on the host itself.
 _ALLOWED: Final = LogsSettings(allow_http=True, allow_networks=("127.0.0.0/8", "::1/128"))
 _UNAUTHORISED: Final = frozenset({401, 403})
+_OVERLOADED: Final = frozenset({429, 503})
+_PROTOBUF: Final = "application/x-protobuf"
+_ANSWER_BYTES_MAX: Final = 64 * 1024
+_MESSAGE_CHARS_MAX: Final = 300
+_SECRET_CHARS_MIN: Final = 8  # as in the output of scripts
 _HEADER_LINE = re.compile(r"([^=:]+):(.*)")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Answer:
+    status: int
+    retry_after: str
+    body: bytes
+    """Empty unless it is protobuf: a spec must not be a way to read what other services on the host answer."""
 
 
 class Telemetry:
@@ -40,33 +58,58 @@ class Telemetry:
         self._headers: Mapping[str, str] = {}
         self._headers_for: messages.HostTelemetry | None = None
         """The settings that `_headers` was fetched for. The cache keeps exports going without the control plane."""
+        self._asked_pause_s: float | None = None
+        """The pause that the last answer asked for, or 0 for the usual interval. None: it may be asked sooner."""
 
     async def apply(self, host: messages.HostSection) -> None:
         """Send the current metrics."""
-        settings = host.telemetry
+        settings, self._asked_pause_s = host.telemetry, None
         if settings != self._headers_for:
             secret = await self._parts.secret(settings.headers_ref, "telemetry") if settings.headers_ref else b""
             self._headers, self._headers_for = parse_headers(secret), settings
         url = metrics_url(settings.otlp_endpoint)
-        status = await self._post(url, self._encode_metrics())
-        if status in _UNAUTHORISED:
+        answer = await self._post(url, self._encode_metrics())
+        if 200 <= answer.status < 300:
+            rejected, why = rejection(answer.body)
+            if rejected:
+                self._asked_pause_s = 0
+                raise SectionFailed("receiver-refused", f"{url} rejected {rejected} points{self._quote(why)}")
+            return
+        if answer.status in _UNAUTHORISED:
             self._headers_for = None  # the secret may have been replaced
-        if not 200 <= status < 300:
-            raise SectionFailed("receiver-refused", f"{url} answered with status {status}")
+        if answer.status in _OVERLOADED:
+            self._asked_pause_s = _retry_after_s(answer.retry_after, now_ms=self._parts.world.clock.now_ms())
+        why = self._quote(status_message(answer.body))
+        raise SectionFailed("receiver-refused", f"{url} answered with status {answer.status}{why}")
 
     def pause_s(self, host: messages.HostSection, *, failures: int) -> float:
-        """Return the configured interval, capped at `INTERVAL_S` after a failure."""
+        """Return the configured interval, capped at `INTERVAL_S` after a failure unless the receiver is overloaded."""
         interval_s = host.telemetry.interval_ms / 1000 or INTERVAL_S
+        if self._asked_pause_s is not None:
+            return max(interval_s, self._asked_pause_s)
         return min(interval_s, INTERVAL_S) if failures else interval_s
 
-    async def _post(self, url: str, body: bytes) -> int:
+    def _quote(self, message: str) -> str:
+        """Return the receiver's message as the end of a sentence. It may repeat a key that it refuses."""
+        for word in sorted(" ".join(self._headers.values()).split(), key=len, reverse=True):
+            if len(word) >= _SECRET_CHARS_MIN:
+                message = message.replace(word, "***")
+        return f": {message[:_MESSAGE_CHARS_MAX]!a}" if message else ""
+
+    async def _post(self, url: str, body: bytes) -> _Answer:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 target = await upload.resolve_target(url, (), settings=_ALLOWED)
-                target = replace(target, headers={**self._headers, "content-type": "application/x-protobuf"})
-                return await upload.send(
-                    "POST", target, body, size_bytes=len(body), ca_file=None, cure="add it to the host's CAs"
-                )
+                headers = {**self._headers, "content-type": _PROTOBUF, "accept-encoding": "identity"}
+                async with upload.request(
+                    "POST",
+                    replace(target, headers=headers),
+                    body,
+                    ca_file=None,
+                    cure="add it to the host's CAs",
+                    transfer="upload to",
+                ) as response:
+                    return await _read_answer(response)
         except TimeoutError:
             raise SectionFailed("receiver-away", f"{url} did not answer within {TIMEOUT_S:g} s") from None
         except HandlerFailed as failure:
@@ -100,6 +143,30 @@ class Telemetry:
             "host.name": socket.gethostname(),
         }
         return encode(gauges, resource=resource, scope="bcd", at_ms=parts.world.clock.now_ms())
+
+
+async def _read_answer(response: httpx.Response) -> _Answer:
+    body = b""
+    if response.headers.get("content-type", "").lower().startswith(_PROTOBUF):
+        async for chunk in response.aiter_raw():
+            body += chunk
+            if len(body) > _ANSWER_BYTES_MAX:
+                break
+    return _Answer(status=response.status_code, retry_after=response.headers.get("retry-after", ""), body=body)
+
+
+def _retry_after_s(value: str, *, now_ms: int) -> float:
+    """Return the pause that a Retry-After header asks for, in seconds or as a date. 0: it asks for none."""
+    # Imported late to keep an idle daemon small.
+    from email.utils import parsedate_to_datetime
+
+    try:
+        if value.isdecimal():
+            return min(float(value), RETRY_AFTER_S_MAX)
+        date = parsedate_to_datetime(value)
+        return min(date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now_ms / 1000, RETRY_AFTER_S_MAX)
+    except (ValueError, OverflowError):
+        return 0
 
 
 def metrics_url(endpoint: str) -> str:
