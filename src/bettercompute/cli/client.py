@@ -232,6 +232,11 @@ def _not_the_api(answer: HttpResponse, *, address: str) -> BetterComputeError:
     """Return the error for a response that must have come from a proxy or another server."""
     if answer.status_code >= 500:
         return Unavailable(f"the API at {address} did not answer: a proxy returned HTTP {answer.status_code}")
+    if answer.status_code == 413:
+        return _refuse(
+            f"the request is too large for the proxy at {address} (HTTP 413): raise its limit for request bodies; "
+            "for nginx, set `client_max_body_size 129m;`"
+        )
     location = answer.headers.get("location")
     redirect = f" with a redirect to {location[:ADDRESS_CHARS_MAX]!a}" if location else ""
     return _refuse(

@@ -14,6 +14,8 @@ from typing import Protocol
 
 from bettercompute.errors import BetterComputeError, Unavailable
 
+# Begins the status message of a call that was not refused by the gateway itself.
+FROM_PROXY = "a proxy before the gateway answered"
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
 

@@ -10,6 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Protocol, cast
 
@@ -27,6 +28,7 @@ from bettercompute.protocol.addresses import authority_of, plain_host
 from bettercompute.protocol.statuses import REASON_TRAILER, Status
 from bettercompute.transport import https, tls
 from bettercompute.transport.calls import (
+    FROM_PROXY,
     NO_METADATA,
     CallEnded,
     DialKind,
@@ -34,7 +36,7 @@ from bettercompute.transport.calls import (
     ServerCertificate,
 )
 from bettercompute.transport.client import CallRefused, parse_gateway_url
-from bettercompute.transport.grpc_call import MessageReader, prefix, response_status
+from bettercompute.transport.grpc_call import GRPC_STATUS, MessageReader, prefix, response_status
 from bettercompute.transport.h2_connection import check_outbound
 from bettercompute.transport.inbox import Inbox
 from bettercompute.transport.limits import DEFAULT_LIMITS, STREAM_WINDOW_BYTES, TransportLimits
@@ -150,7 +152,7 @@ class WebSocketConnection:
         headers = _fields(answer)
         if answer.status_code == 200 and headers.get("content-type") == websocket.MESSAGE_TYPE:
             return bytes(answer.body)
-        status, message = response_status(http_status=str(answer.status_code), fields=headers)
+        status, message = _refusal(answer)
         raise CallRefused(status=status, message=message, trailers=headers)
 
     def close(self) -> None:
@@ -196,6 +198,21 @@ def _explain(error: BaseException) -> tuple[DialKind, str]:
 
 def _fields(answer: Response) -> dict[str, str]:
     return {name.lower(): value for name, value in answer.headers.raw_items()}
+
+
+def _refusal(answer: Response) -> tuple[int, str]:
+    """Return the gRPC status and message of a refusal. The gateway's own refusals have a grpc-status."""
+    headers = _fields(answer)
+    status, message = response_status(http_status=str(answer.status_code), fields=headers)
+    if GRPC_STATUS in headers:
+        return status, message
+    if answer.status_code == HTTPStatus.UPGRADE_REQUIRED:
+        cure = "it must pass WebSockets, with the headers Upgrade and Connection"
+    elif answer.status_code >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        cure = "check that the gateway runs and that the proxy reaches it"
+    else:
+        cure = "check the address, and that the proxy's rules let this node through"
+    return status, f"{FROM_PROXY} with HTTP status {answer.status_code}: {cure}"
 
 
 class WebSocketClientCall(asyncio.Protocol):
@@ -335,7 +352,7 @@ class WebSocketClientCall(asyncio.Protocol):
     def _on_upgrade_response(self, answer: Response) -> None:
         headers, failure = _fields(answer), self._protocol.handshake_exc
         if answer.status_code != 101:
-            status, message = response_status(http_status=str(answer.status_code), fields=headers)
+            status, message = _refusal(answer)
             self._end(status, message, headers)
         elif failure is not None:
             self._lose(EndKind.PROTOCOL, f"the server did not open a WebSocket: {failure}")

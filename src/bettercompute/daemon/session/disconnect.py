@@ -6,6 +6,7 @@ See docs/daemon.md, "When it is not connected".
 from __future__ import annotations
 
 from bettercompute.protocol.statuses import Reason, Status
+from bettercompute.transport.calls import FROM_PROXY
 from bettercompute.transport.streams import DialKind
 
 # Reasons after which the node joins again with its expired certificate.
@@ -29,6 +30,8 @@ def status_of(number: int | None) -> Status:
 
 def refusal_text(status: Status, message: str) -> str:
     """Return a summary of the refusal, followed by the gateway's own message."""
+    if message.startswith(FROM_PROXY):
+        return message
     summary = {
         Status.UNAUTHENTICATED: "the gateway refused this node's certificate",
         Status.PERMISSION_DENIED: "the gateway refused this node",
