@@ -23,6 +23,7 @@ from bettercompute.protocol.kinds import (
     CLEAN_UP_KIND,
     IMAGE_KIND,
     LEAVE_KIND,
+    OUTPUT_KIND,
     PREPARE_KIND,
     SNAPSHOT_KIND,
     WIPE_KIND,
@@ -114,6 +115,7 @@ class Thief:
                 "logs.collect",
                 {"files": ["/not-there.log"], "upload_url": f"https://127.0.0.1:{self.port}/"},
             ),
+            "script.user": (name, {"argv": ["true"], "user": "nobody"}),
             "daemon.upgrade": (name, release),
             "daemon.downgrade": (name, release),
         }.get(name, (name, {"script": {"argv": ["true"]}, "driver": {"driver": "a", "method": "b"}}.get(name[:6], {})))
@@ -122,6 +124,11 @@ class Thief:
         if name == SNAPSHOT_KIND:
             assert made is None, "only a backup or a move sends it"
             made = await self.snapshot_of_a_backup()
+        elif name == OUTPUT_KIND:
+            assert made is None, "only a download sends it"
+            script = {"kind": "script.run", "payload": {"argv": ["true"]}, "nodes": nodes}
+            sees_scripts = await self.call("POST", "/v1/commands/preview", script) is not None
+            made = await self.internal(name, "host") if sees_scripts else None
         elif name in MACHINE_KINDS:
             assert made is None, "only the workflows of machines send it"
             action, node_id = MACHINE_KINDS[name]

@@ -159,6 +159,12 @@ async def test_a_node_behind_a_proxy_that_opens_tls_works_like_any_other(network
     ended = await network.script("echo from $PLACE", PLACE="secret://place")
     assert (ended["state"], base64.b64decode(ended["result"]["stdout"]["data"])) == ("succeeded", b"from behind\n")
 
+    # A secret of 13 bytes meets every kind of border: of reads, of the pipe and of pieces.
+    await network.site.ask("put", "/v1/secrets/key", {"value": base64.b64encode(b"open-sesame-7").decode()})
+    ended = await network.script("yes $KEY | head -n 300000", KEY="secret://key")
+    code, printed, _ = await network.site.run("commands", "output", ended["id"])
+    assert (code, printed == "***\n" * 300_000) == (0, True)
+
     await network.site.ask("put", "/v1/nodes/n1/spec", {"spec": {"daemon": {"status_interval_ms": 30_000}}})
 
     async def applied() -> bool:

@@ -38,6 +38,7 @@ from bettercompute.api import (
     problems,
     releases,
     rollouts,
+    script_output,
     secrets,
     sessions,
     spec_previews,
@@ -54,8 +55,10 @@ from bettercompute.api.bounds import RequestLimitsMiddleware
 from bettercompute.api.certificates import router as certificates_router
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.doctor import router as doctor_router
+from bettercompute.api.finished import POLL_S
 from bettercompute.api.node_events import router as node_events_router
 from bettercompute.api.refused_attempts import RefusedAttempts
+from bettercompute.services.script_output import OutputReader
 from bettercompute.store import controller_runs
 
 router = APIRouter()
@@ -94,6 +97,7 @@ def create_app(context: ApiContext) -> FastAPI:
     )
     app.state.context = context
     app.state.batches = batches.BatchBoard(context)
+    app.state.output_reader = OutputReader(context, wait=lambda: context.finished.wait(timeout_s=POLL_S))
     app.state.fleet = fleet.FleetCopy(context)
     app.state.refused_attempts = RefusedAttempts(context)
     app.state.release_upload = asyncio.Lock()  # one file at a time is in memory
@@ -118,6 +122,7 @@ def create_app(context: ApiContext) -> FastAPI:
         audit.router,
         kinds.router,
         commands.router,
+        script_output.router,
         batches.router,
         batch_steps.router,
         rollouts.router,

@@ -13,6 +13,7 @@ import typer
 
 from bettercompute.cli import output, script_payload
 from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.commands_output import get_output
 from bettercompute.cli.durations import format_age
 from bettercompute.cli.live_output import describe_progress
 from bettercompute.cli.options import Api, Json, Wide
@@ -134,6 +135,9 @@ def show(command_id: str, api: Api = None, json: Json = False) -> None:
         output.note(f"what it waits for: better-compute commands why {command['id']}")
 
 
+app.command("output")(get_output)
+
+
 def _payload(command: dict[str, Any]) -> dict[str, str]:
     if command["kind"] in script_payload.KINDS:
         return script_payload.describe(command["payload"])
@@ -147,7 +151,7 @@ def _print_streams(command: dict[str, Any]) -> None:
         if stream.data:
             output.console.print(f"\n{title}", style="bold")
             if stream.dropped_bytes:
-                output.note(f"[{stream.dropped_bytes} bytes before this were dropped]")
+                output.note(f"[{stream.dropped_bytes} bytes before this: `commands output` prints all]")
             output.print_output(stream.data.decode(errors="replace").removesuffix("\n") + "\n")
 
 

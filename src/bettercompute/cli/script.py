@@ -33,12 +33,14 @@ from bettercompute.cli.script_output import (
     Report,
     describe_failure,
     exit_code_of,
+    left_running_note,
     print_streams,
     stream_of,
     with_live_output,
 )
 from bettercompute.cli.unsent_input import UnsentInput, unsent_input
 from bettercompute.cli.user_option import USER_HELP, choose_user
+from bettercompute.cli.whole_output import Out, OutputFolder, print_whole
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.text import files
 
@@ -112,11 +114,12 @@ def script(
     pause: options.Pause = None,
     watch: options.Watch = None,
     user: Annotated[str | None, typer.Option("--user", "-u", metavar="NAME", help=USER_HELP)] = None,
+    out: Out = None,
 ) -> None:
     """Run a program or a script on nodes, and print what it wrote; identical outputs are printed once.
 
     Exit code 0 if it succeeded everywhere, 1 if not, 3 if no node answered. With one NODE, the program's own exit code,
-    or 255 if it did not run to completion.
+    or 255 if it did not run to completion or its output is not whole.
     """
     words = words_of(context)
     if nodes and (all_nodes or selector is not None):
@@ -162,14 +165,22 @@ def script(
             user=user,
         ),
     }
+    folder = None if out is None else OutputFolder(out, partial(ApiClient.from_environment, api))
+    if folder is not None and detach:
+        output.fail(
+            "--out waits for the programs: leave out --detach, or run `better-compute commands output` afterwards",
+            code=output.EXIT_USAGE,
+        )
+    if folder is not None and not dry_run:
+        folder.create()
     one_node = len(body.get("nodes", ())) == 1 and not run_options.is_rollout
     try:
         started = begin(body, run_options, api=api, report_offline=not_after is not None)
         if started is None:
             return
         if started.rollout is not None:
-            raise typer.Exit(_follow_rollout(started.client, started.rollout, json=json))
-        follower = _RunFollower(started, waits=bool(not_after or not_before))
+            raise typer.Exit(_follow_rollout(started.client, started.rollout, folder, json=json))
+        follower = _RunFollower(started, folder, waits=bool(not_after or not_before))
         code = follower.print_one(json=json) if one_node else follower.print_all(json=json)
     except typer.Exit as end:
         reserves_exit_codes = one_node and not dry_run and not detach and end.exit_code != EXIT_INTERRUPTED
@@ -178,7 +189,7 @@ def script(
         raise typer.Exit(code)
 
 
-def _follow_rollout(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> int:
+def _follow_rollout(client: ApiClient, rollout: dict[str, Any], folder: OutputFolder | None, *, json: bool) -> int:
     """Wait for the programs of a rollout, print a report, and return the exit code. Ctrl-C ends them."""
     watch, interrupted = RolloutWatch(client, rollout), False
     batch_id = rollout["rollout_id"]
@@ -201,22 +212,30 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], *, json: bool) -
         output.note(f"stopped watching; the rollout continues: better-compute rollouts watch {batch_id}")
         raise
     report = Report({})
-    _report(client, iter(outcome.commands), report, json=json)
+    _report(client, iter(outcome.commands), report, folder, json=json)
     outcome.print_rest()
     if interrupted:
         return EXIT_INTERRUPTED
     if not report.answered:
         return output.EXIT_UNAVAILABLE
-    return 0 if outcome.succeeded else output.EXIT_FAILED
+    return 0 if outcome.succeeded and not report.has_incomplete_output else output.EXIT_FAILED
 
 
-def _report(client: ApiClient, commands: Iterator[dict[str, Any]], report: Report, *, json: bool) -> None:
+def _report(
+    client: ApiClient, commands: Iterator[dict[str, Any]], report: Report, folder: OutputFolder | None, *, json: bool
+) -> None:
     """Print what the programs wrote and how they ended."""
     while chunk := list(islice(commands, FOLLOWED_MAX)):
-        for command in output.each(with_live_output(client, chunk)):
-            report.add(command)
+        chunk = list(output.each(with_live_output(client, chunk)))
+        problems = {} if folder is None else folder.save(chunk)
+        for command in chunk:
+            problem = problems.get(command["id"], "")
+            if folder is None:
+                report.add(command)
+            else:
+                report.add_saved(command, problem=problem)
             if json:
-                output.print_json(_json(command))
+                output.print_json(_json(command) | ({"output_error": problem} if problem else {}))
     if not json:
         report.print()
 
@@ -224,8 +243,9 @@ def _report(client: ApiClient, commands: Iterator[dict[str, Any]], report: Repor
 class _RunFollower:
     """Waits for the programs of a run, and prints how they ended."""
 
-    def __init__(self, started: StartedRun, *, waits: bool) -> None:
+    def __init__(self, started: StartedRun, folder: OutputFolder | None, *, waits: bool) -> None:
         self._started = started
+        self._folder = folder
         self._client = started.client
         self._state = started.state
         self._expects_delay = waits or started.state.needs_approval
@@ -239,7 +259,7 @@ class _RunFollower:
         """Follow the program of one node, print its output as it is, and return its exit code."""
         [command_id] = self._state.waiting
         # Live output merges stdout and stderr. When redirected they must stay separate, so wait for the final result.
-        on_terminal = not json and sys.stdout.isatty() and sys.stderr.isatty()
+        on_terminal = not json and self._folder is None and sys.stdout.isatty() and sys.stderr.isatty()
         live = LiveStreams(self._client) if on_terminal else None
         self._follow(live=live, quiet=True)
         command = output.run(
@@ -250,11 +270,10 @@ class _RunFollower:
         failure = describe_failure(command, left_out=self._skip_reasons)
         if live is None or not live.has_printed:
             [command] = output.run(lambda: list(with_live_output(self._client, [command])))
-        if json:
-            output.print_json(_json(command))
-        else:
-            if live is None or not live.has_printed:
-                print_streams(command)
+        is_whole = output.run(lambda: self._deliver(command, live, json=json))
+        if not json:
+            if note := left_running_note(command):
+                output.note(output.one_line(f"{command['node_id']}: {note}"))
             if failure:
                 output.error_console.print(
                     output.one_line(f"{command['node_id']}: {failure}"), style="red", markup=False
@@ -262,7 +281,27 @@ class _RunFollower:
         if self._interrupted:
             return EXIT_INTERRUPTED
         code = exit_code_of(command)
-        return EXIT_NOT_RUN if code is None else code
+        return EXIT_NOT_RUN if code is None or not (code or is_whole) else code
+
+    def _deliver(self, command: dict[str, Any], live: LiveStreams | None, *, json: bool) -> bool:
+        """Save or print the output of the only node. Return False if a file or a pipe got only a part of it."""
+        if json:
+            output.print_json(_json(command))
+        if self._folder is not None:
+            problems = self._folder.save([command], waits_for_node=True)
+            for problem in problems.values():
+                output.print_error(output.one_line(f"{command['node_id']}: {problem}"))
+            return not problems
+        if json:
+            return True
+        if live is not None and live.has_printed:
+            if live.has_gaps and exit_code_of(command) is not None:
+                output.note(f"the whole output: better-compute commands output {command['id']}")
+            return True
+        if exit_code_of(command) is None:
+            print_streams(command)
+            return False
+        return print_whole(self._client, command, waits_for_node=True)
 
     def print_all(self, *, json: bool) -> int:
         """Follow the programs of many nodes, print a report, and return the exit code."""
@@ -271,13 +310,14 @@ class _RunFollower:
         unreleased = {state.held[node] for node in state.not_asked if node in state.held}
         pages = output.each(self._client.pages("/v1/commands", batch_id=state.batch_id))
         ended = (command for command in (pages if state.batch_id else ()) if command["id"] not in unreleased)
-        _report(self._client, ended, report, json=json)
+        _report(self._client, ended, report, self._folder, json=json)
         report_unstarted(self._client, state)
         if self._interrupted:
             return EXIT_INTERRUPTED
         if report.total and not report.answered:
             return output.EXIT_UNAVAILABLE
-        return output.EXIT_FAILED if state.not_asked or report.succeeded < report.total else 0
+        has_failed = state.not_asked or report.succeeded < report.total or report.has_incomplete_output
+        return output.EXIT_FAILED if has_failed else 0
 
     def _follow(self, *, live: LiveStreams | None, quiet: bool) -> None:
         def follow() -> None:

@@ -19,9 +19,11 @@ from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.hardware import describe_bytes
 from bettercompute.cli.node_names import fold
 from bettercompute.errors import Unavailable
+from bettercompute.text.left_running import describe_left_running
 
 # A command's failure reason when its program exited with a non-zero code.
 EXIT_CODE: Final = "exit-code"
+STREAMS: Final = ("stdout", "stderr")
 SHELL_EXIT_CODES: Final[Mapping[str, int]] = {"no-program": 127, "not-executable": 126}
 # On a terminal, the distinct outputs share LINES_MAX lines equally, but each gets at least LINES_MIN.
 LINES_MAX: Final = 1_000
@@ -72,6 +74,12 @@ def describe_failure(command: Mapping[str, Any], *, left_out: Mapping[str, str])
     return ": ".join(part for part in parts if part) or str(command["state"])
 
 
+def left_running_note(command: Mapping[str, Any]) -> str:
+    """Say which processes a program left behind, and which were therefore ended. Empty: none."""
+    result = command["result"] or {}
+    return describe_left_running(int(result.get("ended_processes", 0)), result.get("ended_process_names", ()))
+
+
 def print_streams(command: Mapping[str, Any]) -> None:
     """Copy one program's stdout and stderr to the matching local streams."""
     for name, stream in (("stdout", sys.stdout), ("stderr", sys.stderr)):
@@ -89,7 +97,7 @@ def write_bytes(data: bytes, stream: Any) -> None:
 
 
 def _note_dropped(dropped_bytes: int, *, what: str = "") -> None:
-    output.note(f"[{describe_bytes(dropped_bytes)} of {what}before this were dropped: the last 64 KiB are kept]")
+    output.note(f"[{describe_bytes(dropped_bytes)} of {what}before this were dropped]")
 
 
 def with_live_output(client: ApiClient, commands: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
@@ -122,6 +130,7 @@ class LiveStreams:
         self._client = client
         self._next_offset = 0
         self.has_printed = False
+        self.has_gaps = False
 
     def show(self, batch_id: str, waiting: Mapping[str, str]) -> None:
         """Print new output. If the API is unreachable, a later call catches up."""
@@ -138,6 +147,7 @@ class LiveStreams:
                     break
                 for piece in pieces:
                     if piece["dropped_bytes"]:
+                        self.has_gaps = True
                         _note_dropped(piece["dropped_bytes"])
                     write_bytes(base64.b64decode(piece["data_base64"]), sys.stdout)
                 self._next_offset = answer["items"][0]["next_offset"]
@@ -157,6 +167,14 @@ class Report:
     answered: int = 0
     _nodes_by_failure: dict[str, list[str]] = field(default_factory=dict)
     _outputs: dict[tuple[str, str, OutputTail], list[str]] = field(default_factory=dict)
+    _nodes_by_problem: dict[str, list[str]] = field(default_factory=dict)
+    _nodes_by_note: dict[str, list[str]] = field(default_factory=dict)
+    _shortened_batch_id: str = ""
+
+    @property
+    def has_incomplete_output(self) -> bool:
+        """Whether some output that was to be saved could not be."""
+        return bool(self._nodes_by_problem)
 
     @property
     def succeeded(self) -> int:
@@ -165,14 +183,28 @@ class Report:
 
     def add(self, command: Mapping[str, Any]) -> None:
         """Add the command of a node."""
+        failure = self._count(command)
+        for name in STREAMS:
+            stream = stream_of(command, name)
+            if stream.data:
+                self._outputs.setdefault((failure, name, stream), []).append(command["node_id"])
+            if int((command["result"] or {}).get(name, {}).get("kept_bytes", 0)):
+                self._shortened_batch_id = command["batch_id"]
+
+    def add_saved(self, command: Mapping[str, Any], *, problem: str) -> None:
+        """Add the command of a node whose output went into files. `problem` says why they are not whole."""
+        self._count(command)
+        if problem:
+            self._nodes_by_problem.setdefault(problem, []).append(command["node_id"])
+
+    def _count(self, command: Mapping[str, Any]) -> str:
         failure = describe_failure(command, left_out=self.left_out)
         self.total += 1
         self.answered += command["state"] in TERMINAL and command["id"] not in self.left_out
         self._nodes_by_failure.setdefault(failure, []).append(command["node_id"])
-        for name in ("stdout", "stderr"):
-            stream = stream_of(command, name)
-            if stream.data:
-                self._outputs.setdefault((failure, name, stream), []).append(command["node_id"])
+        if note := left_running_note(command):
+            self._nodes_by_note.setdefault(note, []).append(command["node_id"])
+        return failure
 
     def print(self) -> None:
         """Print the outputs, the most common first and failures last. Then list the failed nodes."""
@@ -182,8 +214,14 @@ class Report:
         for (failure, name, stream), node_ids in ordered:
             words = ", ".join(part for part in (failure, "" if name == "stdout" else name) if part)
             self._print_output(fold(node_ids) + (f" ({words})" if words else ""), name, stream, lines_max=lines_max)
+        if self._shortened_batch_id:
+            output.note(
+                f"the whole output: better-compute commands output --batch {self._shortened_batch_id} --out DIR"
+            )
         output.note(f"{self.succeeded} of {self.total} succeeded")
-        for failure, node_ids in self._nodes_by_failure.items():
+        for note, node_ids in self._nodes_by_note.items():
+            output.note(output.one_line(f"{fold(node_ids)}: {note}"))
+        for failure, node_ids in (*self._nodes_by_failure.items(), *self._nodes_by_problem.items()):
             if failure:
                 output.error_console.print(output.one_line(f"{fold(node_ids)}: {failure}"), style="red", markup=False)
 

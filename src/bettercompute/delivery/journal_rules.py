@@ -114,7 +114,7 @@ def may_remember_cancel(command_id: str, *, cancelled: int) -> bool:
 
 def is_small_script(kind: str, *, size_bytes: int) -> bool:
     """Return whether a command may use the journal's reserve: a script may be the only way to clean up a full disk."""
-    return kind in {"script.run", "script.root"} and size_bytes <= SMALL_SCRIPT_BYTES_MAX
+    return kind in {"script.run", "script.user", "script.root"} and size_bytes <= SMALL_SCRIPT_BYTES_MAX
 
 
 def has_room(*, done_unacked: int, ids: int, journal_full: bool) -> bool:

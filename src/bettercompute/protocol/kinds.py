@@ -26,6 +26,7 @@ EVERY_TIER = frozenset(
     {messages.DESTRUCTIVE_TIER_NODE, messages.DESTRUCTIVE_TIER_DISK, messages.DESTRUCTIVE_TIER_FLEET}
 )
 
+OUTPUT_KIND = "script.output"
 ALLOW_KIND = "spec.allow"
 SNAPSHOT_KIND = "instance.snapshot"
 PREPARE_KIND = "boot.prepareRamdisk"
@@ -237,6 +238,20 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 timeout_ms=15 * MINUTE_MS,
                 destructive_tiers=EVERY_TIER,
                 capability=capabilities.SCRIPT,
+            ),
+            # Not attested, because the script's own result has the hash of each piece.
+            CommandKind(
+                name=OUTPUT_KIND,
+                lane=messages.LANE_CONTROL,
+                retry_safe=True,
+                self_terminating=False,
+                attested=False,
+                destructive=False,
+                roles=frozenset({NODE, SITE, RAMDISK}),
+                payload=messages.ScriptOutputPayload,
+                result=messages.ScriptOutputResult,
+                timeout_ms=MINUTE_MS,
+                internal=True,
             ),
             # A spec is signed by the worker key alone, so approvers sign its destructive values through this kind.
             CommandKind(

@@ -35,7 +35,12 @@ MAX_EVENT_PAYLOAD_BYTES = 16 * KIB
 MAX_EVENT_CONTAINERS = 500
 # A piece of a running command's output. The control plane also keeps only this much of the latest output.
 MAX_OUTPUT_BYTES = 64 * KIB
+# What a node keeps of each stream of a script, for how long, and how much of it one `script.output` returns.
+MAX_KEPT_OUTPUT_BYTES = 32 * MIB
+OUTPUT_KEPT_MS = 7 * 24 * 3_600_000
+OUTPUT_PIECE_BYTES = 960 * KIB
 
+assert OUTPUT_PIECE_BYTES < MAX_COMMAND_BODY_BYTES, "a piece is a command's result"
 assert MAX_COMMAND_BODY_BYTES < MAX_SPEC_BODY_BYTES < MAX_FRAME_BYTES, "a frame holds a body and its signature"
 assert MAX_HELLO_BYTES < MAX_FRAME_BYTES, "a Hello is a frame"
 assert MAX_TRUST_BUNDLE_BYTES < MAX_FRAME_BYTES, "a Welcome carries a trust bundle"

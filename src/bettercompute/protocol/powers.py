@@ -26,6 +26,7 @@ from bettercompute.protocol.kinds import (
     IMAGE_KIND,
     KINDS,
     LEAVE_KIND,
+    OUTPUT_KIND,
     PREPARE_KIND,
     SNAPSHOT_KIND,
     WIPE_KIND,
@@ -120,6 +121,7 @@ POWERS: Mapping[str, Power] = MappingProxyType(
                 "script.user", "runs a program as a listed user", token=Token.LOGIN_USER, host_keys="`ops`, `users`"
             ),
             _command("script.root", "runs a program as root", token=Token.LOGIN_ROOT, host_keys="`ops`, `root`"),
+            _command(OUTPUT_KIND, "reads the output of a script that the token may see", token=Token.LOGIN_USER),
             _command("driver.invoke", "calls a driver's method", host_keys="`[drivers]`"),
             _command("driver.invoke.destructive", "calls a destructive method", host_keys="`[drivers]`"),
             _command("daemon.upgrade", "installs a newer `bcd`", consent=Consent.NOT_DENIED, host_keys=_RELEASE_KEYS),

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import KINDS, CommandKind, unpack_payload
+from bettercompute.protocol.kinds import KINDS, OUTPUT_KIND, CommandKind, unpack_payload
 from bettercompute.services import access
 from bettercompute.services.access import Caller
 from bettercompute.store.api_tokens import Login
@@ -33,7 +33,8 @@ def login_for(kind: CommandKind | None) -> Login:
 
 def is_shown(kind: str, *, login: Login) -> bool:
     """Say whether a token with this login sees the payload, result and output of commands of this kind."""
-    return login >= login_for(KINDS.get(kind))
+    # A piece of output is shown only by the route that checks access to its script.
+    return kind != OUTPUT_KIND and login >= login_for(KINDS.get(kind))
 
 
 def check_script_access(kind: CommandKind | None, caller: Caller) -> None:

@@ -203,6 +203,11 @@ async def get(queries: Queries, *, command_id: str) -> Command | None:
     return found[0] if found else None
 
 
+async def delete_finished(queries: Queries, *, command_id: str) -> None:
+    """Delete a command that has ended, and that has no live output."""
+    await queries.execute("commands.delete_finished", command_id=command_id)
+
+
 async def get_many(queries: Queries, *, command_ids: Sequence[str]) -> list[Command]:
     """Return those of these commands that exist, ordered by id."""
     return [_command(row) for row in await queries.fetch("commands.get", command_ids=list(command_ids))]

@@ -209,6 +209,7 @@ async def test_every_other_route_is_closed_to_a_scope(clients: Clients, context:
         ("post", "/v1/batches/{batch_id}/stop"),
         ("get", "/v1/commands/{command_id}"),
         ("get", "/v1/commands/{command_id}/output"),
+        ("get", "/v1/commands/{command_id}/output/{stream}"),
         ("get", "/v1/commands/{command_id}/why"),
         ("post", "/v1/commands/{command_id}/cancel"),
         ("get", "/v1/events"),

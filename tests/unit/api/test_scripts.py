@@ -112,6 +112,7 @@ async def test_only_who_may_run_a_script_sees_its_text_and_output(clients, datab
         ]
         assert [answer.status_code for answer in outputs] == [200 if may else 403] * 2
         assert all("cm9vdD" in answer.text for answer in outputs) is may
+        assert ((await read(f"/v1/commands/{command_id}/output/stdout?partial=true")).status_code == 403) is not may
 
 
 async def test_a_listing_cuts_long_texts_and_one_command_has_them_whole(clients, two_nodes) -> None:

@@ -30,6 +30,7 @@ PUBLISHED = {
     "script.run": ("script", False, False, True, False, "node site ramdisk"),
     "script.user": ("script", False, False, True, False, "node site ramdisk"),
     "script.root": ("script", False, False, True, True, "node site ramdisk"),
+    "script.output": ("control", True, False, False, False, "node site ramdisk"),
     "diag.dcgm": ("bulk", True, False, True, False, "node ramdisk"),
     "boot.prepareRamdisk": ("bulk", True, False, False, False, "site"),
     "disk.wipe": ("bulk", False, False, True, True, "ramdisk"),

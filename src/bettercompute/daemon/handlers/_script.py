@@ -15,6 +15,7 @@ from typing import Final
 from bettercompute.daemon.access import HostUser, base_environment, check_op, user_for
 from bettercompute.daemon.commands.script_files import script_file
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed, ProgramOutcome
+from bettercompute.daemon.output_files import OutputFile, OutputFiles
 from bettercompute.daemon.program_ends import exit_status, explain_start_failure
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -44,6 +45,9 @@ class Script:
         user = await self._user(context, payload.user)
         variables, secrets = await _variables(payload, context)
         environment = base_environment(user, variables)
+        files = OutputFiles(context.state_dir)
+        await asyncio.to_thread(files.prune, now_ms=context.world.clock.now_ms())
+        stdout, stderr = (OutputFile(files.path(context.command_id, stderr=is_stderr)) for is_stderr in (False, True))
         with _script_file(payload.script, context.state_dir, user) as script:
             argv = [*([] if script is None else _interpreter_argv(payload.script, script)), *payload.argv]
             if not argv or not argv[0]:
@@ -62,13 +66,14 @@ class Script:
                     directory=payload.directory,
                     stdin=payload.input,
                     secrets=secrets,
+                    copies=(stdout.add, stderr.add),
                 )
             except OSError as error:
                 reason, sentence = explain_start_failure(error)
                 if script is None and isinstance(error, FileNotFoundError):
                     sentence += "; to send a script from your machine, use `script --file`"
                 raise HandlerFailed(reason, sentence) from None
-        return self._encode_outcome(outcome, user)
+        return await self._encode_outcome(outcome, user, stdout=stdout, stderr=stderr)
 
     async def _user(self, context: HandlerContext, name: str) -> HostUser:
         """Return the user that the program runs as, if this host and its trust bundle allow it."""
@@ -93,7 +98,9 @@ class Script:
             )
         return user
 
-    def _encode_outcome(self, outcome: ProgramOutcome, user: HostUser) -> bytes:
+    async def _encode_outcome(
+        self, outcome: ProgramOutcome, user: HostUser, *, stdout: OutputFile, stderr: OutputFile
+    ) -> bytes:
         exit_code = exit_status(outcome.exit_code)
         result = messages.ScriptResult(
             exit_code=exit_code,
@@ -103,6 +110,8 @@ class Script:
             ended_processes=len(outcome.left_running),
             ended_process_names=distinct_names(outcome.left_running),
         )
+        await stdout.finish(result.stdout)
+        await stderr.finish(result.stderr)
         encoded = encode_result(KINDS[self.kind], result)
         if exit_code:
             # Do not quote the output: only users who may run scripts may see it, and anyone can read this message.

@@ -43,6 +43,8 @@ from bettercompute.daemon.journal.records import (
 )
 from bettercompute.delivery.commands import CommandState
 from bettercompute.errors import BetterComputeError, Refused, Unavailable
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import OUTPUT_KIND
 from bettercompute.protocol.statuses import Reason, Status, refuse
 from bettercompute.session.node import effects as node_effects
 
@@ -339,7 +341,7 @@ class JournalDatabase:
                 self._change("commands", command_id, done | {"command": b""})
             case node_effects.AckCommands(command_ids):
                 for command_id in command_ids:
-                    self._change("commands", command_id, {"acked": 1})
+                    self._change("commands", command_id, {"acked": 1, **self._without_piece(command_id)})
             case node_effects.ForgetCommands(command_ids):
                 for command_id in command_ids:
                     self._delete("commands", command_id)
@@ -359,6 +361,15 @@ class JournalDatabase:
                     self._insert("documents", (name, body))
             case _:
                 self._apply_event_or_meta(write)
+
+    def _without_piece(self, command_id: str) -> dict[str, Value]:
+        """Return the change that drops a piece of output from an update: a few downloads would fill the journal."""
+        query = "SELECT 1 FROM commands WHERE command_id = ? AND kind = ?"
+        if self._connection.execute(query, (command_id, OUTPUT_KIND)).fetchone() is None:
+            return {}
+        update = messages.CommandUpdate.FromString(self.update(command_id))
+        update.ClearField("result")
+        return {"terminal_update": update.SerializeToString()}
 
     def _apply_event_or_meta(self, write: Write) -> None:
         meta = self.meta

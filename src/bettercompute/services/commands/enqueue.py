@@ -18,7 +18,7 @@ from bettercompute.pki.intent import IntentSigner
 from bettercompute.pki.quorum import ApproverSet
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import encode_message
-from bettercompute.protocol.kinds import KINDS, SNAPSHOT_KIND, CommandKind, pack_payload
+from bettercompute.protocol.kinds import KINDS, OUTPUT_KIND, SNAPSHOT_KIND, CommandKind, pack_payload
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_COMMAND_BODY_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import UPGRADE_KIND
@@ -158,6 +158,8 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
         senders, cure = (
             ("backups and moves", "run `better-compute instances backup INSTANCE`")
             if kind.name == SNAPSHOT_KIND
+            else ("downloads of output", "run `better-compute commands output COMMAND`")
+            if kind.name == OUTPUT_KIND
             else ("the routes of machines", "use `better-compute machines power`, `rotate` or `console`")
             if kind.name.startswith("bmc.")
             else ("the workflows of machines", "use `better-compute machines inspect`, `deploy` or `wipe`")

@@ -35,6 +35,10 @@ SELECT id AS command_id, node_id, kind, lane, seq, batch_id, payload::text AS pa
   FROM commands WHERE id = ANY (:command_ids::text[])
  ORDER BY id;
 
+-- name: commands.delete_finished
+-- other: a command that only carried a piece of output; nothing changes a command that has ended
+DELETE FROM commands WHERE id = :command_id AND finished_at IS NOT NULL;
+
 -- name: commands.list
 -- other: read, newest first; a page ends early where its results are large
 SELECT id AS command_id, node_id, kind, lane, seq, batch_id, payload::text AS payload, state,

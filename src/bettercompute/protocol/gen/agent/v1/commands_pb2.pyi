@@ -989,23 +989,89 @@ class ScriptOutput(_message.Message):
 
     DATA_FIELD_NUMBER: _builtins.int
     DROPPED_BYTES_FIELD_NUMBER: _builtins.int
+    KEPT_BYTES_FIELD_NUMBER: _builtins.int
+    PIECE_SHA256_FIELD_NUMBER: _builtins.int
+    CUT_BY_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """The last 64 KiB."""
     dropped_bytes: _builtins.int
-    """How many bytes before them were dropped."""
+    """How many bytes before them are not in `data`."""
+    kept_bytes: _builtins.int
+    """How many bytes from the stream's beginning the node keeps for `script.output`; 0 if `data` is the whole stream."""
+    cut_by: _builtins.str
+    """Why the node does not keep all: `limit` or `disk`."""
+    @_builtins.property
+    def piece_sha256(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The SHA-256 of each 960 KiB of the kept bytes."""
+
     def __init__(
         self,
         *,
         data: _builtins.bytes = ...,
         dropped_bytes: _builtins.int = ...,
+        kept_bytes: _builtins.int = ...,
+        piece_sha256: _abc.Iterable[_builtins.bytes] | None = ...,
+        cut_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "dropped_bytes", b"dropped_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cut_by", b"cut_by", "data", b"data", "dropped_bytes", b"dropped_bytes", "kept_bytes", b"kept_bytes", "piece_sha256", b"piece_sha256"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ScriptOutput: _TypeAlias = ScriptOutput  # noqa: Y015
+
+@_typing.final
+class ScriptOutputPayload(_message.Message):
+    """Payload of `script.output`: return a piece of the output that the node keeps of a script."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMAND_ID_FIELD_NUMBER: _builtins.int
+    STDERR_FIELD_NUMBER: _builtins.int
+    PIECE_FIELD_NUMBER: _builtins.int
+    command_id: _builtins.str
+    """The script's command."""
+    stderr: _builtins.bool
+    """True for standard error, false for standard output."""
+    piece: _builtins.int
+    """The piece's index in ScriptOutput.piece_sha256."""
+    def __init__(
+        self,
+        *,
+        command_id: _builtins.str = ...,
+        stderr: _builtins.bool = ...,
+        piece: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command_id", b"command_id", "piece", b"piece", "stderr", b"stderr"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScriptOutputPayload: _TypeAlias = ScriptOutputPayload  # noqa: Y015
+
+@_typing.final
+class ScriptOutputResult(_message.Message):
+    """Result of `script.output`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """The piece: 960 KiB, or less for the last one."""
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScriptOutputResult: _TypeAlias = ScriptOutputResult  # noqa: Y015
 
 @_typing.final
 class DriverInvokePayload(_message.Message):

@@ -1,0 +1,80 @@
+"""`/v1/commands/ID/output/STREAM`: download the whole output of a script."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator
+from typing import Annotated, Final, Literal
+
+from fastapi import APIRouter, Depends, Query, Request, Response
+from starlette.types import Receive, Scope, Send
+
+from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.id_prefixes import CommandId
+from bettercompute.errors import BetterComputeError
+from bettercompute.protocol.limits import MAX_KEPT_OUTPUT_BYTES
+from bettercompute.services.script_output import OutputReader
+
+__all__ = ["router"]
+
+MEDIA_TYPE: Final = "application/octet-stream"
+# A client that takes longer for one piece loses its connection, and with it its place among the downloads.
+SEND_WAIT_S: Final = 60.0
+
+router = APIRouter(prefix="/v1", tags=["commands"])
+
+
+class _Download(Response):
+    """Sends the pieces. After a failure the body is shorter than its Content-Length, which every client notices."""
+
+    def __init__(self, first: bytes, rest: AsyncGenerator[bytes], *, headers: dict[str, str]) -> None:
+        super().__init__(headers=headers, media_type=MEDIA_TYPE)
+        self._first, self._rest = first, rest
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002 - ASGI
+        async def until_disconnect() -> None:
+            while (await receive())["type"] != "http.disconnect":
+                pass
+
+        client_gone = asyncio.create_task(until_disconnect())
+        piece: bytes | None = self._first
+        try:
+            await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+            with contextlib.suppress(BetterComputeError, TimeoutError):  # a request for the rest gets the reason
+                while not client_gone.done():
+                    async with asyncio.timeout(SEND_WAIT_S):
+                        await send({"type": "http.response.body", "body": piece or b"", "more_body": piece is not None})
+                    if piece is None:
+                        return
+                    piece = await anext(self._rest, None)
+        finally:
+            client_gone.cancel()
+            await self._rest.aclose()
+
+
+@router.get(
+    "/commands/{command_id}/output/{stream}",
+    response_class=Response,
+    responses={200: {"content": {MEDIA_TYPE: {"schema": {"type": "string", "format": "binary"}}}}},
+)
+async def download_output(
+    command_id: CommandId,
+    stream: Literal["stdout", "stderr"],
+    request: Request,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
+    from_offset: Annotated[int, Query(ge=0, le=MAX_KEPT_OUTPUT_BYTES, description="Resume at this byte.")] = 0,
+    partial: Annotated[bool, Query(description="If the output is not whole, return what is kept, not 409.")] = False,
+) -> Response:
+    """Return the exact bytes that a script wrote to one stream. More than 64 KiB need its node to be connected."""
+    reader: OutputReader = request.app.state.output_reader
+    opened = await reader.open(command_id, stderr=stream == "stderr", partial=partial, caller=caller)
+    pieces = reader.read(opened, from_offset=from_offset)
+    headers = {
+        "content-length": str(max(0, opened.size_bytes - from_offset)),
+        "content-disposition": f'attachment; filename="{opened.command.node_id}.{stream}"',
+        "x-content-type-options": "nosniff",
+        "cache-control": "no-store",
+    }
+    # The first piece comes before the status, so that most failures can still be explained.
+    return _Download(await anext(pieces, b""), pieces, headers=headers)

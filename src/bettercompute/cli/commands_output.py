@@ -1,0 +1,69 @@
+"""`better-compute commands output`: get the whole output of a script that has ended."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice
+from typing import Annotated, Any
+
+import typer
+
+from bettercompute.cli import output, script_payload
+from bettercompute.cli.batch_run import TERMINAL
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.live_output import FOLLOWED_MAX
+from bettercompute.cli.options import Api
+from bettercompute.cli.script_output import Report, describe_failure, with_live_output
+from bettercompute.cli.whole_output import Out, OutputFolder, print_whole
+
+__all__ = ["get_output"]
+
+
+def get_output(
+    command_id: Annotated[str | None, typer.Argument(show_default=False)] = None,
+    batch: Annotated[str | None, typer.Option(help="Every command of this run or rollout; needs --out.")] = None,
+    out: Out = None,
+    api: Api = None,
+) -> None:
+    """Print or save all that a script wrote. Exit code 1 if some of it cannot be had."""
+    if (command_id is None) == (batch is None) or (batch is not None and out is None):
+        output.fail(
+            "name one command, or a run by --batch with a folder by --out; `better-compute commands list` shows both",
+            code=output.EXIT_USAGE,
+        )
+    connect = partial(ApiClient.from_environment, api)
+    client = output.run(connect)
+    found = output.each(_scripts(client, command_id, batch))
+    if out is None:
+        [command] = output.run(lambda: list(with_live_output(client, list(found))))
+        if command["result"] is None:
+            output.fail(f"{command['node_id']}: no output: {describe_failure(command, left_out={})}")
+        if not print_whole(client, command):
+            raise typer.Exit(output.EXIT_FAILED)
+        return
+    folder, report = OutputFolder(out, connect), Report({})
+    folder.create()
+    while chunk := list(islice(found, FOLLOWED_MAX)):
+        chunk = list(output.each(with_live_output(client, chunk)))
+        problems = folder.save(chunk)
+        for command in chunk:
+            report.add_saved(command, problem=problems.get(command["id"], ""))
+    report.print()
+    if report.has_incomplete_output:
+        raise typer.Exit(output.EXIT_FAILED)
+
+
+def _scripts(client: ApiClient, command_id: str | None, batch: str | None) -> Iterator[dict[str, Any]]:
+    for command in (
+        client.pages("/v1/commands", batch_id=batch)
+        if command_id is None
+        else [client.get(path_of("commands", command_id))]
+    ):
+        if command["kind"] not in script_payload.KINDS:
+            output.fail(f"{command['id']} is a {command['kind']}, not a script: use `better-compute commands show`")
+        if command.get("withheld"):
+            output.fail("only a token that may run this script can see its output: `api-token create --help`")
+        if command_id is not None and command["state"] not in TERMINAL:
+            output.fail("the script has not ended: `better-compute commands show` prints its latest output")
+        yield command

@@ -1,0 +1,162 @@
+"""Get the whole output of scripts: into this process's own streams, or into a file for each node and stream."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, Final
+from urllib.parse import quote
+
+import typer
+
+from bettercompute.cli import connection, output
+from bettercompute.cli.batch_run import RESTART_S, RETRY_S_MAX, RETRY_S_MIN, TERMINAL
+from bettercompute.cli.client import ApiClient, explain_answer, path_of
+from bettercompute.cli.http_client import HttpError, HttpResponse
+from bettercompute.cli.script_output import EXIT_CODE, STREAMS, stream_of, write_bytes
+from bettercompute.errors import BetterComputeError, Refused, Unavailable
+from bettercompute.protocol.statuses import Reason
+
+__all__ = ["Out", "OutputFolder", "print_whole"]
+
+NODES_AT_ONCE: Final = 8
+# One of the steps of the back-off.
+_NOTE_AT_RETRY_S: Final = 8 * RETRY_S_MIN
+_READ_BYTES: Final = 256 * 1024
+_DOUBTED: Final = frozenset({"forged", "unsigned"})
+
+Out = Annotated[
+    Path | None,
+    typer.Option("--out", metavar="DIR", help="Write the whole output to DIR/NODE.stdout and DIR/NODE.stderr."),
+]
+
+
+def print_whole(client: ApiClient, command: Mapping[str, Any], *, waits_for_node: bool = False) -> bool:
+    """Copy a script's streams to the local ones, and say what is missing. Return whether stdout is whole."""
+    problems = {
+        name: _copy(lambda: client, command, name, partial(write_bytes, stream=stream), waits_for_node=waits_for_node)
+        for name, stream in zip(STREAMS, (sys.stdout, sys.stderr), strict=True)
+    }
+    for problem in filter(None, dict.fromkeys(problems.values())):
+        output.print_error(output.one_line(f"{command['node_id']}: {problem}"))
+    return not problems["stdout"]
+
+
+@dataclass(frozen=True, slots=True)
+class OutputFolder:
+    """The folder of `--out`. `connect` returns a new client, because a client belongs to one thread."""
+
+    path: Path
+    connect: Callable[[], ApiClient]
+
+    def create(self) -> None:
+        """Make the folder, or exit. Call it before anything runs."""
+        try:
+            self.path.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            why = "it is no folder" if isinstance(error, FileExistsError) else error.strerror
+            output.fail(f"--out {self.path}: {why}; name a folder that you may write to", code=output.EXIT_USAGE)
+        if not os.access(self.path, os.W_OK | os.X_OK):
+            output.fail(f"--out {self.path}: name a folder that you may write to", code=output.EXIT_USAGE)
+
+    def save(self, commands: Sequence[Mapping[str, Any]], *, waits_for_node: bool = False) -> dict[str, str]:
+        """Write the files of these commands. Return why some are not whole, by command id."""
+        # A rollout that was resumed may have several commands for a node. The last one counts.
+        latest = list({command["node_id"]: command for command in commands}.values())
+        pool = ThreadPoolExecutor(NODES_AT_ONCE)
+        try:
+            problems = list(pool.map(partial(self._save_node, waits_for_node=waits_for_node), latest))
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+        return {command["id"]: problem for command, problem in zip(latest, problems, strict=True) if problem}
+
+    def _save_node(self, command: Mapping[str, Any], *, waits_for_node: bool) -> str:
+        problems = []
+        for name in STREAMS:
+            whole = self.path / f"{quote(command['node_id'], safe='')}.{name}"
+            # A file has its proper name only when it is whole, so that nothing mistakes a part for it.
+            part = whole.with_name(f"{whole.name}.partial")
+            try:
+                whole.unlink(missing_ok=True)
+                part.unlink(missing_ok=True)
+                if command["result"] is None:
+                    problems.append("" if command["state"] in TERMINAL else "the script has not ended")
+                    continue
+                with part.open("xb") as file:
+                    problem = _copy(self.connect, command, name, file.write, waits_for_node=waits_for_node)
+                if not problem:
+                    part.rename(whole)
+                problems.append(problem)
+            except OSError as error:
+                problems.append(f"cannot write into {self.path}: {error.strerror}")
+        return "; ".join(filter(None, dict.fromkeys(problems)))
+
+
+def _copy(
+    connect: Callable[[], ApiClient],
+    command: Mapping[str, Any],
+    name: str,
+    write: Callable[[bytes], object],
+    *,
+    waits_for_node: bool,
+) -> str:
+    """Write as much of a stream as can be had. Return why that is not all of it, or an empty string."""
+    tail = stream_of(command, name)
+    if command["reason"] not in {"", EXIT_CODE} and command["result"] is not None:
+        write(tail.data)
+        return "the script did not run to its end, so only the last 64 KiB of its output are kept, in one stream"
+    if not tail.dropped_bytes and command.get("attestation") not in _DOUBTED:
+        write(tail.data)
+        return ""
+    client, problem, offset, retry_s = connect(), "", 0, RETRY_S_MIN
+    gives_up_at = time.monotonic() + RESTART_S
+    while True:
+        try:
+            for data in _download(client, command["id"], name, from_offset=offset, is_partial=bool(problem)):
+                write(data)
+                offset += len(data)
+                retry_s, gives_up_at = RETRY_S_MIN, time.monotonic() + RESTART_S
+        except BetterComputeError as error:
+            if isinstance(error, Refused) and error.reason == Reason.CONFLICT and not problem and not offset:
+                problem = error.message
+                continue
+            waits = isinstance(error, Unavailable) and bool(waits_for_node or offset or error.reason != "node-away")
+            if waits and time.monotonic() < gives_up_at:
+                if retry_s == _NOTE_AT_RETRY_S:
+                    output.note(f"{command['node_id']}: waiting up to {RESTART_S:g} s: {error.message}")
+                time.sleep(retry_s)
+                retry_s = min(2 * retry_s, RETRY_S_MAX)
+                continue
+            if not offset:
+                write(tail.data)
+            got = f"the first {offset:,} bytes" if offset else "the last 64 KiB"
+            return f"only {got} of {name} could be had: {_explain(error)}"
+        return problem
+
+
+def _explain(error: BetterComputeError) -> str:
+    if error.reason == "http":  # an API without the route
+        return "this control plane keeps no more: upgrade it, or use `better-compute exec`"
+    if isinstance(error, Unavailable):
+        return f"{error.message}, with `better-compute commands output`"
+    return error.message
+
+
+def _download(client: ApiClient, command_id: str, name: str, *, from_offset: int, is_partial: bool) -> Iterator[bytes]:
+    path = path_of("commands", command_id, "output", name)
+    try:
+        with client.http.stream("GET", path, params={"from_offset": from_offset, "partial": is_partial}) as answer:
+            if answer.status != 200 or answer.headers.get("content-type") != "application/octet-stream":
+                raise explain_answer(HttpResponse(answer.status, answer.read(), answer.headers), address=client.address)
+            while data := answer.read1(_READ_BYTES):
+                yield data
+            if answer.length:
+                raise Unavailable("the download broke off: ask again")
+    except HttpError as error:
+        raise connection.explain_failure(error, address=client.address) from None

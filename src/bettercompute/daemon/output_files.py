@@ -1,0 +1,117 @@
+"""The long output of scripts, kept in files on the node until somebody asks for it.
+
+A result carries only the end of each stream. It also lists the hash of each piece of the file, under the node's
+signature, so that the pieces need no signature of their own. See docs/scripts.md, "The whole output".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import (
+    MAX_KEPT_OUTPUT_BYTES,
+    MAX_OUTPUT_BYTES,
+    MIB,
+    OUTPUT_KEPT_MS,
+    OUTPUT_PIECE_BYTES,
+)
+
+__all__ = ["OutputFile", "OutputFiles"]
+
+FOLDER_BYTES_MAX: Final = 512 * MIB
+# Output is never what fills a disk.
+DISK_FREE_BYTES_MIN: Final = 256 * MIB
+
+
+class OutputFiles:
+    """The folder with the files of all scripts. Its methods block."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._folder = state_dir / "output"
+
+    def path(self, command_id: str, *, stderr: bool) -> Path:
+        """Return the file of one stream."""
+        return self._folder / f"{quote(command_id, safe='')}.{'stderr' if stderr else 'stdout'}"
+
+    def read_piece(self, command_id: str, *, stderr: bool, number: int) -> bytes:
+        """Return a piece of a stream. Raises `OSError`."""
+        with self.path(command_id, stderr=stderr).open("rb") as file:
+            file.seek(number * OUTPUT_PIECE_BYTES)
+            return file.read(OUTPUT_PIECE_BYTES)
+
+    def prune(self, *, now_ms: int) -> None:
+        """Delete the files that are too old, and the oldest ones beyond the folder's limit."""
+        found = []
+        with contextlib.suppress(OSError):
+            for path in self._folder.iterdir():
+                with contextlib.suppress(FileNotFoundError):  # another script prunes too
+                    found.append((path.stat(), path))
+        total_bytes = 0
+        for status, path in sorted(found, key=lambda item: -item[0].st_mtime_ns):
+            total_bytes += max(status.st_size, OUTPUT_PIECE_BYTES // 4)  # which also limits their number
+            if total_bytes > FOLDER_BYTES_MAX or status.st_mtime * 1000 < now_ms - OUTPUT_KEPT_MS:
+                with contextlib.suppress(OSError):
+                    path.unlink()
+
+
+class OutputFile:
+    """Keeps the beginning of one stream. A stream that fits into the result never touches the disk."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._unwritten = bytearray()
+        self._hashes: list[bytes] = []
+        self._kept_bytes = 0
+        self._cut_by = ""
+
+    async def add(self, data: bytes) -> None:
+        """Append output. What exceeds the limit or the disk is dropped, so that the program goes on."""
+        if self._cut_by:
+            return
+        room_bytes = MAX_KEPT_OUTPUT_BYTES - self._kept_bytes - len(self._unwritten)
+        self._unwritten += data[:room_bytes]
+        if len(data) > room_bytes:
+            self._cut_by = "limit"
+        if len(self._unwritten) >= OUTPUT_PIECE_BYTES:
+            await asyncio.to_thread(self._write_piece)
+
+    async def finish(self, output: messages.ScriptOutput) -> None:
+        """Write the rest, and describe the file in `output`."""
+        if self._kept_bytes + len(self._unwritten) > MAX_OUTPUT_BYTES:
+            while self._unwritten:
+                await asyncio.to_thread(self._write_piece)
+        output.kept_bytes, output.cut_by = self._kept_bytes, self._cut_by
+        output.piece_sha256.extend(self._hashes)
+
+    def _write_piece(self) -> None:
+        piece = self._unwritten[:OUTPUT_PIECE_BYTES]
+        del self._unwritten[:OUTPUT_PIECE_BYTES]
+        if self._append(piece):
+            self._hashes.append(hashlib.sha256(piece).digest())
+            self._kept_bytes += len(piece)
+        else:
+            self._cut_by = "disk"
+            self._unwritten.clear()
+
+    def _append(self, piece: bytearray) -> bool:
+        try:
+            self._path.parent.mkdir(mode=0o700, exist_ok=True)
+            if shutil.disk_usage(self._path.parent).free < DISK_FREE_BYTES_MIN:
+                return False
+            # Only the first piece creates the file: one that was pruned meanwhile must not come back with a hole.
+            flags = os.O_WRONLY | (os.O_APPEND if self._kept_bytes else os.O_CREAT | os.O_TRUNC)
+            with open(os.open(self._path, flags, 0o600), "wb") as file:  # noqa: PTH123 - a descriptor
+                file.write(piece)
+                file.flush()
+                os.fdatasync(file.fileno())
+        except OSError:
+            return False
+        return True

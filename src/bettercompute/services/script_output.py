@@ -1,0 +1,241 @@
+"""Read the whole output of a script. What its result does not hold comes from the node, piece by piece.
+
+Each piece is the result of a `script.output` command, so it is signed for, delivered and repeated like any command,
+over every transport. The command is deleted once it is read: the database stores no bulk data. See docs/scripts.md,
+"The whole output".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from dataclasses import dataclass, replace
+from typing import Final
+
+from bettercompute import telemetry
+from bettercompute.delivery.commands import TERMINAL, CommandState
+from bettercompute.errors import Unavailable
+from bettercompute.pki.attestation import Attestation
+from bettercompute.protocol import messages
+from bettercompute.protocol.frames import decode_message
+from bettercompute.protocol.kinds import KINDS, OUTPUT_KIND, pack_payload
+from bettercompute.protocol.limits import (
+    MAX_COMMAND_BODY_BYTES,
+    MAX_KEPT_OUTPUT_BYTES,
+    MIB,
+    OUTPUT_PIECE_BYTES,
+)
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import scripts
+from bettercompute.services.access import Caller
+from bettercompute.services.commands.enqueue import CONNECTED, CommandTemplate, EnqueueRequest
+from bettercompute.services.commands.targets import Targets
+from bettercompute.services.commands.unknown import no_command
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import commands, controller_runs, nodes
+from bettercompute.store.commands import Command
+from bettercompute.store.signing import signer_of
+
+__all__ = ["OutputReader", "OutputStream"]
+
+# Together they bound the output that one API process has in its memory, and in the database.
+DOWNLOADS_MAX: Final = 32
+PIECES_AHEAD: Final = 2
+# Shorter than the 30 s for which clients wait for an answer.
+PIECE_WAIT_MS: Final = 20_000
+VERDICT_WAIT_S: Final = 8.0
+VERDICT_POLL_S: Final = 0.05
+NODE_AWAY: Final = "node-away"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OutputStream:
+    """What can be had of a script's stdout or stderr: the file on its node if there is one, or else `output.data`."""
+
+    command: Command
+    stderr: bool
+    output: messages.ScriptOutput
+    asked_by: str
+
+    @property
+    def size_bytes(self) -> int:
+        """The number of bytes that can be had."""
+        return self.output.kept_bytes or len(self.output.data)
+
+    @property
+    def name(self) -> str:
+        """`stdout` or `stderr`."""
+        return "stderr" if self.stderr else "stdout"
+
+
+class OutputReader:
+    """The downloads of one process. `wait` returns when some command has ended, or after a short time."""
+
+    def __init__(self, context: ServiceContext, *, wait: Callable[[], Coroutine[None, None, None]]) -> None:
+        self._context = context
+        self._wait = wait
+        self._downloads: set[asyncio.Future[object]] = set()
+
+    async def open(self, command_id: str, *, stderr: bool, partial: bool, caller: Caller) -> OutputStream:
+        """Return a stream of a script. Unless `partial`, refuse one that is not whole."""
+        command = await commands.get(self._context.database, command_id=command_id)
+        if command is None:
+            raise no_command(command_id)
+        if not scripts.is_script(KINDS.get(command.kind)):
+            raise refuse(Reason.BAD_REQUEST, f"{command_id} is a {command.kind}, not a script: use `commands show`")
+        scripts.check_script_access(KINDS[command.kind], caller)
+        if command.state not in TERMINAL:
+            raise refuse(Reason.CONFLICT, "the script has not ended: `commands show` prints its latest output")
+        if not command.result:
+            if not partial:
+                raise refuse(
+                    Reason.CONFLICT,
+                    f"the script did not run to its end ({command.reason or command.state.name.lower()}), so at most "
+                    "the last 64 KiB of its output are kept: `commands show` prints them",
+                )
+            live = b"" if stderr else await self._live_output(command_id)
+            output = messages.ScriptOutput(data=live)
+            return OutputStream(command=command, stderr=stderr, output=output, asked_by=caller.name)
+        command = await self._verified(command)
+        result = decode_message(messages.ScriptResult, command.result or b"", limit=MAX_COMMAND_BODY_BYTES)
+        output = result.stderr if stderr else result.stdout
+        stream = OutputStream(command=command, stderr=stderr, output=output, asked_by=caller.name)
+        if not partial and stream.size_bytes < output.dropped_bytes + len(output.data):
+            raise refuse(Reason.CONFLICT, _why_incomplete(stream))
+        return stream
+
+    async def read(self, stream: OutputStream, *, from_offset: int) -> AsyncGenerator[bytes]:
+        """Yield the bytes from an offset on. Each piece is checked against the script's signed result first."""
+        if not stream.output.kept_bytes:
+            yield stream.output.data[from_offset:]
+            return
+        if len(self._downloads) >= DOWNLOADS_MAX:
+            raise Unavailable(f"{DOWNLOADS_MAX} outputs are being read at once, which is the limit: try again")
+        download: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        self._downloads.add(download)
+        first, skipped_bytes = divmod(from_offset, OUTPUT_PIECE_BYTES)
+        numbers = deque(range(first, len(stream.output.piece_sha256)))
+        asked: deque[asyncio.Task[bytes]] = deque()
+        try:
+            while numbers or asked:
+                while numbers and len(asked) < PIECES_AHEAD:
+                    asked.append(asyncio.create_task(self._piece(stream, numbers.popleft())))
+                await asyncio.wait([asked[0]])
+                yield asked.popleft().result()[skipped_bytes:]
+                skipped_bytes = 0
+        finally:
+            # Pieces that were asked for are not cancelled, because each must still delete its command.
+            rest: asyncio.Future[object] = asyncio.ensure_future(_settle(asked))
+            self._downloads.remove(download)
+            self._downloads.add(rest)
+            rest.add_done_callback(self._downloads.remove)
+
+    async def _live_output(self, command_id: str) -> bytes:
+        data, offset = b"", 0
+        while pieces := await commands.output(self._context.database, command_id=command_id, from_offset=offset):
+            data += b"".join(piece.data for piece in pieces)
+            offset = pieces[-1].output_offset + max(1, len(pieces[-1].data))
+        return data
+
+    async def _verified(self, command: Command) -> Command:
+        """Wait for the verdict on the node's signature, and refuse a result that a gateway may have made."""
+        for _ in range(round(VERDICT_WAIT_S / VERDICT_POLL_S)):
+            if command.attestation == Attestation.VERIFIED:
+                return command
+            if command.attestation != Attestation.EXPECTED:
+                raise refuse(
+                    Reason.CONFLICT,
+                    f"the result is {command.attestation}, so a gateway may have made it: check the node's gateway",
+                )
+            await asyncio.sleep(VERDICT_POLL_S)
+            command = await commands.get(self._context.database, command_id=command.command_id) or command
+        raise Unavailable("the node's signature of the result is not verified yet: check that a worker runs")
+
+    async def _piece(self, stream: OutputStream, number: int) -> bytes:
+        what = f"{stream.name} is kept on the node"
+        node = await nodes.get(self._context.database, node_id=stream.command.node_id)
+        if node is None or node.state != CONNECTED:
+            raise Unavailable(f"{what}, which is not connected: ask again when it is", reason=NODE_AWAY)
+        answer = await self._answer(await self._ask(stream, number))
+        if answer is None or answer.state is CommandState.EXPIRED:
+            message = f"{what}, which did not send it within {PIECE_WAIT_MS // 1000} s: ask again"
+            raise Unavailable(message, reason=NODE_AWAY)
+        if answer.state is not CommandState.SUCCEEDED:
+            raise refuse(Reason.CONFLICT, f"the node does not send {stream.name}: {answer.message or answer.reason}")
+        data = decode_message(messages.ScriptOutputResult, answer.result or b"", limit=MAX_COMMAND_BODY_BYTES).data
+        if hashlib.sha256(data).digest() != stream.output.piece_sha256[number]:
+            raise refuse(
+                Reason.CONFLICT,
+                f"{stream.name} is not what the script wrote: it was changed on the node or on the way, so run the "
+                "script again",
+            )
+        return data
+
+    async def _ask(self, stream: OutputStream, number: int) -> str:
+        """Make the command for one piece. It belongs to no batch, so that it is not listed as a run."""
+        context, node_id, kind = self._context, stream.command.node_id, KINDS[OUTPUT_KIND]
+        payload = messages.ScriptOutputPayload(command_id=stream.command.command_id, stderr=stream.stderr, piece=number)
+        command_id = context.world.ids.uuid7()
+        async with context.database.transaction() as transaction:
+            template = CommandTemplate(
+                kind=kind,
+                payload=pack_payload(payload),
+                request=EnqueueRequest(
+                    kind=kind.name,
+                    targets=Targets(node_ids=[node_id]),
+                    asked_by=stream.asked_by,
+                    not_after_in_ms=kind.timeout_ms,
+                ),
+                batch_id="",
+                trust_domain=context.trust_domain,
+                now_ms=await controller_runs.now_ms(transaction),
+                signer=await signer_of(context.signing, transaction),
+            )
+            [seq] = await commands.allocate_seqs(transaction, count=1)
+            command = template.command(command_id=command_id, node_id=node_id, seq=seq)
+            await commands.enqueue(transaction, [replace(command, batch_id=None)])
+        return command_id
+
+    async def _answer(self, command_id: str) -> Command | None:
+        """Wait for a command's end, and take it out of the database. None: it did not end in time."""
+        context = self._context
+        deadline_ms = context.world.clock.monotonic_ms() + PIECE_WAIT_MS
+        while context.world.clock.monotonic_ms() < deadline_ms:
+            # Listen before reading, or an end between the two would be missed.
+            news = asyncio.create_task(self._wait())
+            try:
+                command = await commands.get(context.database, command_id=command_id)
+                if command is None or command.state in TERMINAL:
+                    await commands.delete_finished(context.database, command_id=command_id)
+                    return command
+                await news
+            finally:
+                news.cancel()
+        async with context.database.transaction() as transaction:
+            await commands.request_cancel(
+                transaction,
+                command_ids=[command_id],
+                requested_by="api",
+                reason="the node did not answer in time",
+                draw_id=context.world.ids.uuid7,
+                event_type=telemetry.EVENT_COMMAND_FINISHED,
+            )
+        return None
+
+
+async def _settle(tasks: deque[asyncio.Task[bytes]]) -> object:
+    return await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _why_incomplete(stream: OutputStream) -> str:
+    output = stream.output
+    written = f"{stream.name} has {output.dropped_bytes + len(output.data):,} bytes"
+    cure = "write it to a file on the node, and fetch that with `better-compute cp`"
+    if output.cut_by == "limit":
+        return f"{written}, and only the first {MAX_KEPT_OUTPUT_BYTES // MIB} MiB are kept: {cure}"
+    kept = f"the first {output.kept_bytes:,}" if output.kept_bytes else "the last 64 KiB"
+    if output.cut_by:
+        return f"{written}, and the node's disk took only {kept}: free space there, or use `better-compute exec`"
+    return f"{written}, and this node's bcd keeps only {kept}: upgrade it, or {cure}"

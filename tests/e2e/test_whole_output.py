@@ -1,0 +1,91 @@
+"""The whole output of a script, from a real `bcd` through the API to the command line."""
+
+from __future__ import annotations
+
+import os
+import random
+import subprocess
+import sys
+
+import pytest
+
+from bettercompute.errors import Refused
+from bettercompute.protocol.limits import MAX_KEPT_OUTPUT_BYTES
+from tests.e2e.conftest import until
+from tests.e2e.test_scripts import node as node  # noqa: PLC0414 - a fixture
+
+
+@pytest.fixture
+def cli(stack, tmp_path):
+    def run(*words):
+        access = {"BETTER_COMPUTE_API": stack.ready["api"], "BETTER_COMPUTE_TOKEN": stack.ready["operator_token"]}
+        return subprocess.run(
+            [os.path.join(os.path.dirname(sys.executable), "better-compute"), *words],  # noqa: PTH118, PTH120
+            env=os.environ | access | {"HOME": str(tmp_path)},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=300,
+            check=False,
+        )
+
+    return run
+
+
+def connected(node):
+    until(lambda: node.stack.client.get(f"/v1/nodes/{node.node_id}")["state"] == "connected", what="a session")
+
+
+def test_a_pipe_and_a_folder_get_every_byte_and_the_database_keeps_none(node, cli, tmp_path):
+    data = random.Random(1).randbytes(500_000)
+    piece = tmp_path / "piece"
+    piece.write_bytes(data)
+    connected(node)
+    program = ("sh", "-c", "seq 500000; seq 20000 >&2; exit 3")
+    numbers = b"".join(b"%d\n" % number for number in range(1, 500_001))
+    done = cli("script", node.node_id, "--", *program)
+    errors = numbers[: numbers.index(b"\n20001") + 1] + f"{node.node_id}: exit code 3\n".encode()
+    assert (done.returncode, done.stdout == numbers, done.stderr == errors) == (3, True, True)
+
+    done = cli("script", node.node_id, "--out", str(tmp_path / "out"), "--input", str(piece), "--", "cat")
+    assert (done.returncode, done.stdout) == (0, b""), done.stderr
+    assert {path.name: path.read_bytes() for path in (tmp_path / "out").iterdir()} == {
+        f"{node.node_id}.stdout": data,
+        f"{node.node_id}.stderr": b"",
+    }
+    assert node.stack.client.get("/v1/commands", node_id=node.node_id, kind="script.output")["items"] == []
+
+
+def test_output_outlasts_the_daemon_and_a_changed_file_is_refused(node, cli, tmp_path):
+    command = node.ended(node.script("head", "-c", "2000000", "/dev/zero"))
+    node.stop()
+    until(lambda: node.stack.client.get(f"/v1/nodes/{node.node_id}")["state"] != "connected", what="its leaving")
+    folder = tmp_path / "out"
+    away = cli("commands", "output", "--batch", command["batch_id"], "--out", str(folder))
+    assert (away.returncode, b"not connected" in away.stderr) == (1, True), away.stderr
+    assert not (folder / f"{node.node_id}.stdout").exists()
+
+    node.start()
+    connected(node)
+    assert cli("commands", "output", "--batch", command["batch_id"], "--out", str(folder)).returncode == 0
+    assert (folder / f"{node.node_id}.stdout").read_bytes() == bytes(2_000_000)
+    assert not list(folder.glob("*.partial"))
+
+    with (tmp_path / "state" / "output" / f"{command['id']}.stdout").open("r+b") as file:
+        file.seek(1_000_000)
+        file.write(b"x")
+    changed = cli("commands", "output", command["id"])
+    assert (changed.returncode, b"is not what the script wrote" in changed.stderr) == (1, True), changed.stderr
+    assert changed.stdout == bytes(960 * 1024)
+
+
+@pytest.mark.long
+def test_output_past_the_limit_is_one_sentence_and_a_failure(node, cli):
+    connected(node)
+    done = cli("script", node.node_id, "--", "head", "-c", "40M", "/dev/zero")
+    assert (done.returncode, len(done.stdout)) == (255, MAX_KEPT_OUTPUT_BYTES)
+    [sentence] = done.stderr.decode().splitlines()
+    assert "only the first 32 MiB are kept" in sentence
+    assert "better-compute cp" in sentence
+    [command] = node.stack.client.get("/v1/commands", node_id=node.node_id, kind="script.run")["items"]
+    with pytest.raises(Refused, match="first 32 MiB"):
+        node.stack.client.get(f"/v1/commands/{command['id']}/output/stdout")
