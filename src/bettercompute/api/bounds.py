@@ -30,7 +30,9 @@ from bettercompute.text.quoting import shown
 
 # A run names up to 20,000 nodes and carries a payload of up to 1 MiB. A step names up to 20,000 commands.
 RUN_BODY_BYTES_MAX: Final = 2 * MIB
-RUN_PATHS: Final = frozenset({"/v1/commands", "/v1/commands/preview", "/v1/rollouts"})
+RUN_PATHS: Final = frozenset(
+    {"/v1/commands", "/v1/commands/preview", "/v1/rollouts", "/v1/nodes/label", "/v1/nodes/lock", "/v1/nodes/unlock"}
+)
 # Up to 5,000 machines: a supplier's list, or the disks of each.
 MACHINES_BODY_BYTES_MAX: Final = 2 * MIB
 MACHINES_PATHS: Final = frozenset({"/v1/machines", "/v1/machine-lists", "/v1/rollouts/machines"})

@@ -10,10 +10,11 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from bettercompute.cli import output
+from bettercompute.cli import confirmation, node_groups, options, output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.durations import format_age, parse_duration_ms
 from bettercompute.cli.hardware import describe_bytes, describe_inventory, describe_machine
+from bettercompute.cli.node_groups import NodeGroup
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.selector_hints import likely_label
 from bettercompute.cli.tables import Column
@@ -296,12 +297,24 @@ def events(
 
 @app.command()
 def label(
-    node_id: str,
-    changes: Annotated[list[str], typer.Argument(metavar="KEY=VALUE|KEY-...", help="Set a label, or remove it.")],
+    node_id: node_groups.Nodes = None,
+    changes: Annotated[
+        list[str] | None, typer.Argument(metavar="KEY=VALUE|KEY-...", help="Set a label, or remove it.")
+    ] = None,
     api: Api = None,
     json: Json = False,
+    node: options.Node = None,
+    selector: options.Selector = None,
+    all_nodes: options.AllNodes = False,
+    dry_run: node_groups.DryRun = False,
+    yes: confirmation.Yes = False,
 ) -> None:
-    """Set or remove a node's labels, which selectors match."""
+    """Set or remove labels of nodes, which selectors match."""
+    if node_id is not None and (node or selector is not None or all_nodes or "=" in node_id):
+        node_id, changes = None, [node_id, *(changes or ())]
+    targets = node_groups.targets_of([node_id, *(node or ())], selector=selector, all_nodes=all_nodes)
+    if not changes:
+        output.fail("name a change: KEY=VALUE to set a label, KEY- to remove it", code=output.EXIT_USAGE)
     changes = [change.strip() for change in changes]
     pairs = [change.split("=", 1) for change in changes if "=" in change]
     new_labels = {key.strip(): value.strip() for key, value in pairs}
@@ -309,11 +322,13 @@ def label(
     malformed = [change for change in changes if "=" not in change and not change.endswith("-")]
     if malformed:
         output.fail(f"{malformed[0]!r}: write KEY=VALUE to set a label, KEY- to remove it", code=output.EXIT_USAGE)
-    answer = output.run(
-        lambda: ApiClient.from_environment(api).patch(
-            path_of("nodes", node_id, "labels"), {"set": new_labels, "remove": removed}
-        )
-    )
+    client = output.run(lambda: ApiClient.from_environment(api))
+    body = {"set": new_labels, "remove": removed}
+    group = NodeGroup(targets=targets, dry_run=dry_run, yes=yes, json=json)
+    if group.only_node is None:
+        node_groups.change(client, "label", body, group, done="labelled")
+        return
+    answer = output.run(partial(client.patch, path_of("nodes", group.only_node, "labels"), body))
     if json:
         output.print_json(answer)
         return
@@ -366,23 +381,47 @@ def provision(
 
 @app.command()
 def lock(
-    node_id: str,
+    node_id: node_groups.Nodes = None,
     ttl: Annotated[str | None, typer.Option(help="For how long: 30m, 24h, 7d. Default: until `nodes unlock`.")] = None,
     reason: Annotated[str, typer.Option(help="Why, for the node's log and the audit log.")] = "",
     api: Api = None,
     json: Json = False,
+    node: options.Node = None,
+    selector: options.Selector = None,
+    all_nodes: options.AllNodes = False,
+    dry_run: node_groups.DryRun = False,
+    yes: confirmation.Yes = False,
 ) -> None:
-    """End a node's session and refuse new ones. Its certificates stay valid, its commands wait."""
+    """End the sessions of nodes and refuse new ones. Their certificates stay valid, their commands wait."""
+    targets = node_groups.targets_of([node_id, *(node or ())], selector=selector, all_nodes=all_nodes)
     body = {"ttl_ms": None if ttl is None else parse_duration_ms(ttl, option="--ttl"), "reason": reason}
-    node = output.run(lambda: ApiClient.from_environment(api).post(path_of("nodes", node_id, "lock"), body))
-    _print_standing(node, json=json)
+    client = output.run(lambda: ApiClient.from_environment(api))
+    group = NodeGroup(targets=targets, dry_run=dry_run, yes=yes, json=json)
+    if group.only_node is None:
+        node_groups.change(client, "lock", body, group, done="locked")
+    else:
+        _print_standing(output.run(partial(client.post, path_of("nodes", group.only_node, "lock"), body)), json=json)
 
 
 @app.command()
-def unlock(node_id: str, api: Api = None, json: Json = False) -> None:
-    """Lift a lock; the node reconnects within a minute."""
-    node = output.run(lambda: ApiClient.from_environment(api).delete(path_of("nodes", node_id, "lock")))
-    _print_standing(node, json=json)
+def unlock(
+    node_id: node_groups.Nodes = None,
+    api: Api = None,
+    json: Json = False,
+    node: options.Node = None,
+    selector: options.Selector = None,
+    all_nodes: options.AllNodes = False,
+    dry_run: node_groups.DryRun = False,
+    yes: confirmation.Yes = False,
+) -> None:
+    """Lift the locks of nodes; they reconnect within a minute."""
+    targets = node_groups.targets_of([node_id, *(node or ())], selector=selector, all_nodes=all_nodes)
+    client = output.run(lambda: ApiClient.from_environment(api))
+    group = NodeGroup(targets=targets, dry_run=dry_run, yes=yes, json=json)
+    if group.only_node is None:
+        node_groups.change(client, "unlock", {}, group, done="unlocked")
+    else:
+        _print_standing(output.run(partial(client.delete, path_of("nodes", group.only_node, "lock"))), json=json)
 
 
 @app.command()

@@ -8,9 +8,8 @@ from typing import Any
 
 from bettercompute import telemetry
 from bettercompute.delivery.commands import CommandState
-from bettercompute.delivery.selectors import check_label, check_label_key
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import identities
+from bettercompute.services import identities, node_groups
 from bettercompute.services.capacity import hosts
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.unknown_node import no_node
@@ -24,27 +23,15 @@ from bettercompute.store.nodes import Node
 
 async def lock(context: ServiceContext, *, node_id: str, ttl_ms: int | None, locked_by: str, reason: str = "") -> Node:
     """End the node's session and refuse new ones for `ttl_ms`, or until `unlock`. A second lock replaces the first."""
-    async with _node_transaction(context, node_id) as transaction:
-        await node_locks.lock(transaction, node_id=node_id, ttl_ms=ttl_ms, locked_by=locked_by, reason=reason)
-        event = {"by": locked_by, "reason": reason, "ttlMs": ttl_ms}
-        await _publish(context, transaction, telemetry.EVENT_NODE_LOCKED, node_id, event)
-        await context.record(
-            transaction,
-            actor=locked_by,
-            action="node.lock",
-            target=f"node/{node_id}",
-            why=reason,
-            details={"ttl_ms": ttl_ms},
-        )
+    async with context.database.transaction() as transaction:
+        await node_groups.lock(context, transaction, [node_id], ttl_ms=ttl_ms, locked_by=locked_by, reason=reason)
         return await _read(transaction, node_id)
 
 
 async def unlock(context: ServiceContext, *, node_id: str, unlocked_by: str) -> Node:
     """Let the node's sessions begin again. A node that is not locked stays as it is."""
-    async with _node_transaction(context, node_id) as transaction:
-        if await node_locks.unlock(transaction, node_id=node_id):
-            await _publish(context, transaction, telemetry.EVENT_NODE_UNLOCKED, node_id, {"by": unlocked_by})
-            await context.record(transaction, actor=unlocked_by, action="node.unlock", target=f"node/{node_id}")
+    async with context.database.transaction() as transaction:
+        await node_groups.unlock(context, transaction, [node_id], unlocked_by=unlocked_by)
         return await _read(transaction, node_id)
 
 
@@ -140,21 +127,9 @@ async def change_labels(
     context: ServiceContext, *, node_id: str, wanted: Mapping[str, str], removed: Sequence[str], changed_by: str
 ) -> Node:
     """Set and remove labels of a node. Refuses keys with the reserved prefix `bc.dev/`."""
-    for key, value in wanted.items():
-        check_label(key, value)
-    for key in removed:
-        check_label_key(key)
-    both = sorted(wanted.keys() & set(removed))
-    if both:
-        raise refuse(Reason.BAD_REQUEST, f"label {both[0]} is both set and removed: choose one")
-    async with _node_transaction(context, node_id) as transaction:
-        await nodes.change_labels(transaction, node_id=node_id, source=nodes.OPERATOR, wanted=wanted, removed=removed)
-        await context.record(
-            transaction,
-            actor=changed_by,
-            action="node.label",
-            target=f"node/{node_id}",
-            details={"set": wanted, "removed": sorted(removed)},
+    async with context.database.transaction() as transaction:
+        await node_groups.change_labels(
+            context, transaction, [node_id], wanted=wanted, removed=removed, changed_by=changed_by
         )
         return await _read(transaction, node_id)
 
@@ -179,7 +154,7 @@ async def _node_transaction(context: ServiceContext, node_id: str) -> AsyncItera
 
 async def _read(transaction: Transaction, node_id: str) -> Node:
     node = await nodes.get(transaction, node_id=node_id)
-    assert node is not None, "its session's row is locked"
+    assert node is not None, "its row is locked"
     return node
 
 

@@ -8,7 +8,7 @@ node's session row (`nodes.lock_session`), so that no Hello, Renew or join runs 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from bettercompute.delivery.commands import IN_FLIGHT, CommandState
@@ -44,17 +44,30 @@ class RevokedWork:
 
 async def lock(transaction: Transaction, *, node_id: str, ttl_ms: int | None, locked_by: str, reason: str) -> None:
     """Lock a node for `ttl_ms`, or until `unlock`, and notify the gateways."""
-    await transaction.execute("node_locks.lock", node_id=node_id, ttl_ms=ttl_ms, locked_by=locked_by, reason=reason)
-    await _notify_gateways(transaction, node_id)
+    await lock_many(transaction, node_ids=[node_id], ttl_ms=ttl_ms, locked_by=locked_by, reason=reason)
+
+
+async def lock_many(
+    transaction: Transaction, *, node_ids: Sequence[str], ttl_ms: int | None, locked_by: str, reason: str
+) -> None:
+    """Like `lock`, for many nodes in one statement."""
+    await transaction.execute(
+        "node_locks.lock", node_ids=list(node_ids), ttl_ms=ttl_ms, locked_by=locked_by, reason=reason
+    )
+    await _notify_gateways(transaction, *node_ids)
 
 
 async def unlock(transaction: Transaction, *, node_id: str) -> bool:
     """Remove a lock and notify the gateways. False: no lock was in force."""
-    row = await transaction.fetch_one("node_locks.unlock", node_id=node_id)
-    if row is None:
-        return False
-    await _notify_gateways(transaction, node_id)
-    return bool(row["holds"])
+    return bool(await unlock_many(transaction, node_ids=[node_id]))
+
+
+async def unlock_many(transaction: Transaction, *, node_ids: Sequence[str]) -> list[str]:
+    """Like `unlock`, for many nodes in one statement. Return those whose lock was in force."""
+    rows = await transaction.fetch("node_locks.unlock", node_ids=list(node_ids))
+    if rows:
+        await _notify_gateways(transaction, *(row["node_id"] for row in rows))
+    return sorted(row["node_id"] for row in rows if row["holds"])
 
 
 async def revoke(
@@ -146,8 +159,8 @@ async def barred(queries: Queries) -> list[NodeStanding]:
     return [_standing(row) for row in await queries.fetch("node_locks.barred")]
 
 
-async def _notify_gateways(transaction: Transaction, node_id: str) -> None:
-    await transaction.execute("node_locks.notify", channel=channels.REVOCATIONS, payloads=channels.payloads([node_id]))
+async def _notify_gateways(transaction: Transaction, *node_ids: str) -> None:
+    await transaction.execute("node_locks.notify", channel=channels.REVOCATIONS, payloads=channels.payloads(node_ids))
 
 
 async def _end_commands(

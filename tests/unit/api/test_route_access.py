@@ -23,6 +23,8 @@ BODIES = {
     "/v1/commands": {"kind": "inventory.refresh"},
     "/v1/commands/preview": {"kind": "inventory.refresh"},
     "/v1/rollouts": {"kind": "inventory.refresh"},
+    "/v1/nodes/lock": {"dry_run": True},
+    "/v1/nodes/unlock": {},
     "/v1/specs/preview": {"sections": {"daemon": {}}},
 }
 BOOKING = {"gpus": 1, "ends_at": ENDS_AT}

@@ -41,7 +41,7 @@ async def choose(queries: Queries, kind: CommandKind, targets: Targets) -> list[
 
 
 async def choose_by_role(queries: Queries, targets: Targets, *, roles: set[str], work: str) -> list[SelectedNode]:
-    """Return the nodes for work that only these roles can do, as `choose` does for a kind of command."""
+    """Return the nodes for work that only these roles can do, as `choose` does. Without `work`, all roles can."""
     if targets.node_ids is not None:
         return await _named(queries, targets.node_ids, roles=roles, work=work)
     found: list[SelectedNode] = []
@@ -57,6 +57,8 @@ async def choose_by_role(queries: Queries, targets: Targets, *, roles: set[str],
         if len(page) < PAGE_ROWS:
             break
         after = page[-1].node_id
+    if not found and not work:
+        raise refuse(Reason.NOT_FOUND, "no node matches the selector" if targets.requirements else "there is no node")
     if not found:
         which = "matches the selector and " if targets.requirements else ""
         raise refuse(Reason.NOT_FOUND, f"there is no node that {which}can run {work}")

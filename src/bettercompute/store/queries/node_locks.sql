@@ -2,21 +2,21 @@
 
 -- name: node_locks.lock
 -- other: an operator's request; a second lock replaces the first
-UPDATE nodes
+WITH chosen AS (SELECT node_id FROM nodes WHERE node_id = ANY (:node_ids::text[]) ORDER BY node_id FOR NO KEY UPDATE)
+UPDATE nodes n
    SET locked_at = compute_now(), locked_until = compute_now() + ms(:ttl_ms::bigint), locked_by = :locked_by,
        lock_reason = :reason, standing_changed_at = compute_now()
- WHERE node_id = :node_id
-RETURNING node_id;
+  FROM chosen WHERE n.node_id = chosen.node_id;
 
 -- name: node_locks.unlock
 -- other: an operator's request; also clears an expired lock, and returns whether the lock was still in force
 WITH held AS (
   SELECT node_id, locked_until IS NULL OR locked_until > compute_now() AS holds
-    FROM nodes WHERE node_id = :node_id AND locked_at IS NOT NULL ORDER BY node_id FOR NO KEY UPDATE)
+    FROM nodes WHERE node_id = ANY (:node_ids::text[]) AND locked_at IS NOT NULL ORDER BY node_id FOR NO KEY UPDATE)
 UPDATE nodes n
    SET locked_at = NULL, locked_until = NULL, locked_by = NULL, lock_reason = NULL, standing_changed_at = compute_now()
   FROM held WHERE n.node_id = held.node_id
-RETURNING held.holds;
+RETURNING held.node_id, held.holds;
 
 -- name: node_locks.revoke
 -- other: an operator's request; another statement revokes the certificates

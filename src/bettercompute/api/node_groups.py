@@ -1,0 +1,127 @@
+"""`/v1/nodes/label`, `/lock` and `/unlock`: change many nodes in one transaction. They take the targets of a run."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from fastapi import APIRouter, Depends
+from pydantic import BaseModel, Field
+
+from bettercompute.api import label_scopes
+from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.fields import Body, NodeId
+from bettercompute.api.idempotent import Once
+from bettercompute.api.node_locks import LockRequest
+from bettercompute.api.nodes import LabelsRequest
+from bettercompute.api.paging import SelectorText
+from bettercompute.api.secret_labels import check_labels
+from bettercompute.delivery import selectors
+from bettercompute.pki.identity import ROLES
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import node_groups
+from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets, choose_by_role
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = ["router"]
+
+router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
+
+
+class GroupRequest(Body):
+    """Named nodes, those that match a selector, or all."""
+
+    nodes: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
+    selector: SelectorText | None = None
+    all: bool = False
+    dry_run: bool = False
+    """Check the request and return its nodes, without changing them."""
+
+
+class GroupLabelsRequest(GroupRequest, LabelsRequest):
+    """The labels to set or remove, and on which nodes."""
+
+
+class GroupLockRequest(GroupRequest, LockRequest):
+    """The nodes to lock, for how long, and why."""
+
+
+class GroupAnswer(BaseModel):
+    """The nodes of the request, in the order of their ids."""
+
+    nodes: list[str]
+    unchanged: list[str] = Field(default_factory=list)
+    """Those of them that were not locked, for an unlock."""
+
+
+@router.post("/label")
+async def label_nodes(
+    request: GroupLabelsRequest,
+    context: Context,
+    once: Once,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR))],
+) -> GroupAnswer:
+    """Set and remove labels of many nodes. If one node cannot take them, none is changed."""
+    await check_labels(context.database, caller, request.set)
+
+    async def work(transaction: Transaction) -> GroupAnswer:
+        node_ids = await _chosen(transaction, request, caller)
+        if request.dry_run:
+            node_groups.check_label_changes(wanted=request.set, removed=request.remove, nodes_count=len(node_ids))
+        else:
+            await node_groups.change_labels(
+                context, transaction, node_ids, wanted=request.set, removed=request.remove, changed_by=caller.name
+            )
+        return GroupAnswer(nodes=node_ids)
+
+    return await once(GroupAnswer, work)
+
+
+@router.post("/lock")
+async def lock_nodes(
+    request: GroupLockRequest,
+    context: Context,
+    once: Once,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
+) -> GroupAnswer:
+    """End the sessions of many nodes, and refuse new ones for a time or until they are unlocked."""
+
+    async def work(transaction: Transaction) -> GroupAnswer:
+        node_ids = await _chosen(transaction, request, caller)
+        if not request.dry_run:
+            await node_groups.lock(
+                context, transaction, node_ids, ttl_ms=request.ttl_ms, locked_by=caller.name, reason=request.reason
+            )
+        return GroupAnswer(nodes=node_ids)
+
+    return await once(GroupAnswer, work)
+
+
+@router.post("/unlock")
+async def unlock_nodes(
+    request: GroupRequest,
+    context: Context,
+    once: Once,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
+) -> GroupAnswer:
+    """Let many nodes connect again. A node that is not locked stays as it is."""
+
+    async def work(transaction: Transaction) -> GroupAnswer:
+        node_ids = await _chosen(transaction, request, caller)
+        if request.dry_run:
+            return GroupAnswer(nodes=node_ids)
+        freed = await node_groups.unlock(context, transaction, node_ids, unlocked_by=caller.name)
+        return GroupAnswer(nodes=node_ids, unchanged=sorted(set(node_ids) - set(freed)))
+
+    return await once(GroupAnswer, work)
+
+
+async def _chosen(queries: Queries, request: GroupRequest, caller: Principal) -> list[str]:
+    if (request.all, bool(request.nodes), request.selector is not None).count(True) != 1:
+        raise refuse(
+            Reason.BAD_REQUEST, "name the nodes in `nodes`, select them by `selector`, or set `all`; one of the three"
+        )
+    await label_scopes.check_nodes(queries, caller, request.nodes or ())
+    selected = () if request.selector is None else selectors.parse(request.selector)
+    targets = Targets(node_ids=request.nodes or None, requirements=(*label_scopes.requirements(caller), *selected))
+    return [node.node_id for node in await choose_by_role(queries, targets, roles=set(ROLES), work="")]

@@ -1,0 +1,105 @@
+"""`nodes label`, `lock` and `unlock` for many nodes: their targets, the question, and the one request."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.cli import confirmation, node_names, output, selector_hints
+from bettercompute.cli.client import ApiClient
+from bettercompute.errors import Refused
+
+__all__ = ["DryRun", "NodeGroup", "Nodes", "change", "targets_of"]
+
+CONFIRMED_ABOVE: Final = 100
+NAMES_CHARACTERS_MAX: Final = 200
+# The API's reason code for an unknown route.
+NO_ROUTE: Final = "http"
+
+Nodes = Annotated[str | None, typer.Argument(help="A node's id, a,b,c or web-[1-40].")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="List the nodes and change nothing.")]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeGroup:
+    """The nodes that a command names, and how to treat them."""
+
+    targets: dict[str, Any]
+    """As the API takes them."""
+    dry_run: bool
+    yes: bool
+    json: bool
+
+    @property
+    def only_node(self) -> str | None:
+        """Return the node if a single one is named and is to be changed. Its own route answers with its details."""
+        nodes: list[str] = self.targets.get("nodes", [])
+        return nodes[0] if len(nodes) == 1 and not self.dry_run else None
+
+
+def targets_of(names: Sequence[str | None], *, selector: str | None, all_nodes: bool) -> dict[str, Any]:
+    """Return the targets as the API takes them. Exits unless they are given in exactly one way."""
+    try:
+        nodes = [name for text in names for name in node_names.unfold(text or "")]
+    except ValueError as error:
+        output.fail(str(error), code=output.EXIT_USAGE)
+    if [bool(nodes), selector is not None, all_nodes].count(True) != 1:
+        output.fail(
+            "name the nodes: by id, with --selector LABELS or with --all; one of the three. `better-compute nodes "
+            "list` shows them",
+            code=output.EXIT_USAGE,
+        )
+    return {"all": True} if all_nodes else {"nodes": nodes} if nodes else {"selector": selector}
+
+
+def change(client: ApiClient, verb: str, body: dict[str, Any], group: NodeGroup, *, done: str) -> None:
+    """Send one request for all nodes, and print what it did. `done` is the past tense of `verb`."""
+    targets = group.targets
+    if group.dry_run or confirmation.should_prompt(yes=group.yes):
+        nodes = _post(client, verb, body | targets | {"dry_run": True})["nodes"]
+        if group.dry_run:
+            _print_preview(nodes, verb, json=group.json)
+            return
+        if len(nodes) > CONFIRMED_ABOVE:
+            confirmation.confirm_nodes(f"this {verb}s {_described(nodes)}", len(nodes))
+        targets = {"nodes": nodes}  # those that were counted, even if more match by now
+    answer = _post(client, verb, body | targets)
+    unchanged = set(answer["unchanged"])
+    if group.json:
+        for node_id in answer["nodes"]:
+            output.print_json({"node_id": node_id, "changed": node_id not in unchanged})
+        return
+    output.console.print(f"{done} {_described([one for one in answer['nodes'] if one not in unchanged])}", markup=False)
+    if unchanged:
+        output.note(f"not locked before: {_described(answer['unchanged'])}")
+
+
+def _post(client: ApiClient, verb: str, body: dict[str, Any]) -> Any:
+    def ask() -> Any:
+        try:
+            return selector_hints.post(client, f"/v1/nodes/{verb}", body)
+        except Refused as refusal:
+            if refusal.reason != NO_ROUTE:
+                raise
+            output.fail(f"the control plane runs an older release, which {verb}s one node at a time: name one node")
+
+    return output.run(ask)
+
+
+def _print_preview(nodes: Sequence[str], verb: str, *, json: bool) -> None:
+    for node_id in nodes:
+        if json:
+            output.print_json({"node_id": node_id, "changed": False})
+        else:
+            output.console.print(node_id, markup=False)
+    output.note(f"this would {verb} {output.pluralize(len(nodes), 'node')}; nothing was changed")
+
+
+def _described(nodes: Sequence[str]) -> str:
+    names = node_names.fold(nodes)
+    if len(names) > NAMES_CHARACTERS_MAX:
+        names = f"{', '.join(nodes[:3])} and {len(nodes) - 3:,} more"
+    return output.pluralize(len(nodes), "node") + (f": {names}" if names else "")
