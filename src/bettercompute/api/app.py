@@ -32,12 +32,14 @@ from bettercompute.api import (
     machines,
     moves,
     networks,
+    node_groups,
     node_locks,
     nodes,
     pending_reasons,
     problems,
     releases,
     rollouts,
+    run_groups,
     script_output,
     secrets,
     sessions,
@@ -98,6 +100,7 @@ def create_app(context: ApiContext) -> FastAPI:
     app.state.context = context
     app.state.batches = batches.BatchBoard(context)
     app.state.output_reader = OutputReader(context, wait=lambda: context.finished.wait(timeout_s=POLL_S))
+    app.state.digests = run_groups.ResultDigests()
     app.state.fleet = fleet.FleetCopy(context)
     app.state.refused_attempts = RefusedAttempts(context)
     app.state.release_upload = asyncio.Lock()  # one file at a time is in memory
@@ -116,6 +119,7 @@ def create_app(context: ApiContext) -> FastAPI:
         nodes.router,
         timeline.router,
         node_locks.router,
+        node_groups.router,
         specs.router,
         pending_reasons.router,
         events.router,
@@ -126,6 +130,7 @@ def create_app(context: ApiContext) -> FastAPI:
         batches.router,
         batch_steps.router,
         rollouts.router,
+        run_groups.router,
         spec_previews.router,
         releases.router,
         tokens.router,

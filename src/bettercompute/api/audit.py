@@ -112,7 +112,7 @@ async def list_audit(
                 why=entry.why,
                 outcome=entry.outcome,
                 details=details_for(entry, caller),
-                text=_sentence(entry, details_for(entry, caller) or {}),
+                text=sentence_for(entry, caller),
             )
             for entry in page
         ],
@@ -129,8 +129,9 @@ def details_for(entry: Entry, caller: Principal) -> dict[str, Any] | None:
     return details if is_shown else None
 
 
-def _sentence(entry: Entry, details: dict[str, Any]) -> str:
+def sentence_for(entry: Entry, caller: Principal) -> str:
     """Say who did what to what, from the details that the caller may see."""
+    details = details_for(entry, caller) or {}
     noun, _, name = entry.target.partition("/")
     subject, _, verb = entry.action.rpartition(".")
     if entry.action == "command.run":
@@ -138,6 +139,12 @@ def _sentence(entry: Entry, details: dict[str, Any]) -> str:
         more = f" and {count - len(named):,} more" if count > len(named) else ""
         nodes = ", ".join(named) + more if named else f"{count:,} node{'' if count == 1 else 's'}"
         said = f"asked to run {details.get('kind', 'a command')}{_program(details.get('payload', {}))} on {nodes}"
+    elif entry.action == "rollout.begin":
+        what, count = details.get("kind") or details.get("type", "work"), details.get("nodes", 0)
+        said = f"began a rollout of {what} on {count:,} node{'' if count == 1 else 's'}"
+    elif entry.action == "node.label":
+        changes = [f"{key}={value}" for key, value in details.get("set", {}).items()]
+        said = f"labelled node {name}: {' '.join([*changes, *(f'{key}-' for key in details.get('removed', ()))])}"
     elif entry.action == "tunnel.open":
         said = f"asked for a tunnel to {name}{_program(details)}"
     elif entry.action == "spec.set":

@@ -21,11 +21,12 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.fields import Id
 from bettercompute.api.id_prefixes import BatchId
 from bettercompute.api.paging import AfterId, Page
+from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import OutputShape, next_offset, output_shapes, progress_json, rfc3339
 from bettercompute.delivery.commands import TERMINAL
 from bettercompute.services.commands.targets import BATCH_NODES_MAX
 from bettercompute.services.commands.unknown import no_batch
-from bettercompute.store import commands
+from bettercompute.store import commands, run_groups
 from bettercompute.store.commands import CommandStatus
 
 # The longest long poll. Proxies may drop a request that is idle for longer.
@@ -58,6 +59,10 @@ class BatchSummary(BaseModel):
     created_at: str | None
     counts: dict[str, int]
     """How many of its commands are in each state."""
+    program: str = ""
+    """The first line of its script, if the caller may see it."""
+    first_nodes: list[str] = []
+    """Up to 50 of its nodes."""
 
 
 class BatchItem(BaseModel):
@@ -226,12 +231,13 @@ class BatchBoard:
 @router.get("")
 async def list_batches(
     context: Context,
-    _: Annotated[Principal, Depends(require(Role.VIEWER))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER))],
     after: AfterId = None,
     limit: Annotated[int, Query(ge=1, le=BATCHES_MAX, description="Rows per page.")] = BATCHES_MAX,
 ) -> Page[BatchSummary]:
     """List runs with the number of their commands in each state, the newest first."""
     page = await commands.newest_batches(context.database, before=after or commands.NEWEST, page_size=limit)
+    outlines = await run_groups.outlines(context.database, run_ids=[batch.batch_id for batch in page])
     return Page(
         items=[
             BatchSummary(
@@ -240,8 +246,11 @@ async def list_batches(
                 created_by=batch.created_by,
                 created_at=rfc3339(batch.created_at_ms),
                 counts={state.name.lower(): count for state, count in batch.counts.items()},
+                program=program_of(outline.kind, outline.payload, login=caller.login),
+                first_nodes=list(outline.first_nodes),
             )
             for batch in page
+            if (outline := outlines.get(batch.batch_id))
         ],
         next=page[-1].batch_id if len(page) == limit else None,
     )

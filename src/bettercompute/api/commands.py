@@ -25,6 +25,7 @@ from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
 from bettercompute.services.commands.unknown import no_batch, no_command
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import commands, controller_runs, nodes
+from bettercompute.store import rollouts as stored_rollouts
 
 # The most nodes that a selector may match when listing commands: each node costs one lookup.
 SELECTED_NODES_MAX = 500
@@ -201,6 +202,8 @@ async def list_commands(
     states = None if state is None else [command_state(name.strip()) for name in state.split(",")]
     if batch_id is not None:
         if not await commands.list_batch(context.database, batch_id=batch_id, page_size=1):
+            if await stored_rollouts.get(context.database, rollout_ids=[batch_id]):
+                return Page(items=[], next=None)  # no node has started
             raise no_batch(batch_id)
         page = await commands.list_batch(
             context.database,

@@ -15,6 +15,7 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.fields import Body, Id, JsonObject, NodeId, Text
 from bettercompute.api.id_prefixes import RolloutId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page, SelectorText
+from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import rfc3339
 from bettercompute.api.spec_json import read_parts
 from bettercompute.delivery import selectors
@@ -30,7 +31,7 @@ from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
 from bettercompute.services.specs import with_sections
 from bettercompute.services.workflow_types.work import RolloutRequest
-from bettercompute.store import approvers, channels, machine_workflows, rollout_watch, rollouts
+from bettercompute.store import approvers, channels, machine_workflows, rollout_watch, rollouts, run_groups
 from bettercompute.store.rollouts import NEWEST, NodeOfRollout, StoredRollout
 
 Share = Annotated[Text, BeforeValidator(lambda value: str(value) if type(value) is int else value)]
@@ -158,6 +159,10 @@ class RolloutShape(BaseModel):
     ended_at: str | None
     revision: int
     """Pass it as `since` to wait for the next change."""
+    program: str = ""
+    """The first line of its script, if the caller may see it. Only in lists."""
+    first_nodes: list[str] = Field(default_factory=list)
+    """Up to 50 of its nodes. Only in lists."""
 
 
 class RolloutNode(BaseModel):
@@ -260,10 +265,11 @@ async def list_rollouts(
         rollout for rollout in page if caller.labels is None or await _is_in_scope(context, caller, rollout.rollout_id)
     ]
     counts = await rollouts.counts(context.database, rollout_ids=[rollout.rollout_id for rollout in visible])
-    return Page(
-        items=[await _shape(context, rollout, counts[rollout.rollout_id]) for rollout in visible],
-        next=page[-1].rollout_id if len(page) == limit else None,
-    )
+    shapes = {rollout.rollout_id: await _shape(context, rollout, counts[rollout.rollout_id]) for rollout in visible}
+    for rollout_id, outline in (await run_groups.outlines(context.database, run_ids=list(shapes))).items():
+        shapes[rollout_id].program = program_of(outline.kind, outline.payload, login=caller.login)
+        shapes[rollout_id].first_nodes = list(outline.first_nodes)
+    return Page(items=list(shapes.values()), next=page[-1].rollout_id if len(page) == limit else None)
 
 
 @router.get("/{rollout_id}")
@@ -440,20 +446,25 @@ async def _approvals_required(context: ApiContext, rollout: StoredRollout) -> in
     return 0 if current is None else current.approvers.threshold
 
 
+def snapshot_of(rollout: StoredRollout) -> RolloutSnapshot:
+    """Return what `why_waits` needs to know of a rollout."""
+    return RolloutSnapshot(
+        rollout_id=rollout.rollout_id,
+        state=RolloutState(rollout.state),
+        waits_for=rollout.waits_for,
+        waits_until_ms=rollout.waits_until_ms,
+        message=rollout.message,
+        at_once=rollout.at_once,
+        not_after_ms=rollout.not_after_ms,
+        now_ms=rollout.now_ms,
+    )
+
+
 def _node(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
     reason, message = node.reason, node.message
     if node.state == WorkflowState.WAITING:
         reason, message = why_waits(
-            RolloutSnapshot(
-                rollout_id=rollout.rollout_id,
-                state=RolloutState(rollout.state),
-                waits_for=rollout.waits_for,
-                waits_until_ms=rollout.waits_until_ms,
-                message=rollout.message,
-                at_once=rollout.at_once,
-                not_after_ms=rollout.not_after_ms,
-                now_ms=rollout.now_ms,
-            ),
+            snapshot_of(rollout),
             NodeSnapshot(
                 canary=node.canary,
                 connected=bool(node.connected),

@@ -11,12 +11,14 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 from fastapi import APIRouter, Depends, Query
 from pydantic import BaseModel, StringConstraints
 
-from bettercompute.api.audit import describe_entry, details_for
+from bettercompute import telemetry
+from bettercompute.api.audit import details_for, sentence_for
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import Storable
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import Limit, Page
+from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery.event_sentences import describe_event
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NAME_CHARS
@@ -96,7 +98,7 @@ async def list_timeline(
         islice(
             merge(
                 map(_event, events),
-                map(_command, node_commands),
+                (_command(command, caller) for command in node_commands),
                 (_audit_entry(entry, caller) for entry in audit_entries),
                 map(_reported, reported),
                 key=lambda item: item.at_ms,
@@ -114,9 +116,15 @@ async def list_timeline(
     last = {item.source: item.position for item in merged}
     more = len(merged) == limit or more_commands
     return Page(
-        items=[item.entry for item in merged if not (item.source == "audit" and item.entry.type in COVERED_BY_EVENTS)],
+        items=[item.entry for item in merged if not _is_told_elsewhere(item.entry)],
         next=_format(cursor._replace(**last)) if merged and more else None,
     )
+
+
+def _is_told_elsewhere(entry: TimelineEntry) -> bool:
+    if entry.source == "event":
+        return entry.type == telemetry.EVENT_COMMAND_FINISHED  # the command's own entry says how it ended
+    return entry.source == "audit" and entry.type in COVERED_BY_EVENTS
 
 
 def _event(event: PublishedEvent) -> _PositionedEntry:
@@ -124,7 +132,8 @@ def _event(event: PublishedEvent) -> _PositionedEntry:
     return _positioned(event.created_at_ms, "event", event.id, type=event.type, text=text, details=dict(event.payload))
 
 
-def _command(command: Command) -> _PositionedEntry:
+def _command(command: Command, caller: Principal) -> _PositionedEntry:
+    program = program_of(command.kind, command.payload, login=caller.login)
     state = command.state.name.lower()
     why = f" ({command.reason})" if command.reason not in {"", state} else ""
     details = {"command_id": command.command_id, "batch_id": command.batch_id, "message": command.message}
@@ -133,7 +142,7 @@ def _command(command: Command) -> _PositionedEntry:
         "command",
         command.command_id,
         type=command.kind,
-        text=f"{command.created_by} ran {command.kind}: {state}{why}",
+        text=f"{command.created_by} ran {command.kind}{f' `{program}`' if program else ''}: {state}{why}",
         details={name: value for name, value in details.items() if value},
     )
 
@@ -144,7 +153,7 @@ def _audit_entry(entry: Entry, caller: Principal) -> _PositionedEntry:
         "audit",
         entry.id,
         type=entry.action,
-        text=describe_entry(entry),
+        text=sentence_for(entry, caller),
         details=details_for(entry, caller) or {},
     )
 

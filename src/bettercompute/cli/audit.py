@@ -30,8 +30,13 @@ def audit(
     wide: Wide = False,
     since: Annotated[str | None, typer.Option(help="Only entries since then: 1h, 10:00, 2026-12-24.")] = None,
     until: Annotated[str | None, typer.Option(help="Only entries before then, written like --since.")] = None,
+    node: Annotated[str | None, typer.Option(help="Only actions on this node, with the runs that include it.")] = None,
 ) -> None:
     """List who changed what, the newest first."""
+    if node is not None:
+        if target is not None:
+            output.fail("--node and --target both name the target: leave one out", code=output.EXIT_USAGE)
+        target = f"node/{node.strip().lower()}"
     if target is not None and "/" not in target:
         target = f"node/{target.strip().lower()}"
     client = output.run(lambda: ApiClient.from_environment(api))

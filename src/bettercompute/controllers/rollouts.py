@@ -138,6 +138,14 @@ class RolloutController:
         if rollout.operator_token_revoked:
             message = f"the API token of {rollout.leader}, who last started or resumed it, was revoked or has expired"
             await self._set_state(transaction, rollout, RolloutState.PAUSED, reason="token-revoked", message=message)
+            await services.publish_end(
+                self._context,
+                transaction,
+                telemetry.EVENT_ROLLOUT_PAUSED,
+                rollout,
+                reason="token-revoked",
+                message=message,
+            )
             return False
         if rollout.now_ms >= rollout.not_after_ms:
             await self._give_up_on_offline(transaction, rollout)

@@ -127,7 +127,12 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
         f"{node} had a newer spec than the database, whose spec is now generation {payload.get('generation', '?')}: "
         "was the database restored?"
     ),
-    telemetry.EVENT_ROLLOUT_STARTED: lambda _, payload: f"{_rollout(payload)} was started{_by(payload)}",
+    telemetry.EVENT_ROLLOUT_STARTED: lambda _, payload: (
+        f"{_rollout(payload)} was {'resumed' if payload.get('resumed') else 'started'}{_by(payload)}"
+    ),
+    telemetry.EVENT_ROLLOUT_PAUSED: lambda _, payload: (
+        f"{_rollout(payload)} was paused{_by(payload)}{_because(payload)}"
+    ),
     telemetry.EVENT_ROLLOUT_HALTED: lambda _, payload: f"{_rollout(payload)} has halted: {payload.get('message', '?')}",
     telemetry.EVENT_ROLLOUT_ENDED: lambda _, payload: f"{_rollout(payload)} has ended: {payload.get('state', '?')}",
     telemetry.EVENT_COMMAND_FINISHED: _command_finished,

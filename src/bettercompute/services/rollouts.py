@@ -83,6 +83,7 @@ async def pause(context: ServiceContext, *, rollout_id: str, asked_by: str) -> N
             changed_by=asked_by,
         )
         await _audit(context, transaction, "rollout.pause", rollout_id, asked_by)
+        await _publish(context, transaction, telemetry.EVENT_ROLLOUT_PAUSED, rollout, {"by": asked_by})
 
 
 async def resume(
@@ -136,7 +137,8 @@ async def resume(
         await rollouts.set_state(transaction, rollout_id=rollout_id, state=RolloutState.RUNNING, changed_by=asked_by)
         details = {"retry_failed": retry_failed, **limits}
         await _audit(context, transaction, "rollout.resume", rollout_id, asked_by, details)
-        await _publish(context, transaction, telemetry.EVENT_ROLLOUT_STARTED, rollout, {"by": asked_by})
+        event = {"by": asked_by, "resumed": True}
+        await _publish(context, transaction, telemetry.EVENT_ROLLOUT_STARTED, rollout, event)
 
 
 async def cancel(context: ServiceContext, *, rollout_id: str, asked_by: str) -> None:
@@ -515,7 +517,7 @@ async def approval_of(queries: Queries, rollout: StoredRollout) -> str:
 async def publish_end(
     context: ServiceContext, transaction: Transaction, event_type: str, rollout: StoredRollout, **details: str
 ) -> None:
-    """Announce that a locked rollout has halted or ended."""
+    """Announce that a locked rollout has paused, halted or ended."""
     await _publish(context, transaction, event_type, rollout, details)
 
 

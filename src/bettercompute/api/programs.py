@@ -1,0 +1,26 @@
+"""What a script runs, in one line: for lists of runs, timelines and the audit log."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from typing import Any, Final
+
+from bettercompute.protocol.kinds import KINDS
+from bettercompute.services import scripts
+from bettercompute.store.api_tokens import Login
+from bettercompute.text.quoting import printable
+
+__all__ = ["program_of"]
+
+CHARACTERS_MAX: Final = 80
+
+
+def program_of(kind: str, payload: Mapping[str, Any], *, login: Login) -> str:
+    """Return a script's first line of code, or its command line. Empty: it is no script, or `login` may not see it."""
+    if not scripts.is_script(KINDS.get(kind)) or not scripts.is_shown(kind, login=login):
+        return ""
+    lines = [line for line in str(payload.get("script") or "").splitlines() if line.strip()]
+    code = [line for line in lines if not line.lstrip().startswith(("#", "set -"))] or lines
+    first = printable(code[0] if code else shlex.join(map(str, payload.get("argv") or ()))[: 2 * CHARACTERS_MAX])
+    return f"{first[:CHARACTERS_MAX]} …" if len(code) > 1 or len(first) > CHARACTERS_MAX else first

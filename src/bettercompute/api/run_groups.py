@@ -1,0 +1,232 @@
+"""`/v1/batches/ID/groups` and `/nodes`: all nodes of a run or a rollout, counted by reason and by output."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import OrderedDict
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import accumulate, groupby
+from typing import Annotated, Final, NamedTuple
+
+from fastapi import APIRouter, Depends, Query, Request
+from pydantic import BaseModel
+
+from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.fields import Id, LowerText
+from bettercompute.api.id_prefixes import BatchId
+from bettercompute.api.paging import Limit
+from bettercompute.api.programs import program_of
+from bettercompute.api.rollouts import snapshot_of
+from bettercompute.delivery.commands import CommandState
+from bettercompute.protocol.kinds import KINDS
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.waiting import NodeWaitsFor, why_waits
+from bettercompute.rollouts.workflows import INSTALLS_RELEASE
+from bettercompute.services import rollouts, scripts
+from bettercompute.services.commands.unknown import no_batch
+from bettercompute.store import run_groups
+from bettercompute.store.database import Queries
+from bettercompute.store.run_groups import Outline, Result
+from bettercompute.text.quoting import shown
+
+__all__ = ["ResultDigests", "router"]
+
+NAMED_MAX: Final = 20
+# Of each state. Further messages are counted by their reason alone.
+MESSAGES_MAX: Final = 10
+# A result never changes, so each is hashed once, and a request hashes only this much.
+HASHED_BYTES_MAX: Final = 64 << 20
+# The digests of 20,000 results take about 4 MB.
+CACHED_RUNS_MAX: Final = 8
+
+_BY_URGENCY: Final = ("failed", "running", "waiting", "cancelled", "skipped", "succeeded")
+_OF_COMMANDS: Final = {"pending": "waiting", "dispatched": "running", "acked": "running", "expired": "failed"}
+
+router = APIRouter(prefix="/v1/batches", tags=["commands"])
+
+
+class NodeGroup(BaseModel):
+    """Nodes of a run that have something in common."""
+
+    group: str
+    """Pass it to `/v1/batches/ID/nodes` for all of them."""
+    state: str
+    """`waiting`, `running`, `succeeded`, `failed`, `cancelled` or `skipped`."""
+    count: int
+    first_nodes: list[str]
+
+
+class ReasonGroup(NodeGroup):
+    """Nodes that are in one state for the same reason."""
+
+    reason: str
+    message: str
+
+
+class OutputGroup(NodeGroup):
+    """Nodes whose script ended with the same exit code and the same output."""
+
+    command_id: str
+    """A command that has this result."""
+
+
+class RunGroups(BaseModel):
+    """A whole run. Failures come first, and then the larger groups."""
+
+    program: str
+    """The first line of its script, if the caller may see it."""
+    first_nodes: list[str]
+    reasons: list[ReasonGroup]
+    outputs: list[OutputGroup]
+    """Empty unless it is a script that the caller may see."""
+    more_outputs: int
+    """How many groups of outputs are past `limit`."""
+    not_compared: int
+    """How many results are in no group yet, because they are large. Each request compares more."""
+
+
+class RunNodes(BaseModel):
+    """Nodes of a run, in the order of their ids."""
+
+    nodes: list[str]
+
+
+class _Group(NamedTuple):
+    state: str
+    node_ids: list[str]
+    name: str
+    reason: str = ""
+    message: str = ""
+    command_id: str = ""
+
+
+class ResultDigests:
+    """An LRU cache of the digests of the results of runs."""
+
+    def __init__(self) -> None:
+        self._by_run: OrderedDict[str, dict[str, bytes]] = OrderedDict()
+
+    async def read(self, queries: Queries, batch_id: str, results: Sequence[Result]) -> dict[str, bytes]:
+        """Return the digests by command id. Some are missing while more than `HASHED_BYTES_MAX` are new."""
+        known = self._by_run.setdefault(batch_id, {})
+        self._by_run.move_to_end(batch_id)
+        if len(self._by_run) > CACHED_RUNS_MAX:
+            self._by_run.popitem(last=False)
+        new = [result for result in results if result.command_id not in known]
+        totals = accumulate(result.result_bytes for result in new)
+        if taken := [result.command_id for result, total in zip(new, totals, strict=True) if total <= HASHED_BYTES_MAX]:
+            known |= await run_groups.result_digests(queries, command_ids=taken)
+        return known
+
+
+@router.get("/{batch_id}/groups")
+async def get_groups(
+    batch_id: BatchId,
+    request: Request,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
+    limit: Limit = 20,
+) -> RunGroups:
+    """Count all nodes of a run or a rollout by reason and by output. `limit` is for the groups of outputs."""
+    outline = await _outline(context.database, batch_id)
+    outputs, not_compared = await _by_output(context.database, request.app.state.digests, batch_id, outline, caller)
+    return RunGroups(
+        program=program_of(outline.kind, outline.payload, login=caller.login),
+        first_nodes=list(outline.first_nodes),
+        reasons=[
+            ReasonGroup(**_counted(group).model_dump(), reason=group.reason, message=group.message)
+            for group in await _by_reason(context.database, batch_id, outline)
+        ],
+        outputs=[OutputGroup(**_counted(group).model_dump(), command_id=group.command_id) for group in outputs[:limit]],
+        more_outputs=len(outputs[limit:]),
+        not_compared=not_compared,
+    )
+
+
+@router.get("/{batch_id}/nodes")
+async def list_run_nodes(
+    batch_id: BatchId,
+    request: Request,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
+    state: Annotated[LowerText | None, Query(description="Only nodes in this state, such as failed.")] = None,
+    group: Annotated[Id | None, Query(description="Only the nodes that are now in this group.")] = None,
+) -> RunNodes:
+    """Return the ids of the nodes of a run or a rollout."""
+    if state is not None and state not in _BY_URGENCY:
+        raise refuse(Reason.BAD_REQUEST, f"state {shown(state)}: one of {', '.join(_BY_URGENCY)}")
+    outline = await _outline(context.database, batch_id)
+    if group is not None and group.startswith("output-"):
+        groups, _ = await _by_output(context.database, request.app.state.digests, batch_id, outline, caller)
+    else:
+        groups = await _by_reason(context.database, batch_id, outline)
+    chosen = [one for one in groups if state in {None, one.state} and group in {None, one.name}]
+    return RunNodes(nodes=sorted({node_id for one in chosen for node_id in one.node_ids}))
+
+
+async def _outline(queries: Queries, batch_id: str) -> Outline:
+    outline = (await run_groups.outlines(queries, run_ids=[batch_id])).get(batch_id)
+    if outline is None:
+        raise no_batch(batch_id)
+    return outline
+
+
+async def _by_reason(queries: Queries, batch_id: str, outline: Outline) -> list[_Group]:
+    found: dict[tuple[str, str, str], list[str]] = {}
+    if outline.is_rollout:
+        rollout = await rollouts.find(queries, batch_id)
+        for same in await run_groups.of_rollout(queries, rollout_id=batch_id):
+            reason, message = same.reason, same.message
+            if node := same.snapshot:
+                too_old = node.upgrade_only and rollout.type not in INSTALLS_RELEASE
+                reason, message = why_waits(snapshot_of(rollout), replace(node, upgrade_only=too_old))
+                if reason == NodeWaitsFor.AWAY:
+                    message = "its turn comes when it connects"  # each has been away for a different time
+            found.setdefault((same.state, reason, message), []).extend(same.node_ids)
+    else:
+        for same in await run_groups.of_batch(queries, batch_id=batch_id):
+            key = (_OF_COMMANDS.get(same.state, same.state), same.reason, same.message)
+            found.setdefault(key, []).extend(same.node_ids)
+    kept: dict[tuple[str, str, str], list[str]] = {}
+    largest_first = sorted(found, key=lambda key: (key[0], -len(found[key]), key))
+    for _, keys in groupby(largest_first, key=lambda key: key[0]):
+        for place, key in enumerate(keys):
+            kept.setdefault(key if place < MESSAGES_MAX else (*key[:2], "other messages"), []).extend(found[key])
+    return _in_order(
+        [
+            _Group(key[0], node_ids, f"reason-{hashlib.sha256(repr(key).encode()).hexdigest()[:16]}", *key[1:])
+            for key, node_ids in kept.items()
+        ]
+    )
+
+
+async def _by_output(
+    queries: Queries, cache: ResultDigests, batch_id: str, outline: Outline, caller: Principal
+) -> tuple[list[_Group], int]:
+    """Return the groups, and how many results are in none yet."""
+    if not scripts.is_script(KINDS.get(outline.kind)) or not scripts.is_shown(outline.kind, login=caller.login):
+        return [], 0
+    results = await run_groups.results(queries, batch_id=batch_id)
+    digests = await cache.read(queries, batch_id, results)
+    groups: dict[tuple[int, bytes], _Group] = {}
+    for result in results:
+        if (digest := digests.get(result.command_id)) is None:
+            continue
+        if (key := (result.state, digest)) not in groups:
+            state = CommandState(result.state).name.lower()
+            name = f"output-{result.state}-{digest[:8].hex()}"
+            groups[key] = _Group(_OF_COMMANDS.get(state, state), [], name, command_id=result.command_id)
+        groups[key].node_ids.append(result.node_id)
+    return _in_order(list(groups.values())), sum(result.command_id not in digests for result in results)
+
+
+def _in_order(groups: list[_Group]) -> list[_Group]:
+    return sorted(groups, key=lambda group: (_BY_URGENCY.index(group.state), -len(group.node_ids)))
+
+
+def _counted(group: _Group) -> NodeGroup:
+    return NodeGroup(
+        group=group.name, state=group.state, count=len(group.node_ids), first_nodes=sorted(group.node_ids)[:NAMED_MAX]
+    )
