@@ -4,11 +4,11 @@ import { ask, read } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { act } from "./frame.js";
-import { log, marked, missing, opened, pre, quiet } from "./lists.js";
+import { log, marked, missing, opened, pre, quiet, withCode } from "./lists.js";
 import { recordView } from "./records.js";
+import { liveOutput, scriptOutput } from "./run_output.js";
 import { shellLine } from "./run_request.js";
 import { nodeState } from "./runs.js";
-import { size } from "./words.js";
 
 const RARELY_MS = 60_000;
 const WITHHELD = "Your token may not run this, so it does not see what it ran and wrote.";
@@ -31,18 +31,6 @@ export function payloadView(command) {
   return text && pre(text);
 }
 
-/** Text from pieces in base64, with a line where bytes were dropped. @param {[string | undefined, number][]} pieces */
-function decoded(pieces) {
-  const bytes = pieces.map(([data = "", dropped]) =>
-    (dropped > 0 ? `\n[${size(dropped)} left out]\n` : "") + atob(data)
-  ).join("");
-  return new TextDecoder().decode(Uint8Array.from(bytes, (one) => one.charCodeAt(0)));
-}
-
-/** What a script that has ended wrote, or "". @param {any} command */
-export const scriptOutput = ({ result }) =>
-  decoded([result?.stdout, result?.stderr].map((stream) => [stream?.data, Number(stream?.dropped_bytes)]));
-
 /** @param {any[]} commands @param {(command: any) => string} name */
 export const commandLog = (commands, name) =>
   log(commands, (command) => {
@@ -58,15 +46,16 @@ function details(id) {
   const state = nodeState(command.state), isOpen = state === "waiting" || state === "running";
   /** @type {any[]} */ const reasons = isOpen && read(`${path}/why`).value?.reasons || [];
   /** @type {any[]} */ const pieces = !command.withheld && read(`${path}/output`).value?.items || [];
-  const written = scriptOutput(command) || decoded(pieces.map((piece) => [piece.data_base64, piece.dropped_bytes]));
   return [
     h(
       "ul",
       null,
-      [command.message, ...reasons.map(({ sentence }) => sentence)].map((line) => line && h("li", null, line)),
+      [command.message, ...reasons.map(({ sentence }) => sentence)].map((line) =>
+        line && h("li", null, withCode(line))
+      ),
     ),
     payloadView(command),
-    written && pre(written),
+    scriptOutput(command) ?? liveOutput(pieces),
     command.result && recordView({ ...command.result, stdout: undefined, stderr: undefined }),
     h(
       "p",

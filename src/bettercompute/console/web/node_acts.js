@@ -6,9 +6,10 @@ import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { go, refusal } from "./frame.js";
 import { duration_ms, entries, labels } from "./inputs.js";
-import { listed, named } from "./words.js";
-
-const AT_ONCE = 4;
+import { quiet } from "./lists.js";
+import { CONFIRMED_ABOVE, countField, isCounted } from "./run_dialog.js";
+import { nodeOptions, shellLine } from "./run_request.js";
+import { lasting, listed, named } from "./words.js";
 
 /** A terminal has a tab of its own, so that it lives on while the operator looks elsewhere.
  * @param {import("./fleet.js").FleetNode} node @param {"Terminal" | "Logs"} name */
@@ -22,39 +23,57 @@ export function terminalLink({ id, state }, name) {
 
 /** @param {string[]} ids */
 export function labelDialog(ids) {
-  const values = { set: "", remove: "" };
-  formDialog(`Label ${named(ids)}`, {
+  const values = { set: "", remove: "" }, changes = () => ({ set: labels(values.set), remove: entries(values.remove) });
+  groupDialog("Label", ids, {
     button: "Save",
     content: () => [
       field("Set", values, "set", { placeholder: "rack=7, gpu=h100" }),
       field("Remove", values, "remove", { placeholder: "owner, ring" }),
     ],
     isReady: () => Boolean(values.set || values.remove),
-    submit: () => each(ids, "PATCH", "/labels", { set: labels(values.set), remove: entries(values.remove) }),
+    body: changes,
+    words: () => [
+      ...Object.entries(changes().set).map((pair) => pair.join("=")),
+      ...changes().remove.map((key) => `${key}-`),
+    ],
   });
 }
 
 /** @param {string[]} ids */
 export function lockDialog(ids) {
   const values = { reason: "", lasts: "" };
-  formDialog(`Lock ${named(ids)}`, {
-    button: "Lock",
+  groupDialog("Lock", ids, {
     content: () => [
       h("p", null, "A locked node has no session and runs no commands. Nothing is revoked."),
       field("Reason", values, "reason", { maxlength: 1000 }),
       field("For how long", values, "lasts", { placeholder: "2h; empty: until it is unlocked" }),
     ],
-    submit: () => each(ids, "POST", "/lock", { reason: values.reason, ttl_ms: duration_ms(values.lasts) }),
+    body: () => ({ reason: values.reason, ttl_ms: duration_ms(values.lasts) }),
+    words() {
+      const ttl_ms = duration_ms(values.lasts);
+      return [...(values.reason ? ["--reason", values.reason] : []), ...(ttl_ms ? ["--ttl", lasting(ttl_ms)] : [])];
+    },
   });
 }
 
 /** @param {string[]} ids */
 export const unlockDialog = (ids) =>
-  formDialog(`Unlock ${named(ids)}`, {
-    button: "Unlock",
-    content: () => h("p", null, "Sessions can begin again within a minute."),
-    submit: () => each(ids, "DELETE", "/lock"),
+  groupDialog("Unlock", ids, { content: () => h("p", null, "Sessions can begin again within a minute.") });
+
+/** An act on any number of nodes. It is one request, which changes all of them or none.
+ * `words`: what the command line needs besides the nodes.
+ * @param {string} verb @param {string[]} ids
+ * @param {{button?: string, content: () => any, isReady?: () => boolean, body?: () => object, words?: () => string[]}} form */
+function groupDialog(verb, ids, { button = verb, content, isReady = () => true, body = () => ({}), words = () => [] }) {
+  const typed = { count: "" }, needsCount = ids.length > CONFIRMED_ABOVE, name = verb.toLowerCase();
+  formDialog(`${verb} ${named(ids)}`, {
+    button,
+    content: () => [ids.length > 1 && quiet(listed(ids)), content(), needsCount && countField(ids, typed)],
+    isReady: () => isReady() && (!needsCount || isCounted(ids, typed)),
+    command: () => shellLine(["better-compute", "nodes", name, ...words(), ...nodeOptions(ids)]),
+    submit: (key) => change(`/v1/nodes/${name}`, { method: "POST", body: { ...body(), nodes: ids }, key }),
   });
+}
 
 /** @param {string} id */
 export const revokeDialog = (id) =>
@@ -62,7 +81,7 @@ export const revokeDialog = (id) =>
     "Revoke",
     id,
     "Its certificates and its open commands end. It comes back only with a new join token.",
-    (reason) => each([id], "POST", "/revoke", { reason }),
+    (reason) => change(`/v1/nodes/${id}/revoke`, { method: "POST", body: { reason } }),
   );
 
 /** @param {string} id */
@@ -72,7 +91,7 @@ export const forgetDialog = (id) =>
     id,
     "It is revoked and leaves the fleet, with its labels, inventory and spec.",
     async (reason) => {
-      await each([id], "DELETE", `?${new URLSearchParams({ reason })}`);
+      await change(`/v1/nodes/${id}?${new URLSearchParams({ reason })}`, { method: "DELETE" });
       go("/console/");
     },
   );
@@ -90,21 +109,8 @@ function finalDialog(button, id, effect, submit) {
   });
 }
 
-/** Ask the same of many nodes, a few at a time. Throws one error that names those that failed.
- * @param {string[]} ids @param {string} method @param {string} path below the node's @param {any} [body] */
-async function each(ids, method, path, body) {
-  const left = ids.values();
-  /** @type {string[]} */ const failed = [];
-  let why = "";
-  await Promise.all(Array.from({ length: AT_ONCE }, async () => {
-    for (const id of left) {
-      await ask(`/v1/nodes/${id}${path}`, { method, body }).catch((failure) => {
-        // Without an answer, the remaining nodes are not tried.
-        failed.push(id, ...(failure.status ? [] : left));
-        why ||= failure.message;
-      });
-    }
-  }));
+/** @param {string} path @param {Parameters<typeof ask>[1]} request */
+async function change(path, request) {
+  await ask(path, request);
   fleet.read();
-  if (failed.length) throw new Error(ids.length === 1 ? why : `Not done for ${listed(failed)}: ${why}`);
 }

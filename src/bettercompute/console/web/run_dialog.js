@@ -8,14 +8,15 @@ import { fleet, LOCKED } from "./fleet.js";
 import { draw, go, refusal } from "./frame.js";
 import { parsed } from "./inputs.js";
 import { interruption } from "./instances.js";
-import { quiet } from "./lists.js";
+import { quiet, withCode } from "./lists.js";
+import { KINDS, placeOf } from "./run_kinds.js";
 import { commandLine, paceOf, payloadOf, typedOf } from "./run_request.js";
 import { are, counted, listed, named } from "./words.js";
 
 /** @typedef {import("./run_request.js").Kind} Kind */
 /** @typedef {import("./run_request.js").Values} Values */
 
-const CONFIRMED_ABOVE = 100;
+export const CONFIRMED_ABOVE = 100;
 const FIELDS_SHOWN_MAX = 4;
 // As on the command line: a script should not surprise a node that comes back hours later.
 const SCRIPT_WAITS_MS = 10_000;
@@ -23,7 +24,10 @@ const SCRIPT_WAITS_MS = 10_000;
 const LABELS = { max_concurrency: "At once", max_failures: "Failures allowed" };
 
 /** @param {string[]} ids @param {{kind?: string, payload?: Values}} [preset] */
-export const runDialog = (ids, { kind = "inventory.refresh", payload = {} } = {}) =>
+export const runDialog = (
+  ids,
+  { kind = refusal({ login: "user" }) ? "inventory.refresh" : "script.run", payload = {} } = {},
+) =>
   attempt(async () => {
     const [kinds, releases] = await Promise.all([ask("/v1/kinds"), ask("/v1/releases")]);
     const form = new RunForm(ids, kinds, releases.items);
@@ -40,6 +44,13 @@ export const runDialog = (ids, { kind = "inventory.refresh", payload = {} } = {}
       },
     });
   });
+
+/** Where the number of the nodes is typed. @param {string[]} ids @param {Values} values */
+export const countField = (ids, values) =>
+  field(`Type ${ids.length} to confirm`, values, "count", { inputmode: "numeric" });
+
+/** @param {string[]} ids @param {Values} values */
+export const isCounted = (ids, values) => Number(values.count.replace(",", "")) === ids.length;
 
 /** The API begins a refusal with its own name of the field. Use the form's. @param {Error} failure */
 function relabel(failure) {
@@ -58,7 +69,7 @@ class RunForm {
   /** @param {string[]} ids @param {Kind[]} kinds @param {{version: string}[]} releases */
   constructor(ids, kinds, releases) {
     this.ids = ids;
-    this.kinds = kinds.toSorted((a, b) => a.kind.localeCompare(b.kind));
+    this.kinds = kinds.toSorted((a, b) => placeOf(a.kind) - placeOf(b.kind));
     this.versions = [...new Set(releases.map(({ version }) => version))];
     const pace = ids.length > 1 ? { max_concurrency: "10%", max_failures: "0", canary: "1" } : {};
     /** @type {Values} */ this.values = { ...pace, version: this.versions[0], count: "" };
@@ -87,7 +98,7 @@ class RunForm {
   }
 
   get isReady() {
-    return !this.#isPreviewing && (!this.#needsCount || Number(this.values.count.replace(",", "")) === this.ids.length);
+    return !this.#isPreviewing && (!this.#needsCount || isCounted(this.ids, this.values));
   }
 
   /** Throws if a field cannot be read. */
@@ -117,7 +128,7 @@ class RunForm {
     return [
       ids.length > 1 && quiet(listed(ids)),
       choice("What", values, "what", this.#options()),
-      h("div", { key: values.what, class: "part" }, this.#work()),
+      h("div", { key: values.what, class: "part" }, quiet(withCode(KINDS[values.what]?.[1] ?? "")), this.#work()),
       ids.length > 1 && fields(
         field(LABELS.max_concurrency, values, "max_concurrency", { required: true, placeholder: "5 or 10%" }),
         field(LABELS.max_failures, values, "max_failures", { placeholder: "0" }),
@@ -129,7 +140,7 @@ class RunForm {
       this.#notes(),
       this.#approvers[values.what] > 0 &&
       checkbox("Skip approval, if the hourly allowance covers it", values, "unbatched"),
-      this.#needsCount && field(`Type ${ids.length} to confirm`, values, "count", { inputmode: "numeric" }),
+      this.#needsCount && countField(ids, values),
     ];
   }
 
@@ -137,13 +148,13 @@ class RunForm {
     const hasRelease = this.versions.length > 0;
     return [
       ...this.kinds.map(({ kind, login }) => {
-        const disabled = refusal({ login }) !== "";
-        return { value: kind, text: disabled ? `${kind} (needs the login ${login})` : kind, disabled };
+        const disabled = refusal({ login }) !== "", note = disabled ? `needs the login ${login}` : kind;
+        return { value: kind, text: `${KINDS[kind]?.[0] ?? kind} (${note})`, disabled };
       }),
-      { value: "spec", text: "set sections of the spec" },
+      { value: "spec", text: KINDS.spec[0] },
       {
         value: "upgrade",
-        text: hasRelease ? "upgrade bcd" : "upgrade bcd (no release was added)",
+        text: KINDS.upgrade[0] + (hasRelease ? "" : " (no release was added)"),
         disabled: !hasRelease,
       },
     ];
@@ -155,7 +166,8 @@ class RunForm {
     if (!kind) {
       return field("Sections", values, "sections", { rows: 6, placeholder: '{"daemon": {"log_level": "debug"}}' });
     }
-    const others = kind.fields.filter(({ name }) => name !== "script"), hasScript = others.length < kind.fields.length;
+    const hasScript = kind.fields.some(({ name }) => name === "script");
+    const others = kind.fields.filter(({ name }) => !hasScript || !["script", "user"].includes(name));
     const controls = fields(others.map(({ name, type, takes, choices }) => {
       if (type === "boolean") return checkbox(name, typed, name);
       if (choices.length) return choice(name, typed, name, ["", ...choices]);
@@ -168,6 +180,7 @@ class RunForm {
     // A preset must not hide in a closed fold.
     const mounted = (/** @type {HTMLDetailsElement} */ fold) => fold.open = others.some(({ name }) => typed[name]);
     return [
+      kind.kind === "script.user" && field("User", typed, "user", { required: true, placeholder: "postgres" }),
       hasScript && field("Script", typed, "script", { rows: 5, required: !typed.argv, placeholder: "uptime" }),
       h("details", { mounted }, h("summary", null, "Options"), controls),
     ];

@@ -1,36 +1,24 @@
 // @ts-check
 /** One run: how far it is, what it waits for, which nodes failed and why, and what they wrote. */
 import { ask, read } from "./api.js";
-import { commandLog, firstCommand, payloadView, scriptOutput } from "./commands.js";
+import { commandLog, firstCommand, payloadView } from "./commands.js";
 import { attempt, checkbox, field, fields, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { act } from "./frame.js";
-import {
-  facts,
-  mark,
-  missing,
-  nodeLinks,
-  pages,
-  pre,
-  query,
-  quiet,
-  section,
-  table,
-  time,
-  top,
-  withCode,
-} from "./lists.js";
+import { showSelection } from "./fleet_table.js";
+import { act, address, asked } from "./frame.js";
+import { facts, mark, missing, nodeLinks, pages, query, quiet, section, table, time, top, withCode } from "./lists.js";
 import { ACTIONS, machineLink, machines } from "./machines.js";
 import { rackFill } from "./rack_fill.js";
 import { runDialog } from "./run_dialog.js";
+import { scriptOutput } from "./run_output.js";
 import { paceOf } from "./run_request.js";
-import { bar, nodeState, ofBatch, ofRollout, OPEN, pace, STATES, tally } from "./runs.js";
-import { clock, counted, listed, number } from "./words.js";
+import { bar, ofBatch, ofRollout, OPEN, pace, STATES, tally, total, what } from "./runs.js";
+import { clock, counted, number } from "./words.js";
 
 /** @typedef {import("./runs.js").Run} Run */
-/** @typedef {{node_id: string, state: string, reason: string, message: string}} RunNode */
+/** @typedef {{group: string, state: string, count: number, first_nodes: string[], command_id?: string}} Group */
 
-const EVERY_MS = 2_000, NODES_READ = "500", REASONS_MAX = 10;
+const EVERY_MS = 2_000, NODES_READ = "500", NODES_PER_MS = 4, OUTPUTS_MAX = 500;
 const BY_URGENCY = ["failed", "running", "waiting", "cancelled", "skipped", "succeeded"];
 
 /** @param {string} id */
@@ -40,27 +28,32 @@ export function runPage(id) {
   return reading.failure?.status === 404 ? batchView(id) : [top("Run"), missing(reading)];
 }
 
+/** All nodes of a run, counted by reason and by output. A large run is read less often. @param {Run} run */
+function groupsOf(run) {
+  const path = query(`/v1/batches/${run.id}/groups`, { limit: asked("outputs") });
+  return read(path, Math.max(EVERY_MS, total(run) / NODES_PER_MS)).value;
+}
+
 /** @param {any} rollout */
 function rolloutView(rollout) {
-  const run = ofRollout(rollout), path = `/v1/rollouts/${run.id}`, isOpen = OPEN.has(run.state);
-  /** @type {RunNode[]} */
-  const nodes = BY_URGENCY.filter((state) => run.counts[state]).flatMap((state) =>
-    read(query(`${path}/nodes`, { state, limit: NODES_READ }), EVERY_MS).value?.items ?? []
-  );
+  const run = ofRollout(rollout), path = `/v1/rollouts/${run.id}`, isOpen = OPEN.has(run.state), groups = groupsOf(run);
   const command = rollout.type === "command" && firstCommand(run.id), right = rightFor(rollout.kind);
   const isOfMachines = Object.hasOwn(ACTIONS, rollout.type);
   const pause = () => attempt(() => ask(`${path}/pause`, { method: "POST" }));
   return [
     top(
-      headline(run, run.state === "running" ? run.at : rollout.ended_at ?? rollout.changed_at),
+      headline(run, groups, standingOf(rollout)),
       run.state === "running"
         ? act("Pause", { needs: "operator" }, pause)
         : (isOpen || run.state === "failed" && !command) && act("Resume…", right, () => resumeDialog(rollout)),
       isOpen && cancelButton(path, "No more nodes start, and it cannot be resumed. Running commands continue."),
-      againButton(run, command, () => failedNodes(path)),
+      againButtons(run, command),
     ),
-    progress(run, run.state === "running" ? ["next step: ", nextStep(rollout, nodes)] : withCode(rollout.message)),
-    isOfMachines && racks(rollout.type, nodes),
+    progress(
+      run,
+      run.state === "running" ? ["next step: ", nextStep(rollout, groups?.reasons ?? [])] : withCode(rollout.message),
+    ),
+    isOfMachines && racks(rollout),
     facts({
       pace: run.counts.total > 1 && pace(rollout),
       window: rollout.window,
@@ -72,14 +65,17 @@ function rolloutView(rollout) {
       id: h("code", null, run.id),
     }),
     payloadView(command),
-    reasons(run, nodes, isOfMachines ? machineLink : undefined),
-    rollout.type !== "spec" && !isOfMachines && results(run),
+    reasons(run, groups?.reasons ?? [], isOfMachines ? machineLink : undefined),
+    rollout.type !== "spec" && !isOfMachines && results(run, groups),
   ];
 }
 
-/** @param {string} type @param {any[]} nodes */
-function racks(type, nodes) {
+/** @param {any} rollout */
+function racks({ rollout_id, type, nodes: counts }) {
   machines.watch();
+  const nodes = BY_URGENCY.filter((state) => counts[state]).flatMap((state) =>
+    read(query(`/v1/rollouts/${rollout_id}/nodes`, { state, limit: NODES_READ }), EVERY_MS).value?.items ?? []
+  );
   return rackFill(nodes.map((one) => {
     const workflow = machines.items.get(one.node_id)?.workflow;
     return {
@@ -95,43 +91,49 @@ function racks(type, nodes) {
 function batchView(id) {
   const reading = read(`/v1/batches/${id}`), command = reading.value && firstCommand(reading.value.batch_id);
   if (!command) return [top("Run"), missing(reading)];
-  /** @type {RunNode[]} */ const items = reading.value.items;
-  const nodes = items.map((one) => ({ ...one, state: nodeState(one.state) })),
-    states = Map.groupBy(nodes, ({ state }) => state);
+  /** @type {{state: string}[]} */ const items = reading.value.items;
+  const states = Map.groupBy(items, ({ state }) => state);
   const run = ofBatch({
     ...command,
     counts: Object.fromEntries([...states].map(([state, { length }]) => [state, length])),
   });
+  const groups = groupsOf(run);
   return [
     top(
-      headline(run, null),
+      headline(run, groups, run.state),
       OPEN.has(run.state) &&
         cancelButton(`/v1/batches/${run.id}`, "Waiting commands end, and running ones are asked to stop."),
-      againButton(run, command, () => states.get("failed") ?? []),
+      againButtons(run, command),
     ),
     progress(run, ""),
     facts({ begun: time(run.at), id: h("code", null, run.id) }),
     payloadView(command),
-    reasons(run, nodes),
-    results(run),
+    reasons(run, groups?.reasons ?? []),
+    results(run, groups),
   ];
 }
 
-/** @param {Run} run @param {string | null} moment */
-const headline = ({ title, by, state }, moment) => [
-  mark(state),
-  h("b", null, title),
-  ` by ${by}, ${state}`,
-  moment && ` ${OPEN.has(state) ? "since" : "at"} ${clock(moment)}`,
+/** @param {Run} run @param {any} groups @param {string} standing */
+const headline = (run, groups, standing) => [
+  mark(run.state),
+  h("b", null, what({ ...run, program: groups?.program, first_nodes: groups?.first_nodes })),
+  ` by ${run.by}, ${standing}`,
 ];
+
+/** @param {any} rollout */
+function standingOf({ state, not_before, waits_for, created_at, changed_at, ended_at }) {
+  if (state !== "running") return `${state} ${OPEN.has(state) ? "since" : "at"} ${clock(ended_at ?? changed_at)}`;
+  const isEarly = waits_for === "not-before" || !waits_for && Date.parse(not_before) > Date.now();
+  return isEarly ? `begins at ${clock(not_before)}` : `running since ${clock(not_before ?? created_at)}`;
+}
 
 /** @param {Run} run @param {any} note */
 const progress = (run, note) =>
   h("div", { class: "part" }, bar(run), h("div", { class: "apart" }, h("b", null, tally(run)), quiet(note)));
 
-/** @param {any} rollout @param {RunNode[]} nodes */
-function nextStep({ waits_for, waits_until, approvals_required }, nodes) {
-  const running = nodes.filter(({ state }) => state === "running").map(({ node_id }) => node_id);
+/** @param {any} rollout @param {Group[]} reasons */
+function nextStep({ waits_for, waits_until, approvals_required, nodes }, reasons) {
+  const running = reasons.filter(({ state }) => state === "running").flatMap(({ first_nodes }) => first_nodes);
   if (approvals_required) {
     return h(
       "a",
@@ -142,64 +144,86 @@ function nextStep({ waits_for, waits_until, approvals_required }, nodes) {
   if (["not-before", "window", "soak", "pause"].includes(waits_for) && waits_until) return ["at ", time(waits_until)];
   if (waits_for === "changed-nodes") return "when the nodes that disconnected after their change are back";
   if (waits_for === "canaries") return "when the canaries have succeeded";
-  if (running.length) return `when ${running.length > 1 ? "one of " : ""}${listed(running, 2)} has ended`;
+  if (nodes.running > 2) return `when one of ${counted(nodes.running, "running node")} has ended`;
+  if (running.length) return `when ${running.slice(0, 2).join(" or ")} has ended`;
   return waits_for === "nodes" ? "when a waiting node can be asked" : "in a moment";
 }
 
-/** @param {RunNode} node */
-function why({ state, reason, message }) {
-  // The message has the length of each absence, which would make a group of every node.
-  if (state === "waiting" && reason === "away") return "away: its turn comes when it connects";
-  return [reason, message].filter((part) => part && part !== state).join(": ");
-}
+/** @param {Run} run @param {Record<string, string>} which @returns {Promise<string[]>} */
+const nodesOf = async ({ id }, which) => (await ask(query(`/v1/batches/${id}/nodes`, which))).nodes;
 
-/** The nodes, grouped by state and reason. @param {Run} run @param {RunNode[]} nodes
+/** @param {Group} group @param {typeof machineLink} [link] */
+const members = ({ first_nodes, count }, link) => [
+  nodeLinks(first_nodes, link),
+  count > first_nodes.length && ` and ${number(count - first_nodes.length)} more`,
+];
+
+/** @param {Run} run @param {Group} group */
+const selectButton = (run, { group }) =>
+  h("button", {
+    type: "button",
+    onclick: () =>
+      attempt(async () => {
+        const ids = await nodesOf(run, { group });
+        if (!ids.length) throw new Error("No node is in this group any more.");
+        showSelection(ids);
+      }),
+  }, "Select in Fleet");
+
+/** The nodes, grouped by state and reason. @param {Run} run @param {Group[]} groups
  * @param {typeof machineLink} [link] */
-function reasons({ counts }, nodes, link) {
-  const rows = BY_URGENCY.flatMap((state) => {
-    const groups = [...Map.groupBy(nodes.filter((node) => node.state === state), why)]
-      .map(([reason, group]) => ({
-        key: state + reason,
-        state,
-        reason,
-        count: group.length,
-        ids: group.map(({ node_id }) => node_id),
-      }))
-      .sort((a, b) => b.count - a.count).slice(0, REASONS_MAX);
-    const count = groups.reduce((left, group) => left - group.count, counts[state]);
-    return count > 0 && groups.length
-      ? [...groups, { key: `more ${state}`, state, reason: "more, not listed", count, ids: [] }]
-      : groups;
-  });
-  return table(rows, "key", {
+const reasons = (run, groups, link) =>
+  table(groups, "group", {
     state: ({ state }) => h("span", { class: "state" }, mark(state), STATES[state]),
     count: ({ count }) => number(count),
-    reason: ({ reason }) => h("div", { class: "outcome" }, reason),
-    nodes: ({ ids }) => nodeLinks(ids, link),
+    reason: ({ state, reason, message }) => {
+      const text = [reason, message].filter((part) => part && part !== state).join(": ");
+      return text && h("div", { class: "outcome" }, withCode(text));
+    },
+    nodes: (group) => members(group, link),
+    "": (group) => !link && selectButton(run, group),
   });
+
+/** Equal outputs are shown once. @param {Run} run @param {any} groups */
+function results(run, { outputs = [], more_outputs = 0, not_compared = 0 } = {}) {
+  const limit = Math.min(OUTPUTS_MAX, 5 * outputs.length);
+  return section(
+    "Results",
+    outputs.map((/** @type {Group} */ group) => output(run, group)),
+    more_outputs > 0 && quiet(
+      `${counted(more_outputs, "further output")} ${more_outputs === 1 ? "is" : "are"} not shown. `,
+      limit > outputs.length && h("a", { class: "link", href: address({ outputs: limit }) }, "Show more"),
+    ),
+    not_compared > 0 && quiet(`Comparing the output of ${counted(not_compared, "further node")}…`),
+    pages(
+      `/v1/commands?batch_id=${run.id}`,
+      "No node has started yet.",
+      (commands) => commandLog(commands, ({ node_id }) => node_id),
+    ),
+  );
 }
 
-/** Equal outputs of a page's scripts are shown once. @param {Run} run */
-const results = ({ id }) =>
-  section(
-    "Results",
-    pages(`/v1/commands?batch_id=${id}`, "No node has started yet.", (commands) => [
-      h(
-        "div",
-        { class: "part" },
-        [...Map.groupBy(commands, scriptOutput)].filter(([text]) => text).map(([text, same]) =>
-          h("div", { key: text }, nodeLinks(same.map(({ node_id }) => node_id).sort()), pre(text))
-        ),
-      ),
-      commandLog(commands, ({ node_id }) => node_id),
-    ]),
+/** @param {Run} run @param {Group} group */
+function output(run, group) {
+  const reading = read(`/v1/commands/${group.command_id}`, Infinity), code = reading.value?.result?.exit_code;
+  return h(
+    "div",
+    { key: group.group, class: "same" },
+    h(
+      "div",
+      { class: "acts" },
+      h("p", null, mark(group.state), members(group), code && h("span", { class: "quiet" }, `, exit code ${code}`)),
+      selectButton(run, group),
+    ),
+    reading.value ? scriptOutput(reading.value) ?? quiet("No output.") : missing(reading),
   );
+}
+
+/** @param {string} kind @returns {import("./run_request.js").Kind | undefined} */
+const offered = (kind) => read("/v1/kinds", 60_000).value?.find((/** @type {any} */ one) => one.kind === kind);
 
 /** @param {string} kind */
-function rightFor(kind) {
-  /** @type {import("./run_request.js").Kind[]} */ const kinds = read("/v1/kinds", 60_000).value ?? [];
-  return { needs: "operator", login: kinds.find((one) => one.kind === kind)?.login };
-}
+const rightFor = (kind) => ({ needs: "operator", login: offered(kind)?.login });
 
 /** @param {string} path @param {string} effect */
 const cancelButton = (path, effect) =>
@@ -210,27 +234,16 @@ const cancelButton = (path, effect) =>
       submit: () => ask(`${path}/cancel`, { method: "POST", body: {} }),
     }));
 
-/** @param {Run} run @param {any} command @param {() => RunNode[] | Promise<RunNode[]>} failed */
-const againButton = ({ counts }, command, failed) =>
-  counts.failed > 0 && command &&
-  act("Run on those that failed…", rightFor(command.kind), () =>
-    attempt(async () =>
-      runDialog(
-        (await failed()).map(({ node_id }) => node_id),
-        command,
-      )
-    ));
-
-/** @param {string} path of the rollout */
-async function failedNodes(path) {
-  const nodes = [];
-  let after = "";
-  do {
-    const page = await ask(query(`${path}/nodes`, { state: "failed", limit: NODES_READ, after }));
-    nodes.push(...page.items);
-    after = page.next;
-  } while (after);
-  return nodes;
+/** Only for what `Run…` offers: the commands of upgrades and backups are not begun there.
+ * @param {Run} run @param {any} command */
+function againButtons(run, command) {
+  if (!command || !offered(command.kind)) return null;
+  const again = (/** @type {string} */ name, /** @type {string} */ state) =>
+    act(name, rightFor(command.kind), () => attempt(async () => runDialog(await nodesOf(run, { state }), command)));
+  return [
+    run.counts.failed > 0 && again("Run on those that failed…", "failed"),
+    !OPEN.has(run.state) && again("Run again…", ""),
+  ];
 }
 
 /** @param {any} rollout */

@@ -42,11 +42,21 @@ export const paceOf = (typed) =>
 export const shellLine = (words) =>
   words.map((word) => /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`).join(" ");
 
+/** @param {string[]} nodes */
+export function nodeOptions(nodes) {
+  const words = [];
+  for (let first = 0; first < nodes.length; first += NODES_PER_ARGUMENT) {
+    words.push("--node", nodes.slice(first, first + NODES_PER_ARGUMENT).join());
+  }
+  return words;
+}
+
 /** @param {Values} body for `POST /v1/rollouts` */
 export function commandLine(body) {
   const { kind, payload = {}, nodes } = body, given = Object.keys(payload);
-  const isScript = given.join() === "script", words = ["better-compute"];
-  if (isScript) words.push("script", "--file", "-", ...(kind === "script.root" ? ["--root"] : []));
+  const isScript = given.filter((name) => name !== "user").join() === "script", words = ["better-compute"];
+  const account = kind === "script.root" ? ["--root"] : payload.user ? ["--user", payload.user] : [];
+  if (isScript) words.push("script", "--file", "-", ...account);
   else if (kind) words.push("run", kind, ...(given.length ? ["--payload", JSON.stringify(payload)] : []));
   else {
     words.push("rollouts", ...(body.sections ? ["spec", JSON.stringify(body.sections)] : ["upgrade", body.version]));
@@ -58,8 +68,6 @@ export function commandLine(body) {
   for (const name of TEXTS) if (body[name]) words.push(option(name), body[name]);
   for (const name of DURATIONS) if (body[`${name}_ms`]) words.push(option(name), lasting(body[`${name}_ms`]));
   if (body.unbatched) words.push("--unbatched");
-  for (let first = 0; first < nodes.length; first += NODES_PER_ARGUMENT) {
-    words.push("--node", nodes.slice(first, first + NODES_PER_ARGUMENT).join());
-  }
+  words.push(...nodeOptions(nodes));
   return (isScript ? `${shellLine(["printf", "%s", payload.script])} | ` : "") + shellLine(words);
 }

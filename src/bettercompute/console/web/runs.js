@@ -1,9 +1,10 @@
 // @ts-check
 /** Rollouts and plain batches of commands in one shape, which the list and the page of a run show. */
 import { h } from "./dom.js";
+import { where } from "./run_names.js";
 import { counted, lasting, number } from "./words.js";
 
-/** @typedef {{id: string, title: string, by: string, at: string, state: string, counts: Record<string, number>, why?: string, waits_for?: string}} Run */
+/** @typedef {{id: string, title: string, by: string, at: string, state: string, counts: Record<string, number>, why?: string, waits_for?: string, noun?: string, program?: string, first_nodes?: string[]}} Run */
 
 export const OPEN = new Set(["running", "paused", "halted"]);
 /** The states of a node in a run, in the order of the bar. @type {Record<string, string>} */
@@ -29,7 +30,22 @@ export const nodeState = (state) => OF_COMMANDS[state] ?? state;
 
 /** @param {any} rollout @returns {Run} */
 export function ofRollout(
-  { rollout_id, type, kind, sections, version, image, created_by, created_at, state, nodes, why, waits_for },
+  {
+    rollout_id,
+    type,
+    kind,
+    sections,
+    version,
+    image,
+    created_by,
+    created_at,
+    state,
+    nodes,
+    why,
+    waits_for,
+    program,
+    first_nodes,
+  },
 ) {
   const title = type === "upgrade"
     ? `upgrade to ${version}`
@@ -38,7 +54,20 @@ export function ofRollout(
     : type === "command"
     ? kind
     : `${type} ${image || "machines"}`;
-  return { id: rollout_id, title, by: created_by, at: created_at, state, counts: nodes, why, waits_for };
+  const noun = ["upgrade", "spec", "command"].includes(type) ? "node" : "machine";
+  return {
+    id: rollout_id,
+    noun,
+    title,
+    by: created_by,
+    at: created_at,
+    state,
+    counts: nodes,
+    why,
+    waits_for,
+    program,
+    first_nodes,
+  };
 }
 
 /** @param {any} batch @returns {Run} */
@@ -48,8 +77,28 @@ export function ofBatch(batch) {
   const state = counts.waiting
     ? "running"
     : ["running", "failed", "cancelled"].find((one) => counts[one]) ?? "succeeded";
-  return { id: batch.batch_id, title: batch.kind, by: batch.created_by, at: batch.created_at, state, counts };
+  const { program, first_nodes } = batch;
+  return {
+    id: batch.batch_id,
+    title: batch.kind,
+    by: batch.created_by,
+    at: batch.created_at,
+    state,
+    counts,
+    program,
+    first_nodes,
+  };
 }
+
+/** @param {Run} run */
+export const total = ({ counts }) => Object.keys(STATES).reduce((sum, state) => sum + (counts[state] ?? 0), 0);
+
+/** "`uname -r` on node-[1-3]". @param {Run} run */
+export const what = (run) => [
+  run.program ? h("code", null, run.program) : run.title,
+  run.program && run.title === "script.root" && " as root",
+  run.first_nodes && ` on ${where(run.first_nodes, total(run), run.noun)}`,
+];
 
 /** @param {Run} run */
 export const tally = ({ counts }) =>

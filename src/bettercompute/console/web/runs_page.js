@@ -4,7 +4,7 @@ import { read } from "./api.js";
 import { h } from "./dom.js";
 import { asked, frame } from "./frame.js";
 import { mark, marked, missing, pageLinks, query, quiet, table, time, top } from "./lists.js";
-import { bar, ofBatch, ofRollout, OPEN, tally } from "./runs.js";
+import { bar, ofBatch, ofRollout, OPEN, tally, what } from "./runs.js";
 import { are } from "./words.js";
 
 /** @typedef {import("./runs.js").Run} Run */
@@ -31,7 +31,7 @@ export function runsPage() {
     top(after ? "Earlier runs" : open.length ? `${are(open.length, "run")} open` : "Nothing is running"),
     runs.length
       ? table(runs, "id", {
-        run: ({ id, title }) => h("a", { class: "link", href: `/console/runs/${id}` }, title),
+        run: (run) => h("a", { class: "link wraps", href: `/console/runs/${run.id}` }, what(run)),
         state: ({ state, waits_for }) =>
           state === "running" && waits_for === "approval" ? [mark("paused"), "waits for approval"] : marked(state),
         progress: bar,
