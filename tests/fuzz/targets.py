@@ -61,7 +61,7 @@ from bettercompute.pki.cloud_documents import Cloud, Document
 from bettercompute.pki.identity import NodeIdentity
 from bettercompute.pki.keyfiles import key_to_pem
 from bettercompute.pki.trust import TrustContent
-from bettercompute.protocol import messages, tunnel_frames, websocket
+from bettercompute.protocol import messages, stream_frames, tunnel_frames, websocket
 from bettercompute.protocol.envelopes import x509pop_input
 from bettercompute.protocol.frames import decode_message, encode_message
 from bettercompute.protocol.kinds import KINDS, pack_payload, unpack_payload
@@ -739,6 +739,13 @@ TARGETS = {
     "journal_file": Target(journal_file, lambda: [_journal()[DATABASE_NAME]], slow=True),
     "login_file": Target(test_login_files.any_file, lambda: test_login_files.SEEDS),
     "selector": Target(selector, lambda: [b"gpu=h100,site!=x"]),
+    "stream_frames": Target(
+        lambda data: [(frame.cause, frame.credit_bytes) for frame in stream_frames.decode_frames(data)],
+        lambda: [
+            stream_frames.encode_header(stream_frames.FrameKind.DATA, 1, 3) + b"abc",
+            stream_frames.encode_window(1, credit_bytes=9) + stream_frames.encode_reset(2, reason="lost", message="a"),
+        ],
+    ),
     "tunnel_frame": Target(
         tunnel_frames.decode_frame, lambda: [tunnel_frames.encode_data(b"abc"), b"\x22\x07\x08\x03\x12\x01r\x1a\x00"]
     ),

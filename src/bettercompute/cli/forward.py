@@ -1,4 +1,7 @@
-"""`better-compute forward`: forward local ports to a node, or to hosts behind it. Each connection has a tunnel."""
+"""`better-compute forward`: forward local ports to a node, or to hosts behind it.
+
+The connections to one port share a tunnel. With an older daemon or control plane, each has a tunnel of its own.
+"""
 
 from __future__ import annotations
 
@@ -7,26 +10,45 @@ import asyncio
 import errno
 import re
 import socket
-import struct
 import sys
+import time
 from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.light_command import Argument, LightCommand, say
+from bettercompute.cli.shared_tunnel import SharedTunnel
 from bettercompute.cli.tunnel_client import ClientTunnel, open_tunnel
 from bettercompute.cli.tunnel_ends import describe_close
 from bettercompute.cli.tunnel_streams import both_ways
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol.addresses import authority_of
+from bettercompute.protocol.capabilities import TUNNEL
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_frames import Closed, Data, InputEnd
 from bettercompute.protocol.tunnel_requests import PORT_MAX, ConsoleRequest, TcpRequest
-from bettercompute.session.tunnels import DATA_BYTES_MAX, TUNNELS_PER_INSTANCE_MAX, TUNNELS_PER_NODE_MAX
+from bettercompute.session.tunnels import (
+    DATA_BYTES_MAX,
+    TUNNELS_PER_INSTANCE_MAX,
+    TUNNELS_PER_NODE_MAX,
+    TunnelReason,
+    places_for,
+    refuse_tunnel,
+)
+from bettercompute.transport.multiplexer import WindowReserve, reset_socket
 
 LOOPBACK: Final = "127.0.0.1"
+
+# How a request to share a tunnel fails: at an older API, at an older gateway, for an older daemon, and for a customer,
+# who is not told which of these it is.
+_CANNOT_SHARE: Final = (Reason.BAD_REQUEST, TunnelReason.BAD_FRAME, TunnelReason.NO_TUNNELS, TunnelReason.NOT_CONNECTED)
+# When sharing is tried again, because the other end may have been upgraded.
+_RETRY_SHARING_S: Final = 60.0
+# How long a connection that needs a tunnel of its own waits for another one to close.
+_TURN_S: Final = 30.0
 
 _PORTS: Final = re.compile(r"(?:(?P<local>\d+):)?(?:(?P<host>\[[^\]]+\]|[^:\[\]]+):)?(?P<remote>\d+)", re.ASCII)
 
@@ -42,7 +64,7 @@ class Forwarding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listener:
-    """A local port, and the tunnel that each of its connections gets."""
+    """A local port, and the tunnel that its connections need."""
 
     port: int
     request: TcpRequest | ConsoleRequest
@@ -80,9 +102,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Listen until the process is ended."""
     node, *ports = options.words
-    forwardings = [parse_forwarding(port) for port in ports]
+    forwardings = [_on_either_loopback(port) for port in ports]
     api = ApiClient.from_environment(options.api)
-    api.get(path_of("nodes", node))  # report a wrong name now, not at the first connection
+    _check_node(api, node)
     listeners = [
         Listener(
             port=one.port,
@@ -96,35 +118,52 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
+def _on_either_loopback(text: str) -> Forwarding:
+    """Parse a forwarding. One that names no host leads to `localhost`, for which the node tries 127.0.0.1 and ::1."""
+    forwarding = parse_forwarding(text)
+    return forwarding if text.count(":") > 1 else replace(forwarding, host="localhost")
+
+
+def _check_node(api: ApiClient, name: str) -> None:
+    """Report a wrong name or a node without tunnels now, not at the first connection."""
+    node = api.get(path_of("nodes", name))
+    if node.get("state") == "connected" and TUNNEL not in node["session"]["capabilities"]:
+        raise refuse_tunnel(
+            TunnelReason.NO_TUNNELS,
+            f"node {name} has no tunnels: connect it by gRPC if it uses a WebSocket, or else upgrade its bcd",
+        )
+
+
 async def listen(api: ApiClient, name: str, listeners: Sequence[Listener], *, address: str) -> None:
     """Forward connections to the node or instance with this name, until cancelled."""
-    servers = []
-    to_instance = listeners[0].request.instance
-    kind, limit = ("an instance", TUNNELS_PER_INSTANCE_MAX) if to_instance else ("a node", TUNNELS_PER_NODE_MAX)
-    # Connections beyond the limit wait until another one closes.
-    slots = asyncio.Semaphore(limit)
-    for listener in listeners:
+    forwarder = _Forwarder(api, name, listeners[0].request)
+    with ExitStack() as stack:
+        servers = [(listener, server) for listener in listeners for server in _bind(address, listener, stack)]
+        for listener, server in servers:
+            sys.stdout.write(f"{authority_of(*server.getsockname()[:2])} -> {listener.target} of {name}\n")
+        sys.stdout.flush()
+        await asyncio.gather(*(forwarder.accept(server, listener) for listener, server in servers))
 
-        async def serve(
-            reader: asyncio.StreamReader, writer: asyncio.StreamWriter, listener: Listener = listener
-        ) -> None:
-            if slots.locked():
-                say(f"{kind} accepts {limit} connections at once: this one waits until another closes")
-            async with slots:
-                await _forward_connection(api, name, listener, reader, writer)
 
+def _bind(address: str, listener: Listener, stack: ExitStack) -> list[socket.socket]:
+    """Listen on each address of a name, but for those of a family that this machine lacks."""
+    servers, errors = [], []
+    try:
+        found = socket.getaddrinfo(address or None, listener.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    except OSError as error:
+        raise _cannot_listen(error, address, listener) from None
+    except UnicodeError:  # a DNS label is empty or too long
+        raise refuse(Reason.BAD_REQUEST, f"--listen {address!a} is not an address: write {LOOPBACK}") from None
+    for family, _, _, _, local in dict.fromkeys(found):
         try:
-            server = await asyncio.start_server(serve, address, listener.port, limit=DATA_BYTES_MAX)
+            servers.append(stack.enter_context(socket.create_server(local, family=family, backlog=socket.SOMAXCONN)))
         except OSError as error:
-            raise _cannot_listen(error, address, listener) from None
-        except UnicodeError:  # a DNS label is empty or too long
-            raise refuse(Reason.BAD_REQUEST, f"--listen {address!a} is not an address: write {LOOPBACK}") from None
-        servers.append(server)
-        for sock in server.sockets:
-            local_address = authority_of(*sock.getsockname()[:2])
-            sys.stdout.write(f"{local_address} -> {listener.target} of {name}\n")
-    sys.stdout.flush()
-    await asyncio.gather(*(server.serve_forever() for server in servers))
+            if error.errno not in {errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL}:
+                raise _cannot_listen(error, address, listener) from None
+            errors.append(error)
+    if not servers:
+        raise _cannot_listen(errors[0], address, listener)
+    return servers
 
 
 def _cannot_listen(error: OSError, address: str, listener: Listener) -> Exception:
@@ -135,61 +174,127 @@ def _cannot_listen(error: OSError, address: str, listener: Listener) -> Exceptio
     return refuse(Reason.BAD_REQUEST, f"{local_address}: {error.strerror or error}")
 
 
-async def _forward_connection(
-    api: ApiClient, name: str, listener: Listener, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-) -> None:
-    """Forward one connection. On failure, print a line and reset the client's connection."""
-    tunnel: ClientTunnel | Closed | None = None
-    request = listener.request
-    prefix = f"{listener.target}: "  # the node's own messages begin with it too
-    try:
-        tunnel = await open_tunnel(
-            api, request.instance or name, request, noun="instances" if request.instance else "nodes"
-        )
-        if isinstance(tunnel, ClientTunnel):
-            closed = await both_ways(_to_local(tunnel, writer), _to_node(tunnel, reader))
+class _Forwarder:
+    """Takes the connections of all listeners to one node or instance."""
+
+    def __init__(self, api: ApiClient, name: str, request: TcpRequest | ConsoleRequest) -> None:
+        self._api, self._name = api, name
+        self._shared: dict[Listener, SharedTunnel] = {}
+        self._reserve = WindowReserve()
+        self._unshared_until_s = 0.0
+        # An older control plane and daemon would let forwarded connections take the places of shells.
+        self._own_max = places_for(request.op, TUNNELS_PER_INSTANCE_MAX if request.instance else TUNNELS_PER_NODE_MAX)
+        self._own_slots = asyncio.Semaphore(self._own_max)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def accept(self, server: socket.socket, listener: Listener) -> None:
+        """Forward the connections of a listening socket, until cancelled."""
+        server.setblocking(False)
+        while True:
+            try:
+                connection, _ = await asyncio.get_running_loop().sock_accept(server)
+            except ConnectionError:  # the client has given up
+                continue
+            except OSError as error:
+                say(f"{listener.target}: cannot accept a connection: {error.strerror}; see `ulimit -n`")
+                await asyncio.sleep(1)
+                continue
+            self._keep(asyncio.create_task(self._forward(connection, listener)))
+
+    def _keep(self, task: asyncio.Task[None]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _forward(self, connection: socket.socket, listener: Listener) -> None:
+        """Forward one connection. On failure, print a line and reset it."""
+        try:
+            if not await self._through_shared_tunnel(connection, listener):
+                await self._in_turn(connection, listener)
+        finally:
+            reset_socket(connection)  # it is closed by now if all went well
+
+    async def _through_shared_tunnel(self, connection: socket.socket, listener: Listener) -> bool:
+        """Return False if the connection needs a tunnel of its own."""
+        if not isinstance(listener.request, TcpRequest) or time.monotonic() < self._unshared_until_s:
+            return False
+        tunnel = self._shared.get(listener)
+        if tunnel is None or not tunnel.usable:
+            tunnel = self._shared[listener] = SharedTunnel(
+                partial(self._open, replace(listener.request, multiplex=True)),
+                reserve=self._reserve,
+                report=partial(self._report, listener),
+            )
+            self._keep(tunnel.task)
+        refusal = await tunnel.refusal()
+        if refusal is None:
+            if tunnel.usable:  # else it has ended at once, and has said why
+                await tunnel.carry(connection)
+        elif refusal.reason in _CANNOT_SHARE:
+            return False
         else:
-            closed = tunnel
-        if not closed.reason:
-            writer.close()
+            self._report(listener, refusal)
+        return True
+
+    async def _in_turn(self, connection: socket.socket, listener: Listener) -> None:
+        limit = f"{self._name} accepts {self._own_max} connections at once"
+        if self._own_slots.locked():
+            say(f"{limit}: this one waits until another closes")
+        try:
+            async with asyncio.timeout(_TURN_S):
+                await self._own_slots.acquire()
+        except TimeoutError:
+            say(f"{limit}, and none has closed in {_TURN_S:g} s: upgrade bcd and the control plane for more")
             return
-        say(prefix + describe_close(closed, node=name).removeprefix(prefix))
-    except BetterComputeError as error:
-        say(prefix + error.message.removeprefix(prefix))
-    except OSError:
-        pass  # the local client has gone
-    finally:
-        if isinstance(tunnel, ClientTunnel):
-            tunnel.close()
-        if not writer.is_closing():
-            _reset(writer)
+        try:
+            await self._through_own_tunnel(connection, listener)
+        except BetterComputeError as error:
+            self._report(listener, Closed(reason=error.reason, message=error.message))
+        except OSError:
+            pass  # the local client has gone
+        finally:
+            self._own_slots.release()
+
+    async def _through_own_tunnel(self, connection: socket.socket, listener: Listener) -> None:
+        tunnel = await self._open(listener.request)
+        if isinstance(tunnel, Closed):
+            self._report(listener, tunnel)
+            return
+        if time.monotonic() >= self._unshared_until_s:
+            self._unshared_until_s = time.monotonic() + _RETRY_SHARING_S
+        with closing(tunnel):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            closed = await both_ways(_to_local(tunnel, connection), _to_node(tunnel, connection))
+        if closed.reason:
+            self._report(listener, closed)
+        else:
+            connection.close()
+
+    async def _open(self, request: TcpRequest | ConsoleRequest) -> ClientTunnel | Closed:
+        noun = "instances" if request.instance else "nodes"
+        return await open_tunnel(self._api, request.instance or self._name, request, noun=noun)
+
+    def _report(self, listener: Listener, closed: Closed) -> None:
+        prefix = f"{listener.target}: "  # the node's own messages begin with it too
+        say(prefix + describe_close(closed, node=self._name).removeprefix(prefix))
 
 
-def _reset(writer: asyncio.StreamWriter) -> None:
-    """Reset a connection, so that the client cannot mistake the failure for the end of the data."""
-    sock: socket.socket = writer.get_extra_info("socket")
-    with suppress(OSError):
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    writer.transport.abort()
-
-
-async def _to_node(tunnel: ClientTunnel, reader: asyncio.StreamReader) -> None:
-    while data := await reader.read(DATA_BYTES_MAX):
+async def _to_node(tunnel: ClientTunnel, connection: socket.socket) -> None:
+    while data := await asyncio.get_running_loop().sock_recv(connection, DATA_BYTES_MAX):
         await tunnel.send(data)
+        await asyncio.sleep(0)  # neither call yields while data is ready
     tunnel.end_input()
 
 
-async def _to_local(tunnel: ClientTunnel, writer: asyncio.StreamWriter) -> Closed:
+async def _to_local(tunnel: ClientTunnel, connection: socket.socket) -> Closed:
     while True:
         frame = await tunnel.receive()
         if isinstance(frame, Closed):
             return frame
         if isinstance(frame, Data):
-            writer.write(frame.data)
-            await writer.drain()
+            await asyncio.get_running_loop().sock_sendall(connection, frame.data)
         elif isinstance(frame, InputEnd):
             with suppress(OSError):
-                writer.write_eof()
+                connection.shutdown(socket.SHUT_WR)
 
 
 def _suggest(words: Sequence[str]) -> str:

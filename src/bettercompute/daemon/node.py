@@ -62,6 +62,7 @@ from bettercompute.daemon.status.conditions import Conditions, StatusReporter
 from bettercompute.daemon.status.server import DaemonStatus, StatusServer
 from bettercompute.daemon.status.systemd import SystemdNotifier
 from bettercompute.daemon.tasks import wait_for_event
+from bettercompute.daemon.tunnels.optional_writes import OptionalWrites
 from bettercompute.daemon.tunnels.requests import HostRequests
 from bettercompute.daemon.tunnels.tunnels import TunnelParts, Tunnels
 from bettercompute.daemon.tunnels.used_tickets import USED_TICKETS_DOCUMENT, UsedTickets
@@ -78,6 +79,8 @@ from bettercompute.protocol.capabilities import (
     INSTALLED_PREFIX,
     NAMED_USER,
     SPEC_ALLOW,
+    TUNNEL,
+    TUNNEL_MULTIPLEX,
 )
 from bettercompute.protocol.kinds import KINDS, encode_result
 from bettercompute.protocol.versions import UPGRADE_KIND
@@ -396,18 +399,19 @@ class NodeRuntime:
         )
 
     def _make_tunnels(self, space: str) -> Tunnels:
+        writes = OptionalWrites(self._journal.write)
         requests = HostRequests(
             access=self.spec.tunnel_access,
             settings=lambda: self._parts.config.value.access,
             approvers=lambda: bool(self.driver.state.authority.approvers.keys),
-            starter=ProgramStarter(space=space, write=self._journal.write),
+            starter=ProgramStarter(space=space, write=writes.write_if_possible),
             instances=lambda: self._instances,
         )
         return Tunnels(
             TunnelParts(
                 world=self._parts.world,
                 used=UsedTickets(
-                    stored=self._journal.contents.documents.get(USED_TICKETS_DOCUMENT, b""), write=self._journal.write
+                    stored=self._journal.contents.documents.get(USED_TICKETS_DOCUMENT, b""), write=writes.write
                 ),
                 session=lambda: self.driver.state,
                 identity=lambda: self.identity.present,
@@ -715,6 +719,8 @@ class NodeRuntime:
             SPEC_ALLOW,
             NAMED_USER,
         ]
+        if TUNNEL in names:
+            names.append(TUNNEL_MULTIPLEX)
         offer = self._optional.advertised()
         names += offer.capabilities
         if self._parts.ramdisk is not None:

@@ -37,6 +37,7 @@ INSTALLED_PREFIX = "installed."
 """Followed by a version: the daemon runs a release, and can return to this version, which was installed by hand."""
 BOOT_PREFIX = "boot."
 """Followed by an id: the daemon is a ramdisk, and this workflow has booted it."""
+TUNNEL_MULTIPLEX = "tunnel.multiplex"
 TUNNEL_INSTANCE_DIAL = "tunnel.instance-dial"
 INSTANCE_NETWORK_POLICY = "instance.network-policy"
 INSTANCE_SSH_HOST_ONLY = "instance.ssh-host-only"
@@ -73,6 +74,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
                 "`node.reboot`",
             ),
             Capability(TUNNEL, "a daemon that opens tunnels", "`exec`, `ssh`, `forward` and `cp`"),
+            Capability(TUNNEL_MULTIPLEX, "a daemon whose tunnels carry many connections", "`multiplex` of tunnels"),
             Capability(GATEWAY_LIST, "a daemon that learns the addresses of gateways", "the frame `gateways`"),
             Capability(SCRIPT, "a daemon that has the lane of scripts", "`script.*` and `driver.*`"),
             Capability(NAMED_USER, "a daemon that knows `[access] users`", "`script.user`, and `--user` of tunnels"),

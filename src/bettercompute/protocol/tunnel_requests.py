@@ -71,6 +71,8 @@ class TcpRequest:
     why: str = ""
     instance: str = ""
     """The instance's id. Empty: connect to `host`."""
+    multiplex: bool = False
+    """Whether the tunnel carries any number of connections to that port, as streams."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,6 +144,8 @@ def request_fields(request: TunnelRequest) -> dict[str, Any]:
             fields = {"instance": request.instance, "name": request.name}
         case _:
             fields = {"instance": request.instance}
+    if isinstance(request, TcpRequest) and request.multiplex:  # an older API or daemon refuses an unknown field
+        fields["multiplex"] = True
     return {"op": request.op, "why": request.why, **fields}
 
 
@@ -173,7 +177,13 @@ def _tcp(reader: _Reader) -> TcpRequest:
     port = reader.take("port", 0, requirement, lambda number: 0 < number <= PORT_MAX)
     if not port:
         raise reader.field_error("port", requirement)
-    return TcpRequest(why=reader.text("why", characters_max=WHY_CHARS_MAX), host=host, port=port, instance=instance)
+    return TcpRequest(
+        why=reader.text("why", characters_max=WHY_CHARS_MAX),
+        host=host,
+        port=port,
+        instance=instance,
+        multiplex=reader.take("multiplex", False, "must be true or false", lambda _: True),
+    )
 
 
 def _ssh(reader: _Reader) -> SshRequest:

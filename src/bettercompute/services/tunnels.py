@@ -29,7 +29,7 @@ from bettercompute.pki.tunnel_cipher import FrameDirection, FrameOpener, FrameSe
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.frames import ProtocolError, decode_message
 from bettercompute.protocol.statuses import REASON_TRAILER, Reason
-from bettercompute.protocol.tunnel_requests import ExecRequest, TunnelRequest, instance_of, request_fields
+from bettercompute.protocol.tunnel_requests import ExecRequest, TcpRequest, TunnelRequest, instance_of, request_fields
 from bettercompute.services.access import Caller, TicketSigner, check_login, ensure_ticket_keys, owner_of
 from bettercompute.services.api_sessions import SessionCaller
 from bettercompute.services.context import ServiceContext
@@ -49,6 +49,7 @@ from bettercompute.session.tunnels import (
     TunnelState,
     after_client,
     after_node,
+    places_for,
     refuse_tunnel,
 )
 from bettercompute.store import certificates as stored_certificates
@@ -99,7 +100,7 @@ class TunnelService:
         self._relay = relay
         self._recordings = recordings
         self._open: dict[str, _Tunnel] = {}
-        self._slots: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = WeakValueDictionary()
+        self._slots: WeakValueDictionary[tuple[str, str], _Slots] = WeakValueDictionary()
         self._opened_at_ms: defaultdict[str, deque[int]] = defaultdict(deque)
         self._supervisor: asyncio.Task[None] | None = None
 
@@ -187,15 +188,17 @@ class TunnelService:
         This counts the tunnels of this process. The node enforces the limit for all of them.
         """
         limit = TUNNELS_PER_INSTANCE_MAX if tunnel.instance_id else TUNNELS_PER_NODE_MAX
-        slots = self._slots.setdefault((tunnel.node_id, tunnel.instance_id), asyncio.Semaphore(limit))
+        usable = places_for(tunnel.request.op, limit)
+        slots = self._slots.setdefault((tunnel.node_id, tunnel.instance_id), _Slots())
         try:
             async with asyncio.timeout(SLOT_WAIT_S):
-                await slots.acquire()
+                await slots.acquire(usable)
         except TimeoutError:
             target = "an instance" if tunnel.instance_id else f"node {tunnel.node_id}"
+            kept = f", the last {limit - usable} only for shells" if usable < limit else ""
             raise refuse_tunnel(
                 TunnelReason.TOO_MANY,
-                f"{target} allows {limit} tunnels, and no slot "
+                f"{target} allows {limit} tunnels{kept}, and no slot "
                 f"became free in {SLOT_WAIT_S:g} s: `better-compute tunnels list --open` shows them, and an operator "
                 "can end one with `tunnels end`",
             ) from None
@@ -326,6 +329,26 @@ class TunnelService:
             for tunnel in stored:
                 if tunnel.instance_id and (refusal := entry_refusal(entries.get(tunnel.instance_id), tunnel.caller)):
                     tunnel.end(refusal)
+
+
+class _Slots:
+    """A semaphore whose limit depends on the caller. Waiters get their turns in the order in which they came."""
+
+    def __init__(self) -> None:
+        self._taken = 0
+        self._released = asyncio.Event()
+
+    async def acquire(self, limit: int) -> None:
+        """Take a slot as soon as fewer than `limit` are taken."""
+        while self._taken >= limit:
+            await self._released.wait()
+        self._taken += 1
+
+    def release(self) -> None:
+        """Free a slot."""
+        self._taken -= 1
+        self._released.set()
+        self._released.clear()
 
 
 class _Tunnel:
@@ -526,11 +549,23 @@ def _check_session(node: Node, request: TunnelRequest) -> None:
             f"node {node_id} is {node.state}: `better-compute nodes show {node_id}` shows since when; on the machine, "
             "`bcd status` shows why",
         )
+    if node.session.signed_only:
+        raise refuse_tunnel(
+            TunnelReason.NO_TUNNELS,
+            f"node {node_id} is connected by a WebSocket, which carries no tunnels: use `better-compute script`, or "
+            "connect it by gRPC",
+        )
     if capabilities.TUNNEL not in node.session.capabilities:
         raise refuse_tunnel(
             TunnelReason.NO_TUNNELS,
-            f"the daemon of node {node_id} (bcd {node.session.daemon_version}) does not support tunnels: upgrade it, "
-            "or connect it by gRPC if it uses a WebSocket",
+            f"the daemon of node {node_id} (bcd {node.session.daemon_version}) does not support tunnels: upgrade it",
+        )
+    multiplex = isinstance(request, TcpRequest) and request.multiplex
+    if multiplex and capabilities.TUNNEL_MULTIPLEX not in node.session.capabilities:
+        raise refuse_tunnel(
+            TunnelReason.NO_TUNNELS,
+            f"the daemon of node {node_id} (bcd {node.session.daemon_version}) does not support `multiplex`: upgrade "
+            "it, or open a tunnel for each connection",
         )
     if isinstance(request, ExecRequest) and request.user and capabilities.NAMED_USER not in node.session.capabilities:
         raise refuse_tunnel(

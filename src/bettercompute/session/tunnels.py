@@ -26,6 +26,10 @@ TUNNELS_PER_NODE_MAX: Final = 16
 TUNNELS_PER_INSTANCE_MAX: Final = 8
 OWNER_TUNNELS_PER_NODE_MAX: Final = 64
 INSTANCE_TUNNELS_PER_NODE_MAX: Final = 256
+# The connections in shared tunnels: to the node's own ports, into all its instances, and into those of one owner.
+SHARED_CONNECTIONS_MAX: Final = 256
+INSTANCE_CONNECTIONS_PER_NODE_MAX: Final = 256
+OWNER_CONNECTIONS_PER_NODE_MAX: Final = 128
 HANGUP_GRACE_S: Final = 5.0
 """How long a tunnel's programs may take to end after HUP before they are killed."""
 ALIVE_INTERVAL_S: Final = 20.0
@@ -156,6 +160,14 @@ def refuse_tunnel(reason: TunnelReason, message: str) -> Refused:
     """Return the refusal of a tunnel. The caller raises it; the API answers 403 for a missing right, else `closed`."""
     status = Status.PERMISSION_DENIED if reason in _DENIED else Status.FAILED_PRECONDITION
     return Refused(message, status=status, reason=reason)
+
+
+def places_for(op: str, places: int) -> int:
+    """Return how many of a node's or an instance's places may be taken once a tunnel of this kind has opened.
+
+    Forwarded ports leave the last quarter to shells, because programs hold their connections without anybody noticing.
+    """
+    return max(1, places * 3 // 4) if op == "tcp" else places
 
 
 SHELL_EXIT_CODES: Mapping[TunnelReason, int] = MappingProxyType(

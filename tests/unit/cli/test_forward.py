@@ -8,7 +8,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -114,9 +114,26 @@ def test_a_refused_connection_ends_alone(api: TunnelApi) -> None:
         with socket.create_connection(("127.0.0.1", bad), timeout=BOUND_S) as refused, pytest.raises(ConnectionError):
             refused.recv(9)
         assert process.stderr is not None
-        assert process.stderr.readline() == f"127.0.0.1:{nowhere}: nothing listens there on web-7\n"
+        assert process.stderr.readline() == f"localhost:{nowhere}: nothing listens there on web-7\n"
         client.sendall(b"2")
         assert client.recv(9) == b"2"
+
+
+def test_with_an_older_daemon_places_are_left_for_shells(api: TunnelApi) -> None:
+    def greet(connection: socket.socket) -> None:
+        with connection:
+            connection.sendall(b"hi")
+            connection.recv(1)
+
+    with listener(greet) as port, forwarding(api, f"0:{port}") as ([here], process), ExitStack() as held:
+        clients = []
+        for _ in range(12):
+            clients.append(held.enter_context(socket.create_connection(("127.0.0.1", here), timeout=BOUND_S)))
+            assert clients[-1].recv(9) == b"hi"
+        waiting = held.enter_context(socket.create_connection(("127.0.0.1", here), timeout=BOUND_S))
+        assert process.stderr.readline().startswith("web-7 accepts 12 connections at once")
+        clients[0].close()
+        assert waiting.recv(9) == b"hi"
 
 
 def test_what_cannot_work_is_said_at_once(api: TunnelApi) -> None:

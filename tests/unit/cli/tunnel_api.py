@@ -74,6 +74,9 @@ class TunnelApi:
         except Refused as refused:
             await connection.send(closed(reason=refused.reason, message=refused.message).SerializeToString())
             return
+        if isinstance(request, TcpRequest) and request.multiplex:  # as the API refuses it for an older daemon
+            await connection.send(closed(reason="no-tunnels").SerializeToString())
+            return
         self.requests.append(request)
         if self.refusal is not None:
             await connection.send(self.refusal.SerializeToString())

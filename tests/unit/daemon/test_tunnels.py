@@ -122,7 +122,7 @@ async def test_a_name_leads_only_to_addresses_that_the_host_allows(bench, monkey
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("192.0.2.7", 80))]
 
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve)
-    closed = (await (await bench.open(TcpRequest(host="localhost", port=80))).rest())[2]
+    closed = (await (await bench.open(TcpRequest(host="db.internal", port=80))).rest())[2]
     assert closed.reason == "not-allowed"
     assert "does not allow connections to 192.0.2.7:80" in closed.message
 
@@ -213,16 +213,19 @@ async def test_a_refusal_names_the_limit_of_the_spec(bench):
         await first.rest()
 
 
-async def test_the_17th_tunnel_is_told_to_wait(bench):
+async def test_forwarded_ports_leave_the_last_places_to_shells(bench):
     async with listening(echo) as port:
-        request = TcpRequest(host="127.0.0.1", port=port)
-        tunnels = [await bench.open(request) for _ in range(TUNNELS_PER_NODE_MAX)]
-        closed = (await (await bench.open(request)).rest())[2]
-        assert closed.reason == "too-many"
+        bench.agent._parts.config.value = replace(bench.config, access=AccessSettings(ssh=f"127.0.0.1:{port}"))
+        forwarded = TcpRequest(host="127.0.0.1", port=port)
+        tunnels = [await bench.open(forwarded) for _ in range(TUNNELS_PER_NODE_MAX - 4)]
+        closed = (await (await bench.open(forwarded)).rest())[2]
+        assert (closed.reason, "kept for shells" in closed.message) == ("too-many", True)
+        tunnels += [await bench.open(SshRequest()) for _ in range(4)]
+        assert (await (await bench.open(SshRequest())).rest())[2].reason == "too-many"
         await tunnels[0].end_input()
         await tunnels[0].receive()
         await tunnels[0].rest()
-        again = await bench.open(request)
+        again = await bench.open(SshRequest())
         await again.send(b"x")
         assert await again.read(1) == b"x"
 

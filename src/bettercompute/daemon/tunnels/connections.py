@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import struct
 from collections.abc import Sequence
 from typing import Final
 
@@ -16,6 +15,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.addresses import authority_of
 from bettercompute.protocol.tunnel_requests import SshRequest, TcpRequest
 from bettercompute.session.tunnels import DATA_BYTES_MAX, TunnelReason, refuse_tunnel
+from bettercompute.transport.multiplexer import reset_socket
 
 # The connect timeout. A host that drops packets never answers.
 CONNECT_S: Final = 10.0
@@ -24,7 +24,18 @@ _Address = tuple[socket.AddressFamily, tuple[str, int]]
 
 
 async def tunnel_tcp(stream: TunnelStream, request: TcpRequest, *, settings: AccessSettings) -> messages.TunnelClosed:
-    """Connect to the request's address, if the host allows it, and relay bytes until both ends have sent everything.
+    """Connect to the request's address, if the host allows it, and relay bytes until both ends have sent everything."""
+    return await relay(stream, await connect_tcp(request, settings=settings))
+
+
+async def connect_tcp(request: TcpRequest, *, settings: AccessSettings) -> socket.socket:
+    """Return a connection to the request's address, if the host allows it."""
+    addresses = await allowed_addresses(request, settings=settings)
+    return await _connect(addresses, destination=authority_of(request.host, request.port))
+
+
+async def allowed_addresses(request: TcpRequest, *, settings: AccessSettings) -> list[_Address]:
+    """Return the addresses of a request that the host allows. Refuses if there is none.
 
     Names are resolved first, and then each address is checked. Otherwise the owner of a name could point the tunnel
     anywhere.
@@ -41,7 +52,7 @@ async def tunnel_tcp(stream: TunnelStream, request: TcpRequest, *, settings: Acc
             allowed.append(resolved)
     if not allowed:
         raise refusals[0]
-    return await relay(stream, await _connect(allowed, destination=destination))
+    return allowed
 
 
 async def tunnel_ssh(stream: TunnelStream, request: SshRequest, *, server: str) -> messages.TunnelClosed:
@@ -58,6 +69,8 @@ def _refuse_instance(instance: str) -> None:
 
 
 async def _resolve(host: str, port: int, *, destination: str) -> list[_Address]:
+    if host == "localhost":  # many hosts list only one of the two under this name, and a server may listen on either
+        return [(socket.AF_INET, ("127.0.0.1", port)), (socket.AF_INET6, ("::1", port))]
     try:
         async with asyncio.timeout(CONNECT_S):
             found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -92,7 +105,8 @@ async def _connect(addresses: Sequence[_Address], *, destination: str) -> socket
             # A keystroke must not wait for the acknowledgement of the one before.
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             return connection
-    if all(isinstance(error, ConnectionRefusedError) for error in errors):
+    # One refusal says more than the errors of the other addresses, such as ::1 on a host without IPv6.
+    if any(isinstance(error, ConnectionRefusedError) for error in errors):
         raise refuse_tunnel(
             TunnelReason.CONNECT_REFUSED, f"{destination}: connection refused: the node finds nothing listening there"
         )
@@ -135,8 +149,7 @@ async def relay(stream: TunnelStream, connection: socket.socket, *, half_close: 
     try:
         closed = await run_with_background(send_output(), send_input())
     except BaseException:
-        # Reset the connection, so that the server does not mistake partial input for complete input.
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        reset_socket(connection)
         raise
     finally:
         connection.close()

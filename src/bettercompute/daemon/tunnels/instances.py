@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final, Literal, NoReturn, Protocol
 
 from bettercompute.daemon.instances.runtime import InstanceFailed, RuntimeDown
@@ -17,7 +19,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.tunnel_requests import ConsoleRequest, SshRequest, TcpRequest
 from bettercompute.session.tunnels import DATA_BYTES_MAX, TunnelReason, refuse_tunnel
 
-__all__ = ["HostedInstances", "InstanceTunnels"]
+__all__ = ["HostedInstances", "InstanceTunnels", "connect_to_instance"]
 
 _SSH_PORT: Final = 22
 
@@ -53,34 +55,8 @@ class InstanceTunnels:
         self, stream: TunnelStream, request: ConsoleRequest | SshRequest | TcpRequest, hosted: HostedInstances | None
     ) -> messages.TunnelClosed:
         """Run a request to its end. Raises a `refuse_tunnel` error."""
-        instance = f"the instance {request.instance[:100]!a}"
-        if hosted is None:
-            raise refuse_tunnel(
-                TunnelReason.NOT_ALLOWED,
-                f"this node cannot reach {instance}: it does not have the capability tunnel.instance-dial",
-            )
-        entry = hosted.entry_of(request.instance)
-        if entry is None or entry.state == messages.INSTANCE_STATE_DELETED:
-            raise refuse_tunnel(
-                TunnelReason.NOT_RUNNING, f"this node does not have {instance}: `better-compute instances show` it"
-            )
-        try:
-            return await self._run(stream, request, entry, hosted)
-        except InstanceFailed as error:
-            reason = TunnelReason.NOT_RUNNING if error.reason == TunnelReason.NOT_RUNNING else TunnelReason.UNREACHABLE
-            raise refuse_tunnel(reason, f"{entry.name}: {error.message}") from None
-        except RuntimeDown as error:
-            raise refuse_tunnel(TunnelReason.LOST, f"{entry.name}: its runtime does not answer: {error}") from None
-        except ConnectionRefusedError:
-            raise refuse_tunnel(
-                TunnelReason.CONNECT_REFUSED, f"{entry.name}: connection refused: nothing listens there, or not yet"
-            ) from None
-        except OSError as error:  # includes TimeoutError
-            raise refuse_tunnel(
-                TunnelReason.UNREACHABLE,
-                f"{entry.name}: {error.strerror or 'no answer'}: `better-compute instances console {entry.name} --log` "
-                "shows whether it has booted",
-            ) from None
+        with _reaching(request.instance, hosted) as (entry, host):
+            return await self._run(stream, request, entry, host)
 
     async def _run(
         self,
@@ -93,8 +69,7 @@ class InstanceTunnels:
             if data := await hosted.read_log(entry.allocation_id, DATA_BYTES_MAX):
                 await stream.send(messages.TunnelFrame(data=messages.TunnelData(data=data[-DATA_BYTES_MAX:])))
             return messages.TunnelClosed()
-        if entry.state != messages.INSTANCE_STATE_RUNNING:
-            raise InstanceFailed("not-running", f"it is stopped: `better-compute instances start {entry.name}`")
+        _check_running(entry)
         if not isinstance(request, ConsoleRequest):
             port = request.port if isinstance(request, TcpRequest) else _SSH_PORT
             return await relay(stream, await hosted.connect(entry, port))
@@ -120,3 +95,50 @@ class InstanceTunnels:
         finally:
             if self._serial_consoles.get(allocation_id) is replaced:
                 del self._serial_consoles[allocation_id]
+
+
+async def connect_to_instance(request: TcpRequest, hosted: HostedInstances | None) -> socket.socket:
+    """Return a connection to a port of an instance. Raises a `refuse_tunnel` error."""
+    with _reaching(request.instance, hosted) as (entry, host):
+        _check_running(entry)
+        return await host.connect(entry, request.port)
+
+
+def _check_running(entry: messages.InstanceSpec) -> None:
+    if entry.state != messages.INSTANCE_STATE_RUNNING:
+        raise InstanceFailed("not-running", f"it is stopped: `better-compute instances start {entry.name}`")
+
+
+@contextmanager
+def _reaching(
+    instance_id: str, hosted: HostedInstances | None
+) -> Iterator[tuple[messages.InstanceSpec, HostedInstances]]:
+    """Find an instance, and turn the errors of the block into `refuse_tunnel` errors."""
+    instance = f"the instance {instance_id[:100]!a}"
+    if hosted is None:
+        raise refuse_tunnel(
+            TunnelReason.NOT_ALLOWED,
+            f"this node cannot reach {instance}: it does not have the capability tunnel.instance-dial",
+        )
+    entry = hosted.entry_of(instance_id)
+    if entry is None or entry.state == messages.INSTANCE_STATE_DELETED:
+        raise refuse_tunnel(
+            TunnelReason.NOT_RUNNING, f"this node does not have {instance}: `better-compute instances show` it"
+        )
+    try:
+        yield entry, hosted
+    except InstanceFailed as error:
+        reason = TunnelReason.NOT_RUNNING if error.reason == TunnelReason.NOT_RUNNING else TunnelReason.UNREACHABLE
+        raise refuse_tunnel(reason, f"{entry.name}: {error.message}") from None
+    except RuntimeDown as error:
+        raise refuse_tunnel(TunnelReason.LOST, f"{entry.name}: its runtime does not answer: {error}") from None
+    except ConnectionRefusedError:
+        raise refuse_tunnel(
+            TunnelReason.CONNECT_REFUSED, f"{entry.name}: connection refused: nothing listens there, or not yet"
+        ) from None
+    except OSError as error:  # includes TimeoutError
+        raise refuse_tunnel(
+            TunnelReason.UNREACHABLE,
+            f"{entry.name}: {error.strerror or 'no answer'}: `better-compute instances console {entry.name} --log` "
+            "shows whether it has booted",
+        ) from None

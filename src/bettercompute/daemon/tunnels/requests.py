@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from bettercompute.daemon.access import AccessSettings, check_op, check_power
 from bettercompute.daemon.commands.programs import ProgramStarter
-from bettercompute.daemon.tunnels.connections import tunnel_ssh, tunnel_tcp
-from bettercompute.daemon.tunnels.instances import HostedInstances, InstanceTunnels
+from bettercompute.daemon.tunnels.connections import allowed_addresses, connect_tcp, tunnel_ssh, tunnel_tcp
+from bettercompute.daemon.tunnels.instances import HostedInstances, InstanceTunnels, connect_to_instance
 from bettercompute.daemon.tunnels.programs import find_user, tunnel_exec
+from bettercompute.daemon.tunnels.shared_connections import SharedConnections
 from bettercompute.daemon.tunnels.stream import TunnelStream
 from bettercompute.pki.tickets import Ticket
 from bettercompute.protocol import messages
-from bettercompute.protocol.tunnel_requests import ConsoleRequest, ExecRequest, SshRequest, TcpRequest
+from bettercompute.protocol.tunnel_requests import (
+    ConsoleRequest,
+    ExecRequest,
+    SshRequest,
+    TcpRequest,
+    TunnelRequest,
+    instance_of,
+)
 from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostRequests:
-    """Runs the request in a ticket. The rules are read when a tunnel opens."""
+    """Runs the request in a ticket. The rules are read when a tunnel opens, and for each connection in it."""
 
     access: Callable[[], messages.AccessSection]
     settings: Callable[[], AccessSettings]
@@ -29,6 +38,7 @@ class HostRequests:
     instances: Callable[[], HostedInstances | None] = lambda: None
     """Returns None on a node that hosts none."""
     _instance_tunnels: InstanceTunnels = field(default_factory=InstanceTunnels, init=False)
+    _shared: SharedConnections = field(default_factory=SharedConnections, init=False)
 
     def owner_of(self, instance_id: str) -> str:
         """Return the customer whose instance this is. Empty: none."""
@@ -39,19 +49,11 @@ class HostRequests:
     async def __call__(self, stream: TunnelStream, ticket: Ticket) -> messages.TunnelClosed:
         """Run a ticket's request to its end. Raises a `refuse_tunnel` error that says who can allow it."""
         request, access, settings = ticket.request, self.access(), self.settings()
-        op = SshRequest.op if isinstance(request, ConsoleRequest) else request.op
-        if op not in access.ops:
-            allowed = ", ".join(access.ops) or "nothing"
-            raise refuse_tunnel(
-                TunnelReason.OP_OFF,
-                f"the spec of this node allows {allowed}, not {op}: an operator can change `ops` of its "
-                "`access` section with `better-compute spec set`",
-            )
-        check_op(settings, op)
+        self._authorize(request)
+        if isinstance(request, TcpRequest) and request.multiplex:
+            return await self._share(stream, request)
         if isinstance(request, ConsoleRequest) or (not isinstance(request, ExecRequest) and request.instance):
-            check_power(settings, request.op if isinstance(request, ConsoleRequest) else f"instances.{op}")
             return await self._instance_tunnels.run(stream, request, self.instances())
-        check_power(settings, "exec.root" if isinstance(request, ExecRequest) and request.root else request.op)
         match request:
             case TcpRequest():
                 return await tunnel_tcp(stream, request, settings=settings)
@@ -66,3 +68,31 @@ class HostRequests:
                     starter=self.starter,
                     tunnel_id=ticket.tunnel_id,
                 )
+
+    def _authorize(self, request: TunnelRequest) -> None:
+        access, settings = self.access(), self.settings()
+        op = SshRequest.op if isinstance(request, ConsoleRequest) else request.op
+        if op not in access.ops:
+            allowed = ", ".join(access.ops) or "nothing"
+            raise refuse_tunnel(
+                TunnelReason.OP_OFF,
+                f"the spec of this node allows {allowed}, not {op}: an operator can change `ops` of its "
+                "`access` section with `better-compute spec set`",
+            )
+        check_op(settings, op)
+        if instance_of(request):
+            check_power(settings, request.op if isinstance(request, ConsoleRequest) else f"instances.{op}")
+        else:
+            check_power(settings, "exec.root" if isinstance(request, ExecRequest) and request.root else request.op)
+
+    async def _share(self, stream: TunnelStream, request: TcpRequest) -> messages.TunnelClosed:
+        async def connect() -> socket.socket:
+            self._authorize(request)
+            if request.instance:
+                return await connect_to_instance(request, self.instances())
+            return await connect_tcp(request, settings=self.settings())
+
+        if request.instance:
+            return await self._shared.relay(stream, connect, owner=self.owner_of(request.instance))
+        await allowed_addresses(request, settings=self.settings())  # so that the tunnel's record shows a refusal
+        return await self._shared.relay(stream, connect, owner=None)

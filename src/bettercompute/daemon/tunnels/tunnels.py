@@ -17,8 +17,9 @@ from typing import Any, Final, TypeAlias
 import structlog
 
 from bettercompute.daemon.identity.store import LoadedIdentity
+from bettercompute.daemon.tunnels.optional_writes import WriteOverdue
 from bettercompute.daemon.tunnels.stream import TunnelStream
-from bettercompute.daemon.tunnels.used_tickets import UsedTickets
+from bettercompute.daemon.tunnels.used_tickets import UsedTickets, unrecorded_until_ms
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.pki.tickets import Ticket, TicketFault, TicketRefused, verify_ticket
 from bettercompute.pki.tunnel_cipher import KEY_BYTES, offer_key
@@ -35,6 +36,7 @@ from bettercompute.session.tunnels import (
     TUNNELS_PER_INSTANCE_MAX,
     TUNNELS_PER_NODE_MAX,
     TunnelReason,
+    places_for,
     refuse_tunnel,
 )
 from bettercompute.transport.calls import CallEnded, Connection
@@ -72,6 +74,7 @@ class Tunnels:
     def __init__(self, parts: TunnelParts) -> None:
         self._parts = parts
         self._tunnels: dict[asyncio.Task[None], _Tunnel] = {}
+        self._started_at_ms = parts.world.clock.monotonic_ms()
 
     def open(self, request: messages.OpenTunnel, connection: Connection) -> None:
         """Open the tunnel for a valid ticket, as a call on `connection`. Any other ticket is only counted."""
@@ -133,10 +136,10 @@ class Tunnels:
         """Use up the ticket, open the call, and run the tunnel to its end."""
         parts, ticket = self._parts, tunnel.ticket
         key = parts.world.ids.random_bytes(KEY_BYTES)
-        timeout_reason, timeout_cause = "journal-full", "the journal had no room for it"
+        timeout_reason, timeout_cause = "journal-full", "the journal did not record it"
         try:
             async with asyncio.timeout(OPEN_S):  # the gateway stops waiting after this time
-                await parts.used.use(ticket)
+                await self._use(ticket)
                 timeout_reason, timeout_cause = TunnelReason.OPEN_TIMEOUT, "the gateway accepted no call for it"
                 call = await connection.call(service.TUNNEL)
             opened = offer_key(
@@ -168,14 +171,28 @@ class Tunnels:
         finally:
             call.cancel()
 
+    async def _use(self, ticket: Ticket) -> None:
+        """Return when neither this process nor a later one would accept the ticket again."""
+        running_ms = self._parts.world.clock.monotonic_ms() - self._started_at_ms
+        try:
+            await self._parts.used.use(ticket, started_at_ms=self._session_time_ms() - running_ms)
+        except WriteOverdue as overdue:
+            log.warning("a tunnel opens without a record", why=overdue.message, tunnel_id=ticket.tunnel_id)
+            await asyncio.sleep(max(0, unrecorded_until_ms(ticket) - self._session_time_ms()) / 1000)
+
     def _exceeded_limit(self, tunnel: _Tunnel) -> str:
         """Return the sentence for the limit that one more tunnel would exceed. Empty: there is room."""
         others = self._tunnels.values()
         alongside = sum(other.granted and other.instance == tunnel.instance for other in others)
+        places = TUNNELS_PER_INSTANCE_MAX
+        if not tunnel.instance:
+            places = min(self._parts.access().tunnels_max or TUNNELS_PER_NODE_MAX, TUNNELS_PER_NODE_MAX)
+        if places_for(tunnel.ticket.request.op, places) <= alongside < places:
+            return f"{alongside} tunnels are open, and the rest of the {places} places are kept for shells"
         if tunnel.instance:
             owners = [other.owner for other in others if other.admitted and other.instance]
             limits = {
-                "this instance has reached its limit of open tunnels": (alongside, TUNNELS_PER_INSTANCE_MAX),
+                "this instance has reached its limit of open tunnels": (alongside, places),
                 "this owner has reached its limit of open tunnels on the node": (
                     owners.count(tunnel.owner) if tunnel.owner else 0,
                     OWNER_TUNNELS_PER_NODE_MAX,
@@ -186,8 +203,7 @@ class Tunnels:
                 ),
             }
         else:
-            allowed = min(self._parts.access().tunnels_max or TUNNELS_PER_NODE_MAX, TUNNELS_PER_NODE_MAX)
-            limits = {"this node has reached its limit of open tunnels": (alongside, allowed)}
+            limits = {"this node has reached its limit of open tunnels": (alongside, places)}
         return next((f"{text} ({limit} at most)" for text, (count, limit) in limits.items() if count >= limit), "")
 
     def _session_time_ms(self) -> int:

@@ -1,4 +1,8 @@
-"""The tickets that this node has used up. Each opens one tunnel, even across restarts of bcd."""
+"""The tickets that this node has used up. Each opens one tunnel, even across restarts of bcd.
+
+A later process knows a used ticket from the journal. If the journal cannot be written, the tunnel waits until
+`unrecorded_until_ms`: every process that starts after that refuses the ticket by its age.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,15 @@ USED_TICKETS_DOCUMENT: Final = "used-tickets"
 # sessions, which can make an expired ticket valid again.
 KEPT_S: Final = (BACKWARDS_ALLOWED_MS + STORE_EVERY_MS) // 1000
 
+# A ticket's time is rounded down to a second. The rest allows for the lead of session time over the database's clock,
+# so that a process that has just started accepts a fresh ticket.
+_BEFORE_START_S: Final = 3
+
+
+def unrecorded_until_ms(ticket: Ticket) -> int:
+    """Return the session time from which a process that starts refuses the ticket, with or without a record of it."""
+    return (ticket.issued_at_s + _BEFORE_START_S) * 1000
+
 
 class UsedTickets:
     """The ids of used tickets, with the time at which each expires. `stored` is the journal's document."""
@@ -24,14 +37,19 @@ class UsedTickets:
         self._expires_at_s: dict[str, int] = json.loads(stored) if stored else {}
         self._write = write
 
-    async def use(self, ticket: Ticket) -> None:
-        """Use up a ticket. It is on disk when this returns. Raises `TicketRefused` if it was used before.
+    async def use(self, ticket: Ticket, *, started_at_ms: int = 0) -> None:
+        """Use up a ticket. It is on disk when this returns. Raises `TicketRefused` if it may have been used before.
+
+        `started_at_ms` is the session time at which this process started. If the write fails, the ticket is used up in
+        memory all the same.
 
         Old ids are pruned by the new ticket's signed timestamp, not by session time. Otherwise a gateway could set the
         time far ahead, have all ids pruned, and replay a ticket.
         """
         if ticket.tunnel_id in self._expires_at_s:
             raise TicketRefused(TicketFault.USED, "it has opened a tunnel before: ask for a new one")
+        if unrecorded_until_ms(ticket) <= started_at_ms:
+            raise TicketRefused(TicketFault.EXPIRED, "it was issued before bcd started: ask for a new one")
         self._expires_at_s = {
             tunnel_id: expires_at_s
             for tunnel_id, expires_at_s in self._expires_at_s.items()

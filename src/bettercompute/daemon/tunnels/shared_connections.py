@@ -1,0 +1,111 @@
+"""Tunnels that many connections of `forward` share, and the node's limits on those connections."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from typing import Final
+
+from bettercompute.daemon.tasks import cancel_all, run_with_background
+from bettercompute.daemon.tunnels.stream import TunnelStream
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.session.tunnels import (
+    INSTANCE_CONNECTIONS_PER_NODE_MAX,
+    OWNER_CONNECTIONS_PER_NODE_MAX,
+    SHARED_CONNECTIONS_MAX,
+    TunnelReason,
+)
+from bettercompute.transport.multiplexer import Multiplexer, Stream, WindowReserve
+
+__all__ = ["SharedConnections"]
+
+# The API hides what the last frame of a tunnel says about the host from customers, but it does not read streams.
+_ABOUT_INSTANCES: Final[dict[str, str]] = {
+    TunnelReason.CONNECT_REFUSED: "connection refused: nothing listens on that port of the instance, or not yet",
+    TunnelReason.NOT_RUNNING: "the instance does not run: `better-compute instances show` says why",
+    TunnelReason.OP_OFF: "the host of the instance does not allow this kind of tunnel",
+    TunnelReason.NOT_ALLOWED: "the host of the instance does not allow this kind of tunnel",
+}
+_NO_ANSWER: Final = "the instance does not answer: `better-compute instances console --log` shows how it booted"
+
+
+class SharedConnections:
+    """The connections in all shared tunnels of this node.
+
+    Each takes a file descriptor, of which a service has 1,024, so they are counted across tunnels. Those into instances
+    count apart, as their tunnels do. An owner of None stands for the node itself.
+    """
+
+    def __init__(self) -> None:
+        self._open: Counter[str | None] = Counter()
+        self._node_reserve, self._instance_reserve = WindowReserve(), WindowReserve()
+
+    async def relay(
+        self, tunnel: TunnelStream, connect: Callable[[], Coroutine[None, None, socket.socket]], *, owner: str | None
+    ) -> messages.TunnelClosed:
+        """Call `connect` for each stream that the client opens, until it has ended its input and all streams end."""
+        tasks: set[asyncio.Task[None]] = set()
+
+        def accept(stream: Stream) -> None:
+            # A tunnel can always have one connection, so that the connections of others lock nobody out.
+            if tasks and (exceeded := self._exceeded_limit(owner)):
+                stream.reset(TunnelReason.TOO_MANY, f"{exceeded}: close some, and connect again")
+                return
+            self._open[owner] += 1
+            task = asyncio.create_task(_serve(stream, connect, into_instance=owner is not None))
+            tasks.add(task)
+            task.add_done_callback(release)
+            stream.ended.add_done_callback(lambda _: task.cancel())
+
+        def release(task: asyncio.Task[None]) -> None:
+            tasks.discard(task)
+            self._open -= Counter([owner])
+
+        async def send(message: bytes) -> None:
+            await tunnel.send(messages.TunnelFrame(data=messages.TunnelData(data=message)))
+
+        async def receive() -> None:
+            while True:
+                frame = await tunnel.receive()
+                if frame.HasField("input_end"):
+                    multiplexer.finish()
+                multiplexer.receive(frame.data.data)
+                await asyncio.sleep(0)  # a message may hold thousands of frames
+
+        multiplexer = Multiplexer(self._node_reserve if owner is None else self._instance_reserve, accept=accept)
+        try:
+            await run_with_background(multiplexer.send_with(send), receive())
+        finally:
+            multiplexer.abort()
+            await cancel_all(*tasks)
+        return messages.TunnelClosed()
+
+    def _exceeded_limit(self, owner: str | None) -> str:
+        """Return the sentence for the limit that one more connection would exceed. Empty: there is room."""
+        if owner is None:
+            limits = [("this node", self._open[None], SHARED_CONNECTIONS_MAX)]
+        else:
+            limits = [
+                ("this owner", self._open[owner], OWNER_CONNECTIONS_PER_NODE_MAX),
+                ("the host", self._open.total() - self._open[None], INSTANCE_CONNECTIONS_PER_NODE_MAX),
+            ]
+        for holder, count, limit in limits:
+            if count >= limit:
+                return f"{holder} has reached its limit of {limit} forwarded connections"
+        return ""
+
+
+async def _serve(
+    stream: Stream, connect: Callable[[], Coroutine[None, None, socket.socket]], *, into_instance: bool
+) -> None:
+    try:
+        stream.attach(await connect())
+        await stream.ended
+    except Refused as refusal:
+        message = _ABOUT_INSTANCES.get(refusal.reason, _NO_ANSWER) if into_instance else refusal.message
+        stream.reset(refusal.reason, message)
+    finally:
+        stream.reset()  # after an unexpected error, the client must not wait
