@@ -3,7 +3,8 @@
 For the row `console`, each page is an HTTP client with a session that follows `/v1/fleet` as the page does. The server
 is API and an idle gateway in one process. `shared_rss_mb` is what the first page adds to it, the copy of the fleet;
 `rss_mb_per_page` is what each further page adds. The row `console_page` is a real Chromium with an empty cache beside
-those clients, timed until the frame after the result.
+those clients, timed until the frame after the result. The row `node_groups` labels, locks and unlocks the whole fleet,
+with one request each.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ QUICK = Sizes(nodes=300, pages=3, changes_per_s=5, window_s=0.5, repeats=1)
 
 
 async def measure(running: BenchStack, sizes: Sizes) -> None:
-    """Print both rows, or the first one where there is no Chromium."""
+    """Print the rows. That of the page needs Chromium."""
     facts = {"nodes": sizes.nodes, "pages": sizes.pages, "changes_per_s": sizes.changes_per_s}
     server = Meter(running.process_id)
     async with running.database() as database, asyncio.TaskGroup() as group:
@@ -103,6 +104,24 @@ async def measure(running: BenchStack, sizes: Sizes) -> None:
             print("console_page is left out: there is no chromium on the PATH", file=sys.stderr)
         for task in load:
             task.cancel()
+    report("node_groups", [await _time_acts(running, node_ids) for _ in range(sizes.repeats)], nodes=sizes.nodes)
+
+
+async def _time_acts(running: BenchStack, node_ids: list[str]) -> Figures:
+    """Return how long each act on all nodes takes. They are named, as the page names them."""
+    acts: dict[str, dict[str, object]] = {
+        "label": {"set": {"round": str(time.monotonic_ns())}},
+        "lock": {"reason": "bench"},
+        "unlock": {},
+    }
+    headers = {"authorization": f"Bearer {operator_token(running)}"}
+    figures = {}
+    async with httpx.AsyncClient(base_url=running.api_url, headers=headers, timeout=WAIT_S, trust_env=False) as client:
+        for verb, body in acts.items():
+            began_s = time.monotonic()
+            (await client.post(f"/v1/nodes/{verb}", json=body | {"nodes": node_ids})).raise_for_status()
+            figures[f"{verb}_s"] = time.monotonic() - began_s
+    return figures
 
 
 async def _change(database: Database, node_ids: list[str], *, per_s: int) -> None:

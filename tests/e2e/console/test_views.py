@@ -21,7 +21,7 @@ from playwright.sync_api import expect
 
 from tests.e2e.conftest import BETTER_COMPUTE, dev_stack, until
 from tests.e2e.console.conftest import PLAIN_HOST, assert_accessible, sign_in
-from tests.e2e.console.steps import BAR, button, enter, headline, link, show, submit, type_token
+from tests.e2e.console.steps import BAR, button, enter, headline, link, run_as_command, show, submit, type_token
 from tests.e2e.releases import make_release
 from tests.ports import free_port
 
@@ -62,7 +62,7 @@ def views(stack):
         "": "node-1",
         "nodes/spare-10": f"Locked by operator: {MARKUP}",
         "nodes/node-1?tab=spec": "Spec as JSON",
-        "runs": "script.run",
+        "runs": "on node-1",
         f"runs/{rollout}": MARKUP,
         f"runs/{batch}": "1 succeeded",
         "approvals": "None are set",
@@ -207,7 +207,7 @@ def test_a_rollout_starts_once_outlives_its_browser_and_obeys_another_operator(s
     other = sign_in(new_page(), stack, token=token_of(stack, "night", role="operator"), view=f"runs/{rollout}")
     expect(other.get_by_role("row", name="to come 10 away")).to_contain_text("spare-30, spare-31")
     button(other, "Pause").click()
-    expect(headline(other)).to_contain_text("inventory.refresh by operator, paused")
+    expect(headline(other)).to_contain_text("inventory.refresh on spare-[30-39] by operator, paused")
     button(other, "Resume…").click()
     submit(other, "Resume", {"At once": "3"})
     expect(headline(other)).to_contain_text("running")
@@ -228,11 +228,71 @@ def test_a_script_goes_on_without_the_page_and_runs_again_where_it_failed(stack,
     until(lambda: stack.client.get(path)["nodes"]["failed"], what="the second node's failure")
     page.goto(address)
     expect(page.get_by_text("1 succeeded · 1 failed")).to_be_visible()
-    expect(page.get_by_text("grüß")).to_be_visible()
+    expect(page.get_by_role("figure").get_by_text("grüß")).to_be_visible()
     (gate / "once").rmdir()
     button(page, "Run on those that failed…").click()
     submit(page, "Run")
     expect(page.get_by_text("1 succeeded", exact=True)).to_be_visible()
+
+
+def test_output_looks_as_on_a_terminal_and_its_nodes_open_in_the_fleet(stack, signed_in):
+    page = signed_in
+    page.get_by_role("textbox", name="find").fill("node-")
+    page.get_by_label("select all that were found").check()
+    button(page, "Run…").click()
+    submit(page, "Run", {"Script": r"seq 20000; printf '10%%\r100%% \033[32mok\033[0m\n'; echo oops >&2"})
+    expect(headline(page)).to_contain_text(re.compile(r"^seq 20000; .* on node-1, node-2 by operator, succeeded"))
+    expect(page.locator(".same p")).to_have_text("node-1, node-2")
+    stdout = page.locator("figure.stdout")
+    expect(stdout).to_contain_text("20000\n100% ok")
+    stdout.scroll_into_view_if_needed()
+    expect(stdout.get_by_text("ok", exact=True)).to_be_in_viewport()
+    expect(stdout.get_by_text("ok", exact=True)).to_have_attribute("style", re.compile("color"))
+    expect(page.locator("figure.stderr")).to_contain_text(re.compile("stderr.*oops"))
+    with page.expect_download() as download:
+        button(stdout, "Download").click()
+    assert download.value.path().read_bytes().startswith(b"1\n2\n3\n")
+    button(page, "Run again…").click()
+    expect(page.get_by_role("textbox", name="Script")).to_have_value(re.compile("^seq 20000"))
+    button(page, "Close").click()
+    button(page.locator(".same"), "Select in Fleet").click()
+    expect(page.get_by_text("2 selected")).to_be_visible()
+    show(page, "audit?target=NODE-2")
+    page.get_by_role("row", name="seq 20000").get_by_role("link", name="batch/").click()
+    expect(headline(page)).to_contain_text("seq 20000")
+
+
+def test_a_run_for_later_says_when_it_begins(stack, page):
+    later = {"kind": "inventory.refresh", "nodes": ["node-1"], "not_before_ms": 3_600_000}
+    sign_in(page, stack, view=f"runs/{stack.client.post('/v1/rollouts', later)['rollout_id']}")
+    expect(headline(page)).to_contain_text("begins at")
+    expect(page.get_by_text("No node has started yet.")).to_be_visible()
+    page.set_viewport_size({"width": 390, "height": 800})
+    reason, nodes = (page.locator(f"td[data-column={name}]").bounding_box() for name in ("reason", "nodes"))
+    assert reason["y"] + reason["height"] <= nodes["y"]
+
+
+def test_locking_many_nodes_needs_their_number_and_is_one_request(stack, page):
+    execute(
+        stack,
+        "WITH made AS (INSERT INTO nodes (node_id, site, role, attestor) "
+        "SELECT 'many-' || number, 'lab', 'node', 'join-token' FROM generate_series(1, 101) AS number "
+        "RETURNING node_id) INSERT INTO node_sessions (node_id) SELECT node_id FROM made",
+    )
+    sign_in(page, stack, view="?find=many-")
+    expect(headline(page)).to_contain_text("101")
+    sent = []
+    page.on("request", lambda request: request.method == "POST" and sent.append(request.url))
+    page.get_by_label("select all that were found").check()
+    button(page, "Lock…").click()
+    expect(button(page, "Lock")).to_be_disabled()
+    submit(page, "Lock", {"Type 101 to confirm": "101"})
+    assert len(sent) == 1
+    assert stack.client.get("/v1/nodes/many-101")["lock"]
+    button(page, "Unlock…").click()
+    run_as_command(stack, page.get_by_role("dialog"))
+    assert stack.client.get("/v1/nodes/many-101")["lock"] is None
+    execute(stack, "DELETE FROM nodes WHERE node_id LIKE 'many-%'")
 
 
 def test_a_spec_is_not_saved_over_that_of_another_operator(stack, page):
@@ -329,7 +389,7 @@ def test_an_upgrade(stack, folder, page):
     stack.run("releases", "add", str(archive), "--key", str(folder / "release.key"))
     open_run(sign_in(page, stack), "node-2", "upgrade")
     submit(page, "Run")
-    expect(headline(page)).to_contain_text("upgrade to 9.0.0 by operator, succeeded")
+    expect(headline(page)).to_contain_text("upgrade to 9.0.0 on node-2 by operator, succeeded")
     show(page, "nodes/node-2")
     expect(page.get_by_text("9.0.0, at dev-")).to_be_visible()
     show(page, "settings?tab=releases")

@@ -3,6 +3,8 @@
 import { h } from "./dom.js";
 import { address, asked, want } from "./frame.js";
 import { json, log, mark, nodeLink, opened, pages, query, quiet, table, time, top } from "./lists.js";
+import { inZone } from "./words.js";
+import { parseWall } from "./zone.js";
 
 /** @param {string} name @param {string} placeholder */
 const filter = (name, placeholder) =>
@@ -19,7 +21,7 @@ export const eventLog = (events) =>
   log(events, ({ id, at, type, text, node_id, payload }) => ({
     key: id,
     at,
-    line: opened(id, text, () => [h("p", null, type, node_id && [" of ", nodeLink(node_id)]), json(payload)]),
+    line: opened(id, inZone(text), () => [h("p", null, type, node_id && [" of ", nodeLink(node_id)]), json(payload)]),
   }));
 
 export function eventsPage() {
@@ -35,7 +37,7 @@ export function eventsPage() {
   ];
 }
 
-/** A time in the browser's zone. @param {string} name */
+/** A time in the page's zone. @param {string} name */
 const moment = (name) =>
   h(
     "label",
@@ -48,19 +50,20 @@ const moment = (name) =>
     }),
   );
 
-/** A target leads to its node, instance or run, or else narrows the list. @param {{target: string, details: any}} entry */
+/** A target leads to its node, machine, instance or run, or else narrows the list. @param {{target: string, details: any}} entry */
 function targetLink({ target, details }) {
   const id = target.startsWith("instance/") && details?.instance_id;
   if (id) return h("a", { class: "link", href: `/console/instances/${encodeURIComponent(id)}` }, target);
   const [noun, name] = target.split("/");
-  const page = noun === "node" ? "nodes" : ["batch", "rollout"].includes(noun) && "runs";
+  const page = ["node", "machine"].includes(noun) ? `${noun}s` : ["batch", "rollout"].includes(noun) && "runs";
   const href = page ? `/console/${page}/${encodeURIComponent(name)}` : address({ target, after: "" });
   return h("a", { class: page ? "link" : "", href }, target);
 }
 
 export function auditPage() {
   const filters = Object.fromEntries(["actor", "action", "target"].map((name) => [name, asked(name).trim()]));
-  for (const name of ["since", "until"]) filters[name] = new Date(asked(name)).toJSON() ?? "";
+  if (/^[^/]+$/.test(filters.target)) filters.target = `node/${filters.target.toLowerCase()}`;
+  for (const name of ["since", "until"]) filters[name] = new Date(parseWall(asked(name))).toJSON() ?? "";
   const narrowing = (/** @type {string} */ name) => (/** @type {any} */ entry) =>
     h("a", { href: address({ [name]: entry[name], after: "" }), title: `Only this ${name}` }, entry[name]);
   return [
@@ -68,20 +71,20 @@ export function auditPage() {
       "Audit",
       filter("actor", "Actor"),
       filter("action", "Action, as node.lock"),
-      filter("target", "Target, as node/web-7"),
+      filter("target", "Node, or a target as token/ci"),
     ),
     h("div", { class: "top" }, moment("since"), moment("until")),
     pages(
       query("/v1/audit", filters),
-      "No entry matches. A filter takes the whole name, as node.lock or node/web-7.",
+      "No entry matches. A filter takes the whole name, as node.lock or web-7.",
       (entries) =>
         table(entries, "id", {
-          time: ({ at }) => time(at),
+          time: ({ at }) => time(at, { seconds: true }),
           what: ({ id, outcome, text, details }) =>
             h(
               "div",
               { class: "outcome" },
-              opened(id, [outcome !== "done" && mark("failed"), text], () => json({ id, outcome, ...details })),
+              opened(id, [outcome !== "done" && mark("failed"), inZone(text)], () => json({ id, outcome, ...details })),
             ),
           target: targetLink,
           actor: narrowing("actor"),

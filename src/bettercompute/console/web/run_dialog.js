@@ -32,7 +32,7 @@ export const runDialog = (
     const [kinds, releases] = await Promise.all([ask("/v1/kinds"), ask("/v1/releases")]);
     const form = new RunForm(ids, kinds, releases.items);
     form.values.what = kind;
-    form.payloads[kind] = typedOf(payload);
+    Object.assign(form.typed, typedOf(payload));
     formDialog(`Run on ${named(ids)}`, {
       button: "Run",
       content: () => form.view(),
@@ -80,8 +80,15 @@ class RunForm {
     return this.kinds.find(({ kind }) => kind === this.values.what);
   }
 
-  get #typed() {
-    return this.payloads[this.values.what] ??= {};
+  /** A script stays when its account is changed. */
+  get typed() {
+    return this.payloads[this.values.what.replace(/^script\..*/, "script")] ??= {};
+  }
+
+  /** @param {Kind} kind */
+  #payload(kind) {
+    const hasNoUser = ["script.run", "script.root"].includes(kind.kind);
+    return payloadOf(kind, hasNoUser ? { ...this.typed, user: "" } : this.typed);
   }
 
   get #approversNeeded() {
@@ -116,7 +123,7 @@ class RunForm {
     return {
       ...common,
       kind: kind.kind,
-      payload: payloadOf(kind, this.#typed),
+      payload: this.#payload(kind),
       unbatched: this.#approvers[kind.kind] > 0 && values.unbatched,
       ...(this.#leavesOutAway && { not_after_ms: SCRIPT_WAITS_MS }),
     };
@@ -161,7 +168,7 @@ class RunForm {
   }
 
   #work() {
-    const { kind, values } = this, typed = this.#typed;
+    const { kind, values } = this, typed = this.typed;
     if (values.what === "upgrade") return choice("Version", values, "version", this.versions);
     if (!kind) {
       return field("Sections", values, "sections", { rows: 6, placeholder: '{"daemon": {"log_level": "debug"}}' });
@@ -219,11 +226,11 @@ class RunForm {
 
   /** Ask how many approvers the kind needs. The API says it only for a valid payload, so try again as that changes. */
   async #preview() {
-    const { kind } = this, form = JSON.stringify([kind?.kind, this.#typed]);
+    const { kind } = this, form = JSON.stringify([kind?.kind, this.typed]);
     if (!kind || kind.kind in this.#approvers || this.#isPreviewing || form === this.#previewed) return;
     [this.#isPreviewing, this.#previewed] = [true, form];
     try {
-      const body = { kind: kind.kind, payload: payloadOf(kind, this.#typed), nodes: this.ids };
+      const body = { kind: kind.kind, payload: this.#payload(kind), nodes: this.ids };
       this.#approvers[kind.kind] = (await ask("/v1/commands/preview", { method: "POST", body })).approvals_required;
     } catch {
       // The form may be half filled. `Run` reports what is wrong with it then.
