@@ -216,6 +216,9 @@ async def test_more_tunnels_than_the_process_takes_are_refused(site, monkeypatch
         ("{", "bad-request", "not JSON"),
         (b"{}", "bad-request", "the first message must be the request"),
         ('{"op": "ssh", "instance": "i-1"}', "no-tunnels", "runs no instances"),
+        ('{"op": "exec", "user": "postgres"}', "no-tunnels", "does not support --user: upgrade it"),
+        ('{"op": "exec", "user": "postgres", "root": true}', "bad-request", "a program has one user"),
+        ('{"op": "exec", "user": "a b"}', "bad-request", "must be the name of an account"),
     ],
 )
 async def test_a_request_that_is_not_granted_is_closed_with_the_cure(site, request_text, reason, says) -> None:

@@ -108,6 +108,7 @@ async def test_long_output_is_kept_at_its_end_and_shown_live(bench: HandlerBench
     ("payload", "reason", "sentence"),
     [
         (argv(), "invalid-payload", "it names no program"),
+        (argv("true", user="nobody"), "invalid-payload", "no other kind takes it"),
         (argv("no-such-program"), "no-program", "no-such-program"),
         (argv("/etc/passwd"), "not-executable", "/etc/passwd: Permission denied"),
         (argv("true", directory="/no/such"), "no-directory", "/no/such"),

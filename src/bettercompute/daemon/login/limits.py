@@ -85,8 +85,9 @@ def parse_limits(
             continue
         for side in _SIDES.get(sides, ()):
             key = (item, "" if item == "priority" else side)
-            if rank >= ranks.get(key, _Rank.NO_MATCH):
-                ranks[key], values[key] = rank, value
+            if rank < ranks.get(key, _Rank.NO_MATCH):
+                break  # as in pam_limits, a line that loses the soft limit does not set the hard one either
+            ranks[key], values[key] = rank, value
     limits = (Limit(code, values.get((item, "soft")), values.get((item, "hard"))) for item, (code, _) in _ITEMS.items())
     return tuple(limit for limit in limits if (limit.soft, limit.hard) != (None, None)), values.get(("priority", ""))
 

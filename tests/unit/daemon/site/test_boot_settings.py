@@ -1,6 +1,7 @@
 """`[boot]`, and what `bcd site` and `bcd check` say about a host that cannot be a site agent."""
 
 import os
+from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
 import pytest
@@ -99,6 +100,7 @@ def test_check_names_a_missing_ipmitool_and_passes(tmp_path, monkeypatch, capsys
         (0, "root", lambda access: user_for(access, root=False)),
         (54321, "nobody", lambda access: user_for(access, root=False)),
         (0, "nobody", lambda access: check_power(access, "host.k8s_join")),
+        (65534, "nobody", lambda access: user_for(replace(access, users=("nobody",)), root=False, name="nobody")),
         (0, "nobody", lambda access: check_power(access, "ssh")),
         (0, "nobody", lambda access: check_tcp(access, "::1", 22)),
     ],
