@@ -205,13 +205,13 @@ def verify_endorsement(chain_der: Sequence[bytes], *, roots: Sequence[AnyCertifi
     from bettercompute.pki import openssl_chains
 
     try:
-        leaf = lenient_certificates.summarize(chain_der[0])
         key = openssl_chains.verify(chain_der, roots=roots, now_ms=now_ms)
     except openssl_chains.NotValidNowError as error:
         raise refuse_tpm(f"{error}: join with an ordinary token; {_WITHOUT_HINT}") from None
     except openssl_chains.ChainError as error:
+        issuer = lenient_certificates.summarize(chain_der[0]).issuer
         raise refuse_tpm(
-            f"its endorsement certificate does not chain to a listed manufacturer (issued by {leaf.issuer!a}): "
+            f"its endorsement certificate does not chain to a listed manufacturer (issued by {issuer!a}): "
             f"{error}; if you trust that issuer, add its certificate to {_ROOTS_HINT}"
         ) from None
     except UNREADABLE as error:

@@ -62,7 +62,7 @@ def _read(message: bytes, number: int, default: _Value) -> _Value:
         fields = UnknownFieldSet(Empty.FromString(message))
     except DecodeError:
         return default
-    values = (one.data for one in fields if one.field_number == number)
+    values = (fields[at].data for at in range(len(fields)) if fields[at].field_number == number)
     return next((value for value in values if isinstance(value, type(default))), default)
 
 
