@@ -68,6 +68,7 @@ class RetentionController:
         keep, database = self._keep, self._database
         removed = {
             "commands": await retention.delete_commands(database, older_than_ms=keep.commands_ms, batch_size=BATCH),
+            "output_pieces": await retention.delete_output_pieces(database, batch_size=BATCH),
             "approvals": await retention.delete_approvals(database, older_than_ms=keep.commands_ms, batch_size=BATCH),
             "rollouts": await rollouts.delete_ended(
                 database, older_than_ms=keep.commands_ms, batch_size=ROLLOUTS_BATCH

@@ -10,6 +10,11 @@ async def delete_commands(queries: Queries, *, older_than_ms: int, batch_size: i
     return len(await queries.fetch("retention.commands", older_than_ms=older_than_ms, batch_size=batch_size))
 
 
+async def delete_output_pieces(queries: Queries, *, batch_size: int) -> int:
+    """Delete the `script.output` commands that no download has taken. Return their number."""
+    return len(await queries.fetch("retention.output_pieces", batch_size=batch_size))
+
+
 async def delete_approvals(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
     """Delete approvals of old batches that have no command left. Return their number."""
     return len(await queries.fetch("retention.approvals", older_than_ms=older_than_ms, batch_size=batch_size))

@@ -198,6 +198,9 @@ async def test_retention_removes_only_what_is_old_enough(fleet):
     await seed.add_command(fleet, "node-a", "old", state=5)
     await seed.add_command(fleet, "node-a", "new", state=5)
     await seed.add_command(fleet, "node-a", "pending")
+    await seed.add_command(fleet, "node-a", "piece", state=5)
+    await fleet.query("UPDATE commands SET finished_at = compute_now() - interval '3 minutes' WHERE state = 5")
+    await fleet.query("UPDATE commands SET kind = 'script.output' WHERE id = 'piece'")
     await fleet.query("UPDATE commands SET finished_at = compute_now() - interval '31 days' WHERE id = 'old'")
     await fleet.query(
         "INSERT INTO command_output (command_id, output_offset, node_id, data) VALUES ('old', 0, 'node-a', '')"

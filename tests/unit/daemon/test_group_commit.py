@@ -25,7 +25,8 @@ from bettercompute.daemon.journal.records import (
 )
 from bettercompute.delivery.commands import CommandState
 from bettercompute.errors import Refused, Unavailable
-from bettercompute.session.node.effects import FinishCommand, ForgetCommands, StoreEpoch, StoreTime
+from bettercompute.protocol import messages
+from bettercompute.session.node.effects import AckCommands, FinishCommand, ForgetCommands, StoreEpoch, StoreTime
 from bettercompute.system import system_world
 from tests.unit.daemon.journal_samples import SMALL, accept, event
 
@@ -376,3 +377,18 @@ async def test_a_full_disk_takes_small_scripts_from_slices_of_the_ballast(
     monkeypatch.setattr(Ballast, "room_bytes", lambda _: 1 << 30)
     await health_turns(journal, accepting=True)
     assert ballast.stat().st_size == SMALL.ballast_bytes
+
+
+@pytest.mark.parametrize(("kind", "kept"), [("script.output", b""), ("script.run", b"result")])
+async def test_a_piece_of_output_leaves_the_journal_with_its_ack(
+    opened: tuple[Journal, StubbornDisk], kind: str, kept: bytes
+) -> None:
+    journal, _ = opened
+    accepted, update = accept("c"), messages.CommandUpdate(command_id="c", result=b"result")
+    await journal.write(
+        replace(accepted, entry=replace(accepted.entry, kind=kind)),
+        FinishCommand("c", CommandState.SUCCEEDED, update.SerializeToString(), 1),
+        AckCommands(("c",)),
+    )
+    stored = messages.CommandUpdate.FromString(await journal.update("c"))
+    assert (stored.command_id, stored.result) == ("c", kept)

@@ -16,6 +16,21 @@ WITH old AS MATERIALIZED (
 DELETE FROM commands c WHERE c.id = ANY (ARRAY (SELECT id FROM locked))
 RETURNING c.id;
 
+-- name: retention.output_pieces
+-- other: retention of pieces of output that came after their download had given up; one that is missed goes with the commands
+WITH recent AS MATERIALIZED (
+  SELECT c.id FROM commands c
+  WHERE c.finished_at BETWEEN compute_now() - interval '15 minutes' AND compute_now() - interval '2 minutes'
+    AND c.kind = 'script.output'
+  ORDER BY c.finished_at LIMIT :batch_size
+), locked AS MATERIALIZED (
+  SELECT c.id FROM commands c WHERE c.id = ANY (ARRAY (SELECT id FROM recent))
+  ORDER BY c.id
+  FOR UPDATE SKIP LOCKED
+)
+DELETE FROM commands c WHERE c.id = ANY (ARRAY (SELECT id FROM locked))
+RETURNING c.id;
+
 -- name: retention.approvals
 -- other: retention; an approval is kept as long as any command of its batch
 WITH ended AS MATERIALIZED (

@@ -519,6 +519,15 @@ def test_a_body_that_does_not_decode_is_said_in_the_log():
     assert kinds(done) == ["Warn"]
 
 
+@pytest.mark.parametrize(("size", "starts"), [(60_000, True), (70_000, False)])
+def test_a_full_journal_is_offered_small_scripts(size, starts):
+    lanes = [messages.LaneCredits(lane=messages.LANE_SCRIPT, credits=1)]
+    state, _ = step(live(lane_credits=lanes), node_inputs.JournalRoom(full=True))
+    payload = pack_payload(messages.ScriptPayload(input=bytes(size)))
+    _, done = told(state, command=command(kind="script.run", payload=payload))
+    assert ("StartHandler" in kinds(done)) is starts
+
+
 @pytest.mark.parametrize("full", [True, False])
 def test_without_a_credit_or_room_it_is_busy(*, full):
     state = live()
