@@ -3,6 +3,9 @@
 The node's `bcd` connects to a port of this process, which sends zeros as fast as it can. Gateway and API are one
 process. The client is `better-compute forward`, from which this process reads the zeros again. For the
 second row `bcd` dials through a relay here that delays everything by 25 ms each way.
+
+Each row is measured in turns with its twin `_unshared`, in which the connection has a tunnel of its own, as it has with
+an older daemon. On a busy machine, compare their processor times.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import contextlib
 import os
 import subprocess
 import sys
+import textwrap
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
@@ -30,6 +34,19 @@ MB = 1_000_000
 PIECE = bytes(64 * 1024)
 ONE_WAY_S = 0.025
 RUN_S = 600.0
+# The arguments of Python that run the command line, by the end of the row's name.
+WAYS = {
+    "": ("-m", "bettercompute.cli.better_compute"),
+    "_unshared": (
+        "-c",
+        textwrap.dedent("""
+        import asyncio, runpy
+        from bettercompute.cli import forward
+        forward._Forwarder._through_shared_tunnel = lambda *_: asyncio.sleep(0, False)
+        runpy.run_module("bettercompute.cli.better_compute", run_name="__main__")
+        """),
+    ),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,12 +58,12 @@ class Sizes:
     repeats: int
 
 
-FULL = Sizes(megabytes=1_074, delayed_megabytes=50, repeats=1)
+FULL = Sizes(megabytes=358, delayed_megabytes=50, repeats=3)
 QUICK = Sizes(megabytes=2, delayed_megabytes=1, repeats=1)
 
 
 async def measure(running: BenchStack, sizes: Sizes) -> None:
-    """Print both rows."""
+    """Print the rows."""
     async with running.database() as database, _source() as port, _delayed(running.port) as delayed_port:
         for name, megabytes, dialled in (
             ("tunnel", sizes.megabytes, running.port),
@@ -56,27 +73,28 @@ async def measure(running: BenchStack, sizes: Sizes) -> None:
             bcd = await asyncio.to_thread(start_bcd, running, running.folder / "bcd", url=url)
             try:
                 await connected(database)
-                await _carry(running, port, megabytes=1)  # publishes the keys of tickets, and warms up
-                runs = []
-                for _ in range(sizes.repeats):
+                await _carry(running, port, megabytes=1, way="")  # publishes the keys of tickets, and warms up
+                runs: dict[str, list[Figures]] = {way: [] for way in WAYS}
+                for way in [*WAYS] * sizes.repeats:
                     meters = {"gateway_api": Meter(running.process_id), "bcd": Meter(bcd.pid)}
                     before = {who: meter.read().cpu_s for who, meter in meters.items()}
-                    took = await _carry(running, port, megabytes=megabytes)
+                    took = await _carry(running, port, megabytes=megabytes, way=way)
                     spent = {who: meter.read().cpu_s - before[who] for who, meter in meters.items()}
                     spent["client"] = took["cpu_s"]
                     per_mb = {f"{who}_cpu_ms_per_mb": 1000 * cpu_s / megabytes for who, cpu_s in spent.items()}
-                    runs.append({"mb_per_s": megabytes / took["wall_s"], **per_mb})
+                    runs[way].append({"mb_per_s": megabytes / took["wall_s"], **per_mb})
             finally:
                 bcd.terminate()
                 await asyncio.to_thread(bcd.wait)
-            report(name, runs, megabytes=megabytes)
+            for way, figures in runs.items():
+                report(name + way, figures, megabytes=megabytes)
 
 
-async def _carry(running: BenchStack, port: int, *, megabytes: int) -> Figures:
+async def _carry(running: BenchStack, port: int, *, megabytes: int, way: str) -> Figures:
     """Read so much through `forward`, and return its processor time and how long the reading took."""
     token = (running.folder / OPERATOR_TOKEN_FILE).read_text(encoding="utf-8").strip()
     client = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "bettercompute.cli.better_compute", "forward", NODE_ID, f"0:{port}"),
+        *(sys.executable, *WAYS[way], "forward", NODE_ID, f"0:{port}"),
         env={**os.environ, "BETTER_COMPUTE_API": running.api_url, "BETTER_COMPUTE_TOKEN": token},
         stdout=subprocess.PIPE,
     )

@@ -11,13 +11,16 @@ import signal
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
 import psutil
 import pytest
 
 from bettercompute.protocol.limits import MIB
 from bettercompute.session.tunnels import TUNNELS_PER_NODE_MAX
+from bettercompute.store.embedded_binaries import installed
 from tests.e2e.conftest import BETTER_COMPUTE, WAIT_S, until
 from tests.e2e.fleet import NODE, Fleet, all_ended, running_fleet
 from tests.e2e.fleet import fleet as fleet  # noqa: PLC0414 - a fixture
@@ -203,12 +206,12 @@ def test_a_terminal_and_a_copy_outlive_renewal_new_trust_and_drain(tmp_path: Pat
     assert (tmp_path / "copy").read_bytes() == 4 * content
 
 
-async def test_forwarded_connections_beyond_the_limit_wait_for_their_turn(fleet: Fleet) -> None:
+async def test_forwarded_connections_share_one_tunnel(fleet: Fleet) -> None:
     full, served = asyncio.Event(), []
 
     async def echo(reader, writer) -> None:
         served.append(writer)
-        if len(served) == TUNNELS_PER_NODE_MAX:
+        if len(served) == 3 * TUNNELS_PER_NODE_MAX:
             full.set()
         await full.wait()
         writer.write(await reader.read())
@@ -228,6 +231,38 @@ async def test_forwarded_connections_beyond_the_limit_wait_for_their_turn(fleet:
             port = int(client.stdout.readline().split()[0].partition(b":")[2])
             texts = [b"%d" % number for number in range(3 * TUNNELS_PER_NODE_MAX)]
             assert await asyncio.gather(*(ask(port, text) for text in texts)) == texts
+            assert [one["op"] for one in fleet.client.get("/v1/tunnels", open=True)["items"]].count("tcp") == 1
+
+
+@pytest.mark.long
+async def test_pgbench_runs_through_one_forward_beside_eight_shells(fleet: Fleet, postgres_server) -> None:
+    dsn = postgres_server.create_database(migrated=False)
+    url = urlsplit(dsn)
+
+    async def copy(reader, writer) -> None:
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(MIB):
+                writer.write(data)
+
+    async def to_postgres(reader, writer) -> None:
+        """The database of the tests has only a UNIX socket."""
+        far = await asyncio.open_unix_connection(f"{parse_qs(url.query)['host'][0]}/.s.PGSQL.5432")
+        await asyncio.gather(copy(reader, far[1]), copy(far[0], writer))
+
+    with closing(await asyncio.start_server(to_postgres, "127.0.0.1", 0)) as server, ExitStack() as held:
+        held.callback(postgres_server.drop_database, dsn)
+        shells = [held.enter_context(fleet.terminal("sh", "-c", "echo ready; tr a-z A-Z")) for _ in range(8)]
+        for shell in shells:
+            shell.wait_for("ready")
+        client = held.enter_context(fleet.started("forward", NODE, f"0:{server.sockets[0].getsockname()[1]}"))
+        target = f"postgresql://{url.username}@{client.stdout.readline().split()[0].decode()}{url.path}"
+        for options in (["-i"], ["-c", "64", "-t", "20"]):
+            printed = await asyncio.to_thread(subprocess.check_output, [installed() / "pgbench", *options, target])
+        assert b"processed: 1280/1280" in printed
+        assert fleet.run("exec", NODE, "true").returncode == 0
+        for shell in shells:
+            shell.type("still here\r")
+            shell.wait_for("STILL HERE")
 
 
 @pytest.fixture

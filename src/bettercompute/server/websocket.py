@@ -1,7 +1,8 @@
-"""uvicorn's WebSocket protocol, with four changes.
+"""uvicorn's WebSocket protocol, with five changes.
 
 Oversized headers get an error response. A client that sends data before the handshake response is disconnected. A
-client may pause reading. The closing handshake waits for a client that is still reading.
+client may pause reading. The closing handshake waits for a client that is still reading. Pings and empty frames are
+limited.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIO
 from websockets.http11 import MAX_LINE_LENGTH
 
 from bettercompute.transport.websocket import CONNECTION_LOST
+from bettercompute.transport.websocket_bounds import FrameBudget, slices
 
 if TYPE_CHECKING:
     from uvicorn._types import ASGISendEvent
@@ -31,6 +33,7 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._lost = asyncio.Event()
+        self._budget = FrameBudget(now_ms=self._now_ms())
         self.app_state = {**self.app_state, CONNECTION_LOST: self._lost}
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -45,13 +48,28 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             # message from an unauthenticated client.
             self.transport.abort()
             return
-        super().data_received(data)
+        for piece in slices(data):
+            super().data_received(piece)
+            if self.transport.is_closing():
+                break
         if self.conn.handshake_exc is not None and not self.handshake_initiated:
             self.handshake_initiated = self.handshake_complete = self.close_sent = True
             self.transport.write(_refusal(data))
             self.transport.close()
         elif self.close_timer is not None:
             self._restart_close_timer()
+
+    def handle_events(self) -> None:
+        """Pass on the parsed frames, unless too many of them carry nothing."""
+        if self._budget.admits(self.conn, now_ms=self._now_ms()):
+            super().handle_events()
+        else:
+            self.transport.write(b"".join(self.conn.data_to_send()))
+            self.close_sent = True
+            self.transport.abort()
+
+    def _now_ms(self) -> int:
+        return int(self.loop.time() * 1000)
 
     async def send(self, message: ASGISendEvent) -> None:
         """Send a message. Once accepted, a client may stop reading for long, as when it is piped to `less`."""

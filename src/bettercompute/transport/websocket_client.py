@@ -42,6 +42,7 @@ from bettercompute.transport.inbox import Inbox
 from bettercompute.transport.limits import DEFAULT_LIMITS, STREAM_WINDOW_BYTES, TransportLimits
 from bettercompute.transport.tls_dial import TlsDial, dialing
 from bettercompute.transport.tls_errors import explain_tls_error
+from bettercompute.transport.websocket_bounds import FrameBudget, slices
 from bettercompute.world import World
 
 ALPN = "http/1.1"
@@ -236,6 +237,7 @@ class WebSocketClientCall(asyncio.Protocol):
         self._protocol = ClientProtocol(
             uri, subprotocols=[Subprotocol(websocket.SUBPROTOCOL)], max_size=websocket.MESSAGE_BYTES_MAX
         )
+        self._budget = FrameBudget(now_ms=self.last_heard_ms)
         self._metadata = metadata
         self._handshake = handshake
         self._connection_closed = closed
@@ -314,10 +316,14 @@ class WebSocketClientCall(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Parse the received data into messages."""
         self.last_heard_ms = self._world.clock.monotonic_ms()
-        self._protocol.receive_data(data)
-        for event in self._protocol.events_received():
-            if not self._ended.is_set():
-                self._on_event(event)
+        for piece in slices(data):
+            self._protocol.receive_data(piece)
+            if not self._budget.admits(self._protocol, now_ms=self.last_heard_ms):
+                self._lose(EndKind.PROTOCOL, "the gateway, or a proxy, sent too many pings or empty frames")
+                return
+            for event in self._protocol.events_received():
+                if not self._ended.is_set():
+                    self._on_event(event)
         self._flush()
         failure = self._protocol.handshake_exc or self._protocol.parser_exc
         if failure is not None:

@@ -251,6 +251,32 @@ async def test_a_node_that_cannot_open_says_what_to_do(site, database, change, r
     assert found.reason == reason
 
 
+async def test_a_websocket_node_and_an_older_daemon_are_refused_at_once(site, database) -> None:
+    async def refusal(request):
+        async with site.connect() as client:
+            await client.send(json.dumps(request))
+            found = await closed(client)
+        assert found.reason == "no-tunnels"
+        return found.message
+
+    assert "`multiplex`" in await refusal({"op": "tcp", "host": "localhost", "port": 80, "multiplex": True})
+    async with database.transaction() as transaction:
+        await transaction.script("UPDATE node_sessions SET signed_only = true")
+    assert "is connected by a WebSocket, which carries no tunnels" in await refusal(SHELL)
+
+
+async def test_forwarded_ports_leave_the_last_slots_to_shells(site, monkeypatch) -> None:
+    monkeypatch.setattr(services, "TUNNELS_PER_NODE_MAX", 2)
+    monkeypatch.setattr(services, "SLOT_WAIT_S", 0.05)
+    forwarded = {"op": "tcp", "host": "localhost", "port": 80}
+    async with site.open(forwarded), site.connect() as second:
+        await second.send(json.dumps(forwarded))
+        assert "the last 1 only for shells" in (await closed(second)).message
+        async with site.open() as shell:
+            await shell.send(data(b"in"))
+            assert (await frame(shell)).data.data == b"in"
+
+
 @pytest.mark.parametrize(
     ("order", "reason", "says"),
     [

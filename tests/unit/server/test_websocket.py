@@ -88,6 +88,21 @@ async def test_an_application_that_does_not_receive_hears_of_the_loss(site) -> N
         await site.noticed.wait()
 
 
+@pytest.mark.parametrize(
+    ("first", "flood"),
+    [(b"", b"\x89\x80mask"), (b"", b"\x8a\x81mask?"), (b"\x02\x81mask?", b"\x00\x80mask"), (b"", b"\x82\x80mask")],
+    ids=["pings", "pongs", "fragments", "messages"],
+)
+async def test_a_flood_of_frames_that_carry_nothing_ends_the_connection(site, first, flood) -> None:
+    async with asyncio.timeout(WAIT_S), connect(site.url + "/busy", proxy=None) as client:
+        for _ in range(20):
+            await (await client.ping())
+        client.transport.write(first + flood * 1_000)
+        await site.noticed.wait()
+        await client.wait_closed()
+    assert client.close_code == 1008
+
+
 async def test_who_never_answers_the_end_is_let_go(site, monkeypatch) -> None:
     monkeypatch.setattr(websocket, "CLOSE_SILENCE_S", 0.2)
     reader, writer = await asyncio.open_connection("127.0.0.1", int(site.url.rpartition(":")[2]))

@@ -51,7 +51,7 @@ ROWS = {
     "site_agent": {"machines", "rss_mb", "script_p99_ms", "mb_per_s"},
     **{
         name: {"mb_per_s", "gateway_api_cpu_ms_per_mb", "bcd_cpu_ms_per_mb", "client_cpu_ms_per_mb"}
-        for name in ("tunnel", "tunnel_50ms")
+        for name in ("tunnel", "tunnel_50ms", "tunnel_unshared", "tunnel_50ms_unshared")
     },
     "herd": {"nodes", "rate", "all_connected_s", "ratio_to_n_over_rate", "attempts_max"},
     **{
@@ -140,7 +140,7 @@ def test_bmc_status(printed: Printed) -> None:
 def test_tunnel(printed: Printed) -> None:
     with stack(roles=("gateway", "api")) as started:
         uvloop.run(tunnel.measure(started, tunnel.QUICK))
-    assert printed().keys() == {"tunnel", "tunnel_50ms"}
+    assert printed().keys() == {"tunnel", "tunnel_50ms", "tunnel_unshared", "tunnel_50ms_unshared"}
 
 
 @pytest.mark.long

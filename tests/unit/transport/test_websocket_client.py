@@ -5,13 +5,14 @@ import socket
 from dataclasses import replace
 from types import SimpleNamespace
 
+import pytest
 from websockets.server import ServerProtocol
 from websockets.uri import parse_uri
 
 from bettercompute.protocol import websocket
 from bettercompute.protocol.statuses import REASON_TRAILER, Status
 from bettercompute.system import system_world
-from bettercompute.transport.calls import ServerCertificate
+from bettercompute.transport.calls import CallEnded, ServerCertificate
 from bettercompute.transport.grpc_call import prefix
 from bettercompute.transport.limits import DEFAULT_LIMITS
 from bettercompute.transport.websocket_client import WebSocketClientCall
@@ -72,3 +73,26 @@ async def test_a_ping_interval_of_zero_turns_pings_off():
         call.cancel()
         writer.close()
         await writer.wait_closed()
+
+
+async def test_a_flood_of_pings_ends_the_call():
+    call = WebSocketClientCall(
+        parse_uri("ws://localhost/"),
+        {},
+        handshake=SimpleNamespace(request_headers=lambda _: {}, check=lambda _: ServerCertificate(b"", 0, 0)),
+        closed=asyncio.Event(),
+        world=system_world(),
+        limits=DEFAULT_LIMITS,
+    )
+    client_sock, gateway_sock = socket.socketpair()
+    reader, writer = await asyncio.open_connection(sock=gateway_sock)
+    await asyncio.get_running_loop().create_connection(lambda: call, sock=client_sock)
+    call.send(b"hello")
+    gateway = ServerProtocol(subprotocols=[websocket.SUBPROTOCOL])
+    gateway.receive_data(await reader.readuntil(b"\r\n\r\n"))
+    gateway.send_response(gateway.accept(*gateway.events_received()))
+    writer.write(b"".join(gateway.data_to_send()) + b"\x89\x00" * 1_000)
+    async with asyncio.timeout(30):
+        with pytest.raises(CallEnded, match="too many pings"):
+            await call.receive()
+    writer.close()

@@ -1,12 +1,14 @@
 """Drives the session: feeds inputs to the state machine one at a time, and runs the effects in order.
 
 `session.node.state_machine` decides. The journal writes of a step are durable before its other effects are run, so that
-nothing is sent or started that a crash could undo. See docs/architecture.md, "Layers".
+nothing is sent or started that a crash could undo. Only bookkeeping is not awaited for long, so that a node with a
+read-only disk stays connected and opens shells. See docs/architecture.md, "Layers".
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections import deque
 from collections.abc import Callable
@@ -48,6 +50,17 @@ BUSY_INPUTS = 32
 
 # This event reports how many events were dropped while the journal was full. It is written once there is room.
 EVENTS_DROPPED = "journal.events-dropped"
+
+# If a crash loses these writes, no command runs twice and no result is lost: at worst something is reported again.
+_BOOKKEEPING = (
+    node_effects.StoreTime,
+    node_effects.StoreNonces,
+    node_effects.StoreEpoch,
+    node_effects.AckCommands,
+    node_effects.AckEvents,
+    node_effects.ForgetCommands,
+)
+_BOOKKEEPING_WAIT_S = 2.0
 
 # What seq, flags and framing add to each event of a batch, at most.
 _EVENT_FRAMING_BYTES = 32
@@ -178,8 +191,11 @@ class Driver:
         renewed = any(isinstance(write, node_effects.TakeNewJournalId) for write in writes)
         journal_id = self._world.ids.uuid7() if renewed else ""
         if writes:
+            wait_s = _BOOKKEEPING_WAIT_S if all(isinstance(write, _BOOKKEEPING) for write in writes) else None
             try:
-                await self._journal.write(*(_journal_write(write, journal_id) for write in writes))
+                with contextlib.suppress(TimeoutError):  # the journal keeps the writes, and retries them in order
+                    async with asyncio.timeout(wait_s):
+                        await self._journal.write(*(_journal_write(write, journal_id) for write in writes))
             except Unavailable:
                 accepted = [write for write in writes if isinstance(write, node_effects.AcceptCommand)]
                 if not accepted:

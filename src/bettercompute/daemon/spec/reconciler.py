@@ -33,6 +33,7 @@ from bettercompute.session.node.inputs import SpecHeld
 # How often the sections are reconciled without a new generation, because the host may have been changed by hand. If
 # nothing has changed, a reconciliation only reads a few files.
 RECONCILE_S: Final = 60.0
+_FIRST_KEYS_WAIT_S = 2.0
 
 log = structlog.get_logger("bcd.desired")
 
@@ -162,7 +163,9 @@ class DesiredState:
         if verdict is SpecVerdict.TAKE:
             document = body.SerializeToString()
             mark = [PutDocument(SPEC_SIGNED_DOCUMENT, hashlib.sha256(document).digest())] if signed else []
-            await self._write(*mark, *self.stored_with(body.full), PutDocument(SPEC_DOCUMENT, document))
+            with contextlib.suppress(TimeoutError):  # the journal keeps the writes, and retries them
+                async with asyncio.timeout(_FIRST_KEYS_WAIT_S if self._only_brings_first_keys(body) else None):
+                    await self._write(*mark, *self.stored_with(body.full), PutDocument(SPEC_DOCUMENT, document))
             self._body, self.signed, self.refused = body, signed, None
             self._due.set()
             self.on_taken()
@@ -174,6 +177,16 @@ class DesiredState:
         if verdict in ASK_FOR_FULL:
             return messages.SpecRequest(held_generation=self._body.generation, reason=verdict.value)
         return None
+
+    def _only_brings_first_keys(self, body: messages.DesiredStateBody) -> bool:
+        """Return whether a spec only opens the node to its first tunnel.
+
+        That must work on a read-only disk too. If a crash loses this spec, the node is merely closed again.
+        """
+        held = messages.NodeSpec()
+        held.CopyFrom(self._body.full)
+        held.access.CopyFrom(body.full.access)
+        return bool(body.full.access.ticket_jwks) and not self._body.full.access.ticket_jwks and held == body.full
 
     def reconcile_soon(self) -> None:
         """End the wait for the next reconciliation."""
