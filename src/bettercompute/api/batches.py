@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final
 from fastapi import APIRouter, Depends, Query, Request
 from pydantic import BaseModel, StringConstraints
 
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, authenticated, require
 from bettercompute.api.commands import check_output_access
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.fields import Id
@@ -27,6 +27,7 @@ from bettercompute.delivery.commands import TERMINAL
 from bettercompute.services.commands.targets import BATCH_NODES_MAX
 from bettercompute.services.commands.unknown import no_batch
 from bettercompute.store import commands, run_groups
+from bettercompute.store.api_tokens import Login
 from bettercompute.store.commands import CommandStatus
 
 # The longest long poll. Proxies may drop a request that is idle for longer.
@@ -228,12 +229,17 @@ class BatchBoard:
         return watch
 
 
+async def _login(request: Request) -> Login:
+    return authenticated(request).login
+
+
 @router.get("")
 async def list_batches(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER))],
+    _: Annotated[Principal, Depends(require(Role.VIEWER))],
     after: AfterId = None,
     limit: Annotated[int, Query(ge=1, le=BATCHES_MAX, description="Rows per page.")] = BATCHES_MAX,
+    login: Annotated[Login, Depends(_login)] = Login.NONE,
 ) -> Page[BatchSummary]:
     """List runs with the number of their commands in each state, the newest first."""
     page = await commands.newest_batches(context.database, before=after or commands.NEWEST, page_size=limit)
@@ -246,7 +252,7 @@ async def list_batches(
                 created_by=batch.created_by,
                 created_at=rfc3339(batch.created_at_ms),
                 counts={state.name.lower(): count for state, count in batch.counts.items()},
-                program=program_of(outline.kind, outline.payload, login=caller.login),
+                program=program_of(outline.kind, outline.payload, login=login),
                 first_nodes=list(outline.first_nodes),
             )
             for batch in page
