@@ -1,18 +1,34 @@
 /** The console's modules that need no browser. `tests/tidy/test_tools.py` runs this with `deno test`. */
 import { deepStrictEqual as equal, throws } from "node:assert";
 import { bookingBody, bookingCommand, movedTimes } from "../../../src/bettercompute/console/web/booking_request.js";
-import { firstFree, freeSteps, leastFree, runsOf } from "../../../src/bettercompute/console/web/calendar_times.js";
+import {
+  firstFree,
+  freeSteps,
+  leastFree,
+  midnight,
+  runsOf,
+} from "../../../src/bettercompute/console/web/calendar_times.js";
 import { fitted, groupsOf, slabsOf } from "../../../src/bettercompute/console/web/host_columns.js";
-import { bitRate, bytes, duration_ms, labels, localMoment } from "../../../src/bettercompute/console/web/inputs.js";
+import {
+  bitRate,
+  bytes,
+  duration_ms,
+  labels,
+  localMoment,
+  moment,
+} from "../../../src/bettercompute/console/web/inputs.js";
 import {
   changeBody,
   createBody,
   instanceCommand,
   typedOf as typedOfInstance,
 } from "../../../src/bettercompute/console/web/instance_request.js";
+import { fitting } from "../../../src/bettercompute/console/web/map.js";
+import { listText } from "../../../src/bettercompute/console/web/name_lists.js";
 import { commandLine, payloadOf, typedOf } from "../../../src/bettercompute/console/web/run_request.js";
 import { meets, parse } from "../../../src/bettercompute/console/web/selector.js";
-import { exactRate, exactSize, lasting } from "../../../src/bettercompute/console/web/words.js";
+import { exactRate, exactSize, inZone, lasting } from "../../../src/bettercompute/console/web/words.js";
+import { zone } from "../../../src/bettercompute/console/web/zone.js";
 import vectors from "../../vectors/selectors.json" with { type: "json" };
 
 const nodes = vectors.nodes.map((node, index) => ({
@@ -34,6 +50,37 @@ Deno.test("other words are looked for in names, addresses and labels", () => {
 
 Deno.test("spaces join requirements and words as commas do", () => {
   equal(["rack=7 site=ams1", "fra gpu=H100", "ams !gpu"].map(found), [["n1"], ["n2"], ["n4"]]);
+});
+
+Deno.test("a node is found by its host name, either address, a condition or a lock", () => {
+  const more = { hostname: "Web.example.com", peer_address: "192.0.2.1", conditions: ["JournalFull"], flags: 1 };
+  for (const text of ["web.example.com", "192.0.2.1", "10.0.0.1", "journalfull", "condition", "locked"]) {
+    equal([{ ...nodes[0], ...more }, nodes[1]].map((node) => Boolean(meets(node, parse(text)))), [true, false], text);
+  }
+});
+
+Deno.test("a list of names finds them all, however it is written", () => {
+  const isName = (name) => nodes.some(({ id }) => id === name);
+  const listed = (text) => nodes.filter((node) => meets(node, parse(text, isName))).map(({ id }) => id).join();
+  for (const text of ["n1,n2", "N1 n2", "n[1-2]", "n[1,2,9]", "n1, n[2-2] gone", listText(["n1", "n2"])]) {
+    equal(listed(text), "n1,n2", text);
+  }
+  equal(["n1,n99", "n[1-2],site=ams1", "n1 ams", listText(["n1"])].map(listed), ["n1", "n1", "n1", "n1"]);
+  equal([...parse("r[1-2]-u[09-10]", isName).names], ["r1-u09", "r1-u10", "r2-u09", "r2-u10"]);
+  equal(["n[2-1]", "n[1-99999999999]", "n[1-999][1-999][1-999]", "n[1-"].map(listed), ["", "", "", ""]);
+});
+
+Deno.test("a name on the map keeps its end and stays within its width", () => {
+  const context = { measureText: (text) => ({ width: text.length }) };
+  equal(["r07", "hall-2-rack-07"].map((name) => fitting(context, name, 6)), ["r07", "…ck-07"]);
+});
+
+Deno.test("with the switch to UTC, times are shown and read in UTC", () => {
+  const at = Date.parse("2020-12-25T22:49Z");
+  zone.isUtc = true;
+  const seen = [localMoment(at), moment("2020-12-25T22:49"), midnight(at), inZone("until 2020-12-25 22:49 UTC")];
+  zone.isUtc = false;
+  equal(seen, ["2020-12-25T22:49", at, Date.parse("2020-12-25"), "until Fri 25 Dec 2020 22:49"]);
 });
 
 Deno.test("a duration is read as people write it, and as it is written for the command line", () => {
