@@ -25,6 +25,11 @@ NETWORK = """{
     asked: new Set(),
     fault: null,
     release: [],
+    setFault(fault) {
+      this.fault = fault;
+      this.asked.clear();
+      for (const go of this.release.splice(0)) go();
+    },
     async settle() {
       while (pending.size) {
         await Promise.allSettled(pending);
@@ -106,10 +111,7 @@ def test_each_failed_or_slow_read_greys_its_view_within_15_s(stack, views, page)
         return page.evaluate("network.settle()")
 
     def set_fault(fault):
-        page.evaluate(
-            "(fault) => { network.fault = fault; network.asked.clear(); network.release.splice(0).forEach((go) => go()) }",
-            fault,
-        )
+        page.evaluate("(fault) => network.setFault(fault)", fault)
 
     for number, address in enumerate(address for addresses in views.values() for address in addresses):
         show(page, address)
