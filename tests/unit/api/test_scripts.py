@@ -84,6 +84,7 @@ async def test_only_who_may_run_a_script_sees_its_text_and_output(clients, datab
     ).json()
     command_id, batch_id = made["commands"][0]["id"], made["batch_id"]
     await finish(database, "n1", b"root:x:1\n")
+    await database.query("UPDATE commands SET attestation = 'verified'")
     await database.query(
         "INSERT INTO command_output (command_id, output_offset, node_id, data) VALUES ($1, 0, 'n1', 'root:x:1')",
         command_id,
@@ -112,7 +113,11 @@ async def test_only_who_may_run_a_script_sees_its_text_and_output(clients, datab
         ]
         assert [answer.status_code for answer in outputs] == [200 if may else 403] * 2
         assert all("cm9vdD" in answer.text for answer in outputs) is may
-        assert ((await read(f"/v1/commands/{command_id}/output/stdout?partial=true")).status_code == 403) is not may
+        whole = await read(f"/v1/commands/{command_id}/output/stdout")
+        assert (whole.status_code, whole.content == b"root:x:1\n") == (200 if may else 403, may)
+    await database.query("UPDATE commands SET attestation = 'forged'")
+    forged = await clients["admin"].get(f"/v1/commands/{command_id}/output/stdout?partial=true")
+    assert (forged.status_code, "a gateway may have made it" in forged.text) == (409, True)
 
 
 async def test_a_listing_cuts_long_texts_and_one_command_has_them_whole(clients, two_nodes) -> None:
