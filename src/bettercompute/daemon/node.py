@@ -25,7 +25,6 @@ from bettercompute.daemon.commands.execution import ExecutorParts
 from bettercompute.daemon.commands.executor import Executor
 from bettercompute.daemon.commands.process_groups import process_space
 from bettercompute.daemon.commands.programs import Programs, ProgramStarter, stop_leftover_programs
-from bettercompute.daemon.commands.script_files import remove_leftover_scripts
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.device_settings import DEVICES_FOLDER
 from bettercompute.daemon.handlers import Handler, HandlerDependencies, HandlerFailed, Ramdisk, load_handlers
@@ -45,6 +44,7 @@ from bettercompute.daemon.journal.records import DropProcess, NoteProcess, PutDo
 from bettercompute.daemon.optional import OptionalPart, OptionalParts, PartKind
 from bettercompute.daemon.releases import Releases
 from bettercompute.daemon.renewal.rotator import IdentityParts, IdentityRotator
+from bettercompute.daemon.script_files import remove_leftover_scripts
 from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.session.attest import NodeAttestor
 from bettercompute.daemon.session.dial import Dial, DialSettings, GatewayLink

@@ -67,7 +67,8 @@ export class Tunnel {
     const { data, closed } = frame;
     if (closed) {
       this.reason = closed.reason;
-      return this.#end(closed.message || closed.reason || `The program ended with exit code ${closed.exit_code}.`);
+      if (closed.reason) return this.#end(closed.message || closed.reason);
+      return this.#end(`The program ended with exit code ${closed.exit_code}. ${closed.message || ""}`.trim());
     }
     this.#become("live");
     if (data) this.#listener.output(data);

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.access import HostUser, base_environment, check_op, user_for
-from bettercompute.daemon.commands.script_files import script_file
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed, ProgramOutcome
 from bettercompute.daemon.output_files import OutputFile, OutputFiles
 from bettercompute.daemon.program_ends import exit_status, explain_start_failure
+from bettercompute.daemon.script_files import script_file
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
