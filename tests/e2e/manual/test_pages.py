@@ -374,7 +374,7 @@ def test_rotation(page):
     page.run("a day later", retry=True)
 
 
-@plays("scripts.md", commands=5)
+@plays("scripts.md", commands=7)
 def test_scripts(page):
     stack = page.start_stack()
     page.start_node("web-6")
@@ -391,6 +391,7 @@ def test_scripts(page):
     page.run("--root", answer=(HOW_MANY, "3"))
     page.play()
     assert (page.folder / "etc/motd").read_text() == "welcome\n"
+    assert (page.folder / "numbers.txt").read_bytes() == (page.folder / "results/web-6.stdout").read_bytes()
     until((page.folder / "done").exists, what="the long job")
 
 
