@@ -98,7 +98,8 @@ async def of_batch(queries: Queries, *, batch_id: str) -> list[SameState]:
 
 async def results(queries: Queries, *, batch_id: str) -> list[Result]:
     """Return the last command of each node, if it has a result, by node id."""
-    return [Result(*row.values()) for row in await queries.fetch("run_groups.results", batch_id=batch_id)]
+    rows = await queries.fetch("run_groups.results", batch_id=batch_id)
+    return [Result(*[row[name] for name in Result._fields]) for row in rows]
 
 
 async def result_digests(queries: Queries, *, command_ids: Sequence[str]) -> dict[str, bytes]:

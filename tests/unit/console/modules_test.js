@@ -25,6 +25,8 @@ import {
 } from "../../../src/bettercompute/console/web/instance_request.js";
 import { fitting } from "../../../src/bettercompute/console/web/map.js";
 import { listText } from "../../../src/bettercompute/console/web/name_lists.js";
+import { where } from "../../../src/bettercompute/console/web/run_names.js";
+import { screenOf } from "../../../src/bettercompute/console/web/terminal_text.js";
 import { commandLine, payloadOf, typedOf } from "../../../src/bettercompute/console/web/run_request.js";
 import { meets, parse } from "../../../src/bettercompute/console/web/selector.js";
 import { exactRate, exactSize, inZone, lasting } from "../../../src/bettercompute/console/web/words.js";
@@ -232,4 +234,37 @@ Deno.test("a booking that moves keeps its length, and its command says the same"
   );
   throws(() => bookingBody({ gpus: "8" }), /until when/);
   throws(() => bookingBody({ ...typed, ends_at: "20266-01-01T00:00" }), /check its year/);
+});
+
+const onScreen = (written) => screenOf(written).map(({ text }) => text).join("");
+
+Deno.test("output is shown as a terminal shows it", () => {
+  const cases = {
+    "10%\r50%\r100%\n": "100%",
+    "waiting\rok\r\n": "okiting",
+    "waiting\r\x1b[Kok": "ok",
+    "a: 1\nb: 1\n\x1b[2Aa: 2\n\x1b[1Bend": "a: 2\nb: 1\nend",
+    "ab\bc\x07\t😀": "ac\t😀",
+    "\x1b]8;;http://a.test\x1b\\<b>\x1b]0;title\x07\x1b(B\x1b[?25l\x1b[3": "<b>",
+    "\x1b[8mnot hidden\x1b[2J": "not hidden",
+  };
+  for (const [written, shown] of Object.entries(cases)) equal(onScreen(written), shown);
+  const [green, plain] = screenOf("\x1b[1;38;5;2mok\x1b[m!");
+  equal([green.style.color.includes("#7ec98f"), green.style.fontWeight, plain.style.color], [true, "bold", ""]);
+});
+
+Deno.test("no output is shown with a control character, or much longer than it is", () => {
+  const parts = [..."\x1b\r\n\b\x07\x9b[];:09mKACGa", "\x1b[", "\x1b[999999999C", "\x1b[38;2", "\x1b[48;5;999m"];
+  let seed = 1;
+  const draw = () => parts[(seed = seed * 48_271 % 2_147_483_647) % parts.length];
+  for (let round = 0; round < 1_000; round++) {
+    const written = Array.from({ length: 40 }, draw).join(""), shown = onScreen(written);
+    equal([/(?!\n)\p{Cc}/u.test(shown), shown.length <= 2 * written.length + 200], [false, true], written);
+  }
+});
+
+Deno.test("the nodes of a run are folded, or counted", () => {
+  equal(where(["node-10", "node-8", "node-9", "node-12", "db"], 5), "db, node-[8-10,12]");
+  equal(where(["u08.r1", "u09.r1", "u10.r1"], 3), "u[08-10].r1");
+  equal(where(["a", "b"], 1_668), "1,668 nodes");
 });
