@@ -1,4 +1,4 @@
-"""What a script runs, in one line: for lists of runs, timelines and the audit log."""
+"""What a script runs, in one line: for lists of runs and for timelines."""
 
 from __future__ import annotations
 

@@ -53,11 +53,11 @@ const moment = (name) =>
 /** A target leads to its node, machine, instance or run, or else narrows the list. @param {{target: string, details: any}} entry */
 function targetLink({ target, details }) {
   const id = target.startsWith("instance/") && details?.instance_id;
-  if (id) return h("a", { class: "link", href: `/console/instances/${encodeURIComponent(id)}` }, target);
+  if (id) return h("a", { class: "link wraps", href: `/console/instances/${encodeURIComponent(id)}` }, target);
   const [noun, name] = target.split("/");
   const page = ["node", "machine"].includes(noun) ? `${noun}s` : ["batch", "rollout"].includes(noun) && "runs";
   const href = page ? `/console/${page}/${encodeURIComponent(name)}` : address({ target, after: "" });
-  return h("a", { class: page ? "link" : "", href }, target);
+  return h("a", { class: page ? "link wraps" : "", href }, target);
 }
 
 export function auditPage() {
@@ -84,7 +84,7 @@ export function auditPage() {
             h(
               "div",
               { class: "outcome" },
-              opened(id, [outcome !== "done" && mark("failed"), inZone(text)], () => json({ id, outcome, ...details })),
+              opened(id, [outcome !== "done" && mark("failed"), text], () => json({ id, outcome, ...details })),
             ),
           target: targetLink,
           actor: narrowing("actor"),

@@ -133,7 +133,8 @@ export const log = (items, entry) =>
 export const timelineLog = (entries) =>
   log(entries, ({ at, source, type, text, details }) => {
     const key = `${at} ${source} ${type}`;
-    return { key, at, line: opened(key, inZone(text), () => json({ type, ...details })) };
+    // A time within a script is the user's text.
+    return { key, at, line: opened(key, source === "command" ? text : inZone(text), () => json({ type, ...details })) };
   });
 
 /** A path with a query; empty values are left out. @param {string} path @param {Record<string, string>} values */
