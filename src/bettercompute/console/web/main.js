@@ -171,7 +171,7 @@ function ending(me) {
 function who(me) {
   const scope = customer() ? `, instances of ${customer()}` : me.labels ? `, nodes with ${labelled(me.labels)}` : "";
   return [
-    h("span", { class: "quiet", title: `${me.role}${scope}` }, me.name),
+    h("span", { class: "quiet who", title: `${me.role}${scope}` }, me.name),
     h("button", { type: "button", class: "head", onclick: signOut }, "Sign out"),
   ];
 }

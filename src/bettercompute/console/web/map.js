@@ -12,6 +12,8 @@ import { number } from "./words.js";
 
 const LEFT = 96, GAP = 6, NAME = 16, BAND_MIN = 34, BAND_GAP = 10;
 const SIZE_MAX = 44, SIZE_MIN = 14, NAMED_FROM = 22, CELL_MAX = 8, CELL_MIN = 2;
+// A site is known by the beginning of its name.
+const BAND_HEAD = 5;
 
 /** The group of a node: its value for `key`, or the beginning of its name.
  * @param {FleetNode} node @param {string} key @returns {[string, string]} the name, and the text that finds the group */
@@ -91,7 +93,7 @@ export function paint(canvas, { bands, size, height }, found) {
   for (const band of bands) {
     context.textAlign = "left";
     context.font = "600 13px Inter, system-ui, sans-serif";
-    write(fitting(context, band.name, LEFT - GAP), "text", 0, band.y + 13);
+    write(fitting(context, band.name, LEFT - GAP, BAND_HEAD), "text", 0, band.y + 13);
     context.font = "13px Inter, system-ui, sans-serif";
     write(number(band.count), "quiet", 0, band.y + 30);
     context.font = "11px Inter, system-ui, sans-serif";
@@ -111,11 +113,13 @@ export function paint(canvas, { bands, size, height }, found) {
   }
 }
 
-/** As much of a name as fits. Its end stays, as neighbours differ there.
+/** As much of a name as fits. Its end stays, as neighbours differ there, and so do the first `head` characters.
  * @param {Pick<CanvasRenderingContext2D, "measureText">} context @param {string} name @param {number} width */
-export function fitting(context, name, width) {
+export function fitting(context, name, width, head = 0) {
   let text = name;
-  for (let cut = 1; cut < name.length && context.measureText(text).width > width; cut++) text = `…${name.slice(cut)}`;
+  for (let cut = head + 1; cut < name.length && context.measureText(text).width > width; cut++) {
+    text = `${name.slice(0, head)}…${name.slice(cut)}`;
+  }
   return text;
 }
 
