@@ -235,8 +235,7 @@ async def test_forwarded_connections_share_one_tunnel(fleet: Fleet) -> None:
 
 
 @pytest.mark.long
-async def test_pgbench_runs_through_one_forward_beside_eight_shells(fleet: Fleet, postgres_server) -> None:
-    dsn = postgres_server.create_database(migrated=False)
+async def test_pgbench_runs_through_one_forward_beside_eight_shells(fleet: Fleet, dsn: str) -> None:
     url = urlsplit(dsn)
 
     async def copy(reader, writer) -> None:
@@ -250,7 +249,6 @@ async def test_pgbench_runs_through_one_forward_beside_eight_shells(fleet: Fleet
         await asyncio.gather(copy(reader, far[1]), copy(far[0], writer))
 
     with closing(await asyncio.start_server(to_postgres, "127.0.0.1", 0)) as server, ExitStack() as held:
-        held.callback(postgres_server.drop_database, dsn)
         shells = [held.enter_context(fleet.terminal("sh", "-c", "echo ready; tr a-z A-Z")) for _ in range(8)]
         for shell in shells:
             shell.wait_for("ready")
