@@ -188,7 +188,6 @@ class Stream:
         self._unwritten = bytearray()
         self._uncredited_bytes = 0
         """Written to the socket, and not yet returned to the sender as credit."""
-        self._sender_blocked = False
         self._received_end = False
         self._write_error: OSError | None = None
 
@@ -227,7 +226,7 @@ class Stream:
                 if was_blocked and self._credit_bytes and not self._sent_end:
                     self._watch()
             case FrameKind.BLOCKED:
-                self._sender_blocked = True
+                self._grow_window()
             case FrameKind.RESET:
                 self.close(reset=True, cause=frame.cause)
 
@@ -320,20 +319,18 @@ class Stream:
             with suppress(OSError):  # the next read reports it
                 self._socket.shutdown(socket.SHUT_WR)
         if not self._received_end and self._uncredited_bytes >= self._window_bytes // 2:
-            credit_bytes, self._uncredited_bytes = self._uncredited_bytes + self._grow_window(), 0
-            self._outbox.add(encode_window(self.stream_id, credit_bytes=credit_bytes))
+            self._outbox.add(encode_window(self.stream_id, credit_bytes=self._uncredited_bytes))
+            self._uncredited_bytes = 0
 
-    def _grow_window(self) -> int:
-        """Enlarge the window if it holds up the sender while the socket keeps pace. Return the growth."""
-        blocked, self._sender_blocked = self._sender_blocked, False
-        if not blocked or self._unwritten:
-            return 0
+    def _grow_window(self) -> None:
+        """Enlarge a window that holds up the sender, if the socket keeps pace."""
         # Windows get smaller as the reserve runs low, so that some of it is left for later streams.
-        wanted_bytes = min(4 * self._window_bytes, _WINDOW_BYTES_MAX, self._reserve.free_bytes // 8)
-        growth_bytes = max(0, wanted_bytes - self._window_bytes)
-        self._reserve.free_bytes -= growth_bytes
-        self._window_bytes += growth_bytes
-        return growth_bytes
+        wanted_bytes = min(8 * self._window_bytes, _WINDOW_BYTES_MAX, self._reserve.free_bytes // 8)
+        growth_bytes = wanted_bytes - self._window_bytes
+        if growth_bytes > 0 and not self._unwritten:
+            self._reserve.free_bytes -= growth_bytes
+            self._window_bytes += growth_bytes
+            self._outbox.add(encode_window(self.stream_id, credit_bytes=growth_bytes))
 
     # The end.
 

@@ -146,6 +146,7 @@ def test_what_cannot_work_is_said_at_once(api: TunnelApi) -> None:
         return ended.stderr
 
     assert refusal("web-8", "80") == "error: there is no node web-8\n"
+    assert "proxied has no tunnels: connect it by gRPC if it uses a WebSocket" in refusal("proxied", "80")
     assert "'a..b' is not an address" in refusal("web-7", "80", "--listen", "a..b")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

@@ -94,6 +94,8 @@ class TunnelApi:
     def answer(self, connection: ServerConnection, request: Request) -> Response | None:
         if request.headers.get("Authorization") != f"Bearer {TOKEN}":
             return _problem(connection, HTTPStatus.UNAUTHORIZED, "this needs a token")
+        if request.path == "/v1/nodes/proxied":
+            return connection.respond(HTTPStatus.OK, '{"state": "connected", "session": {"capabilities": ["script"]}}')
         if request.path == "/v1/nodes/web-7":
             response = connection.respond(HTTPStatus.OK, '{"id": "web-7"}')
             del response.headers["Content-Type"]
