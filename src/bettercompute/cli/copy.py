@@ -1,10 +1,11 @@
-"""`better-compute cp`: copy files to a node, or from one."""
+"""`better-compute cp`: copy files to nodes, or from one."""
 
 from __future__ import annotations
 
 import argparse
 import hashlib
 import shlex
+import sys
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -14,10 +15,15 @@ from bettercompute.cli.client import ApiClient
 from bettercompute.cli.copy_exchange import CopyFailed, copied_name
 from bettercompute.cli.exit_codes import EXIT_FAILED
 from bettercompute.cli.light_command import Argument, LightCommand, say, say_error
+from bettercompute.cli.node_names import unfold
+from bettercompute.cli.user_option import USER_HELP, choose_user
 from bettercompute.protocol.statuses import Reason, refuse
 
-# The SHA-256 of the upload scripts of earlier releases, which stored tunnels and older command lines still have.
+# The SHA-256 of the scripts of earlier releases, which stored tunnels and older command lines still have.
 _EARLIER_UPLOAD_SCRIPTS: Final = frozenset({"c73dec9cda51c48117c87d9ed494554acf7bf7b01caddc5db6a7d29de5a99870"})
+_EARLIER_DOWNLOAD_SCRIPTS: Final = frozenset({"80b09fd34e37ac32fd99d36d9e2f50b5fbc2c029bcb16a97209af8ad974fa204"})
+# Each node takes a few threads and file descriptors, and macOS allows 256 of the latter.
+_NODES_AT_ONCE_MAX: Final = 50
 
 
 class Place(NamedTuple):
@@ -26,6 +32,13 @@ class Place(NamedTuple):
     node: str
     """Empty for a local path."""
     path: str
+
+
+class _Selection(NamedTuple):
+    """The nodes of an upload. With neither names nor a selector it means all."""
+
+    names: Sequence[str]
+    selector: str | None
 
 
 def parse_place(text: str) -> Place:
@@ -40,29 +53,44 @@ def parse_place(text: str) -> Place:
 def describe_copy(argv: Sequence[str]) -> str | None:
     """Describe what a `cp` script copies. Only the exact scripts match, so no other program can pose as a copy."""
     match argv:
-        case ["sh", "-c", script, _, path, _] if _is_upload(script):
+        case ["sh", "-c", script, _, path, _, *_] if _is(script, copy_upload.SCRIPT, _EARLIER_UPLOAD_SCRIPTS):
             return f"cp to {shlex.quote(path or '.')}"
-        case ["sh", "-c", copy_download.SCRIPT, _, path, _]:
+        case ["sh", "-c", script, _, path, _] if _is(script, copy_download.SCRIPT, _EARLIER_DOWNLOAD_SCRIPTS):
             return f"cp from {shlex.quote(path or '.')}"
         case _:
             return None
 
 
-def _is_upload(script: str) -> bool:
-    digest = hashlib.sha256(script.encode(errors="replace")).hexdigest()
-    return script == copy_upload.SCRIPT or digest in _EARLIER_UPLOAD_SCRIPTS
+def _is(script: str, current: str, earlier: frozenset[str]) -> bool:
+    return script == current or hashlib.sha256(script.encode(errors="replace")).hexdigest() in earlier
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options of `cp`."""
     parser.add_argument("--recursive", "-r", action="store_true", help="Copy directories recursively.")
+    parser.add_argument("--preserve", "-p", action="store_true", help="Keep modes and times of modification.")
     parser.add_argument("--root", action="store_true", help="Read or write as root, not as the node's ordinary user.")
+    parser.add_argument("--user", "-u", metavar="NAME", help=USER_HELP)
     parser.add_argument("--why", metavar="TEXT", default="", help="The reason, for the audit log.")
+    parser.add_argument(
+        "--selector", metavar="LABELS:PATH", help="Copy to the nodes with these labels: gpu=h100,site!=x:/srv/."
+    )
+    parser.add_argument(
+        "--node", action="append", default=[], help="Copy to :PATH on a node, a,b,c or web-[1-40]; may be repeated."
+    )
+    parser.add_argument("--all", action="store_true", help="Copy to :PATH on every node of the fleet.")
+    parser.add_argument(
+        "--max-concurrency", metavar="N", default="16", help="At most this many nodes at once. Default: 16."
+    )
+    parser.add_argument("--dry-run", action="store_true", help="List the nodes and copy nothing.")
+    parser.add_argument("--yes", action="store_true", help="Do not ask before a copy to more than 100 nodes.")
 
 
 def run(options: argparse.Namespace) -> int:
     """Copy the sources to the target."""
-    *sources, target = map(parse_place, options.words)
+    # Programs written against a release pass only the options that it had.
+    options = argparse.Namespace(**(vars(COMMAND.parser().parse_args([])) | vars(options)))
+    sources, target, selection = _read_places(options)
     if len({bool(source.node) for source in sources} | {not target.node}) != 1:
         raise refuse(Reason.BAD_REQUEST, "cp copies between this machine and nodes: write NODE:PATH on one side only")
     if Place("", "-") in (*sources, target):
@@ -70,14 +98,19 @@ def run(options: argparse.Namespace) -> int:
             Reason.BAD_REQUEST, "cp cannot copy streams: use `better-compute exec NODE -- cat FILE`, or `-- tee FILE`"
         )
     if named := next((place.node for place in (*sources, target) if "@" in place.node), None):
-        raise refuse(
-            Reason.BAD_REQUEST, f"cp takes no user, as in {named}: it acts as the ordinary user, or with --root"
-        )
+        raise refuse(Reason.BAD_REQUEST, f"cp takes no user, as in {named}: write --user {named.partition('@')[0]}")
     names = [copied_name(source.path) for source in sources]
     if duplicates := [name for name, count in Counter(names).items() if name and count > 1]:
         raise refuse(Reason.BAD_REQUEST, f"several sources are named {duplicates[0]}: copy each to a name of its own")
     api = ApiClient.from_environment(options.api)
-    settings = {"recursive": options.recursive, "root": options.root, "why": options.why}
+    root, user = choose_user(options.user, root=options.root)
+    settings = {name: getattr(options, name) for name in ("recursive", "preserve", "why")} | {
+        "root": root,
+        "user": user,
+    }
+    if selection is not None:
+        plan = copy_upload.plan_upload([source.path for source in sources], target.path, **settings)
+        return _upload_to_many(api, selection, plan, options)
     downloaded = 0
     try:
         if target.node:
@@ -96,12 +129,70 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
+def _read_places(options: argparse.Namespace) -> tuple[list[Place], Place, _Selection | None]:
+    """Return the sources, the target, and the target's nodes unless it is a plain NODE:PATH."""
+    words, names, selector = list(options.words), list(options.node), options.selector
+    ways = [bool(names), selector is not None, options.all].count(True)
+    if ways > 1:
+        raise refuse(Reason.BAD_REQUEST, "name the nodes by --node, --selector or --all; one of the three")
+    if not ways:
+        if not words[1:]:
+            raise refuse(Reason.BAD_REQUEST, "TARGET is missing; `better-compute cp --help` describes it")
+        *sources, target = map(parse_place, words)
+        if options.dry_run and not target.node:
+            raise refuse(Reason.BAD_REQUEST, "--dry-run lists the nodes of an upload: write NODE:PATH as the target")
+        is_many = options.dry_run or "," in target.node or "[" in target.node
+        return sources, target, _Selection([target.node], None) if is_many else None
+    if words[1:] and words[-1].startswith(":"):
+        path = words.pop()[1:]
+    elif selector is not None and ":" in selector:
+        selector, _, path = selector.partition(":")
+    elif names and ":" in names[-1]:
+        names[-1], _, path = names[-1].partition(":")
+    else:
+        raise refuse(
+            Reason.BAD_REQUEST, "the path on the nodes is missing: write `--selector gpu=h100:/srv/` or `--all :/srv/`"
+        )
+    if selector is not None and not selector.strip():
+        raise refuse(Reason.BAD_REQUEST, "--selector is empty: name labels, or use --all for every node")
+    return list(map(parse_place, words)), parse_place(f"nodes:{path}"), _Selection(names, selector)
+
+
+def _upload_to_many(
+    api: ApiClient, selection: _Selection, plan: copy_upload.Upload, options: argparse.Namespace
+) -> int:
+    # Imported late: it needs typer, which a copy to one node does not wait for.
+    from bettercompute.cli import copy_fleet
+
+    at_once = options.max_concurrency
+    if at_once not in map(str, range(1, _NODES_AT_ONCE_MAX + 1)):
+        raise refuse(Reason.BAD_REQUEST, f"--max-concurrency {at_once}: write a number from 1 to {_NODES_AT_ONCE_MAX}")
+    try:
+        nodes = list(dict.fromkeys(node for text in selection.names for node in unfold(text)))
+    except ValueError as error:
+        raise refuse(Reason.BAD_REQUEST, str(error)) from None
+    if selection.names and not nodes:
+        raise refuse(Reason.BAD_REQUEST, "no node is named: write web-7, a,b,c or web-[1-40]")
+    nodes = nodes or copy_fleet.select_nodes(api, selection.selector)
+    if options.dry_run:
+        sys.stdout.writelines(f"{node}\n" for node in nodes)
+        say(f"{plan.title} would go to {len(nodes):,} node{'s' * (len(nodes) != 1)}; nothing was sent")
+        return 0
+    if not copy_fleet.is_confirmed(plan, nodes, yes=options.yes):
+        return EXIT_FAILED
+    return copy_fleet.upload_to_all(api, nodes, plan, at_once=int(at_once))
+
+
 COMMAND = LightCommand(
     name="cp",
-    description="Copy files to a node, or from one.",
+    description="Copy files to nodes, or from one. A large copy that was cut resumes when it is repeated.",
     arguments=(
         Argument("SOURCE", "A local file, or NODE:PATH.", several=True),
-        Argument("TARGET", "A file or directory: NODE:PATH, or a local path."),
+        Argument(
+            "TARGET",
+            "A file or directory: NODE:PATH, web-[1-40]:PATH, :PATH after --all, or a local path.",
+            required=False,
+        ),
     ),
     add_options=add_options,
     run=run,

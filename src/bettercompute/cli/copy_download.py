@@ -1,46 +1,42 @@
 """Copy files from a node.
 
-The node sends a directory with `tar`, but a single file with `cat`: tar needs the size in advance, while logs grow and
-/proc files have none. The SHA-256 of the whole stream follows on standard error. A local scratch folder next to the
-target holds the copy until the checksums match.
+Large files come first, each by itself and only as far as it is missing here. The node sends the rest of a directory
+with `tar`, but a single file with `cat`: tar needs the size in advance, while logs grow and /proc files have none. So
+data ends at a random boundary, which an exit code and a SHA-256 follow. A scratch folder next to the target holds the
+copy until all checksums match.
 """
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import io
 import os
 import re
+import secrets
 import shutil
-import signal
 import tarfile
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from types import FrameType
 from typing import IO, Final, TypeVar
 
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.copy_exchange import (
-    SCRATCH_PREFIX,
-    CopyFailed,
-    CopyProgress,
-    copied_name,
-    exchange,
-    script_request,
-)
-from bettercompute.cli.copy_placing import create_file, place
-from bettercompute.cli.light_command import end_by_signal, say
-from bettercompute.cli.tunnel_streams import LocalStreams
-from bettercompute.errors import Refused
+from bettercompute.cli.copy_dialogue import Dialogue, Messages, converse, escaped
+from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress, copied_name, script_request
+from bettercompute.cli.copy_placing import Stamp, apply_stamps, create_file, place
+from bettercompute.cli.copy_resuming import DIGEST, DIGEST_FUNCTION, LARGE_BYTES, begins_alike, key_of
+from bettercompute.cli.copy_scratch import PARTS, scratch_folder
+from bettercompute.cli.light_command import say
+from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol.limits import KIB, MIB
 from bettercompute.protocol.statuses import Reason, refuse
 
-# $1 is the path; $2 is not empty if a directory is allowed. The first line of the output says what follows.
-SCRIPT: Final = r"""
+__all__ = ["SCRIPT", "Buffer", "download", "scratch_folder"]
+
+# $1 is the path; $2 is not empty if a directory is allowed. The first line of the input is the boundary.
+SCRIPT: Final = (
+    f"{DIGEST_FUNCTION}large_bytes={LARGE_BYTES}"
+    r"""
 path=$1 recursive=$2
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
 [ "$(id -u)" = 0 ] && cure= || cure=': try --root'
@@ -52,173 +48,292 @@ elif [ ! -e "$path" ]; then
   fail "there is no $path that user $(id -un) can see$cure"
 fi
 [ -r "$path" ] || fail "user $(id -un) may not read $path$cure"
+read -r boundary || exit
 exec 3>&1
-{
-  {
-    if [ -d "$path" ]; then
-      echo directory
-      tar -cf - -C "$path" .
-    else
-      stat -L -c 'file %a %s' -- "$path"
-      cat -- "$path"
-    fi
-    echo "exit $?" >&2
-  } | tee /proc/self/fd/4 >&3
-} 4>&1 | sha256sum >&2
+send() { { { "$@"; echo "$boundary $?"; } | tee /proc/self/fd/4 >&3; } 4>&1 | digest; }
+rest() { if [ "$1" = 0 ]; then cat -- "$2"; else tail -c "+$(($1 + 1))" -- "$2"; fi; }
+# Only GNU tar is sure to leave files out exactly as it is told. It also names what cannot be read.
+has_gnu_tar() { tar --version 2>&1 | grep -q GNU; }
+large() { has_gnu_tar && find . -type f -size "+$((large_bytes - 1))c" -print0 2>/dev/null; }
+# The rest of the input lists the files to leave out. The exit code 1 of GNU tar says that a file has changed.
+archive() { if has_gnu_tar; then tar -cf - --anchored -X - . || [ $? = 1 ]; else tar -cf - .; fi; }
+
+if [ -d "$path" ]; then
+  case $path in /*) ;; *) path=./$path ;; esac
+  cd -P "$path" || fail "user $(id -un) may not enter $path$cure"
+  echo directory
+  send large
+else
+  echo file
+fi
+while read -r verb number name; do
+  file=$(printf '%b/' "$name") && file=${file%/}
+  file=${file:-$path}
+  case $verb in
+    status) [ -r "$file" ] && stat -L -c '%a %s %Y %b %B' -- "$file" 2>/dev/null || echo ;;
+    hash) head -c "$number" -- "$file" | digest ;;
+    read) send rest "$number" "$file" ;;
+    archive) send archive ;;
+  esac
+done
 """
-_TRAILER: Final = re.compile(rb"(?:^|(?<=\n))exit (\d+)\n([0-9a-f]{64}) .*\n$")
-_HEADER_BYTES_MAX: Final = 100
-_MESSAGES_BYTES_MAX: Final = 64 * KIB
+)
+# In tar's list of files to leave out, these names would mean other files too. They travel in the archive.
+_PATTERN: Final = re.compile(r"[\n*?\[\\]|\s\Z")
+_LISTING_BYTES_MAX: Final = 16 * MIB
+_ZEROS: Final = bytes(4 * KIB)
 
 Buffer = TypeVar("Buffer", bytearray, memoryview)
 
 
-def download(api: ApiClient, node: str, source: str, target: str, *, recursive: bool, root: bool, why: str) -> None:
-    """Copy a file, or a directory if `recursive`. Raises as `exchange` does, and for an invalid `target`."""
+def download(
+    api: ApiClient,
+    node: str,
+    source: str,
+    target: str,
+    *,
+    recursive: bool,
+    root: bool,
+    why: str,
+    preserve: bool = False,
+    user: str = "",
+) -> None:
+    """Copy a file, or a directory if `recursive`. Raises as `converse` does, and for an invalid `target`."""
     resolved = Path(os.path.realpath(target))
     if target.endswith("/") and not resolved.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {target} here")
     folder, name = (resolved, copied_name(source)) if resolved.is_dir() else (resolved.parent, resolved.name)
     if not folder.is_dir():
         raise refuse(Reason.BAD_REQUEST, f"there is no directory {folder} here")
-    request = script_request(SCRIPT, source, "recursive" if recursive else "", root=root, why=why)
-    progress = CopyProgress(source)
-    modes: dict[Path, int] = {}
-    read_fd, write_fd = os.pipe()
-    with scratch_folder(folder) as scratch, tempfile.TemporaryFile() as messages:
-        stream = _HashedStream(read_fd, progress)
-        streams = LocalStreams(input=None, output=write_fd, errors=messages.fileno())
+    request = script_request(SCRIPT, source, "recursive" if recursive else "", root=root, why=why, user=user)
+    progress, messages = CopyProgress(source), Messages()
+    with scratch_folder(folder, key=key_of(node, source, name)) as scratch:
+        receiver = _Receiver(source, scratch=scratch, target=folder / name, progress=progress)
         try:
-            unpack = partial(_unpack, stream, scratch, progress, modes)
-            skipped = asyncio.run(exchange(api, node, request, streams, unpack, end=write_fd))
-        except CopyFailed:
-            _show(_tail(messages))
-            raise CopyFailed(f"{source} was not copied from {node}") from None
+            converse(api, node, request, receiver.receive, messages.add)
+            progress.end()
+        except CopyFailed as error:
+            raise error if error.exit_code is None else CopyFailed(f"{source} was not copied from {node}") from None
+        except Unavailable:
+            if any((scratch / PARTS).iterdir()):
+                receiver.notes.append(f"{scratch} keeps what has arrived: the same command fetches the rest")
+            raise
         finally:
-            stream.close()
-        stderr = _tail(messages)
-        trailer = _TRAILER.search(stderr)
-        if trailer is None or trailer[2].decode() != stream.digest.hexdigest():
-            raise CopyFailed(f"{source} from {node} failed its checksum and was not copied: try again")
-        progress.end()
-        _show(stderr[: trailer.start()])
-        failed = int(trailer[1]) != 0
-        if failed and not (scratch / "data").is_dir():
-            raise CopyFailed(f"{source} could not be read completely and was not copied")
-        place(scratch / "data", folder / name, modes=modes)
-        for special in skipped:
-            say(f"{special} is neither a file, a directory nor a link: it was left out")
-        if failed:
+            progress.clear()
+            for line in [*messages.lines(), *receiver.notes]:
+                say(line)
+        if (scratch / "data").exists():
+            place(scratch / "data", folder / name, modes=receiver.modes)
+        if preserve:
+            apply_stamps(folder / name, receiver.stamps)
+        if receiver.is_incomplete:
             raise CopyFailed(f"some files of {source} could not be read: all others were copied")
 
 
-@contextmanager
-def scratch_folder(parent: Path) -> Iterator[Path]:
-    """Yield a folder that is removed afterwards, even if a signal ends the process."""
-    folder = Path(tempfile.mkdtemp(prefix=SCRATCH_PREFIX, dir=parent))
-
-    def end(number: int, _frame: FrameType | None) -> None:
-        shutil.rmtree(folder, ignore_errors=True)
-        end_by_signal(signal.Signals(number))
-
-    fatal = [
-        number
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-        if signal.getsignal(number) is signal.SIG_DFL
-    ]
-    for number in fatal:
-        signal.signal(number, end)
-    try:
-        yield folder
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
-        for number in fatal:
-            signal.signal(number, signal.SIG_DFL)
+@dataclass(frozen=True, slots=True)
+class _RemoteFile:
+    name: str
+    """The path below the source. Empty: the source itself."""
+    mode: int
+    size: int
+    modified_at_s: int
+    has_holes: bool
 
 
-def _tail(messages: IO[bytes]) -> bytes:
-    messages.seek(max(0, messages.seek(0, os.SEEK_END) - _MESSAGES_BYTES_MAX))
-    return messages.read()
+class _Receiver:
+    """Writes a source to `data` in the scratch folder, without the large files that the target already has."""
+
+    def __init__(self, source: str, *, scratch: Path, target: Path, progress: CopyProgress) -> None:
+        self._source, self._target, self._progress = source, target, progress
+        self._data, self._parts = scratch / "data", scratch / PARTS
+        self._boundary = secrets.token_hex(16)
+        self._arrived: list[_RemoteFile] = []
+        self.modes: dict[Path, int] = {}
+        self.stamps: list[Stamp] = []
+        self.notes: list[str] = []
+        self.is_incomplete = False
+
+    def receive(self, dialogue: Dialogue) -> None:
+        dialogue.request(self._boundary)
+        if dialogue.answer("(file|directory)") == ("directory",):
+            self._receive_directory(dialogue)
+            return
+        file = self._status(dialogue, "")
+        self._progress.total = file.size if file else None
+        if file is None or not self._receive_file(dialogue, file):
+            raise CopyFailed(f"{self._source} could not be read completely and was not copied")
+        dialogue.flush(last=True)
+        self._adopt_parts()
+
+    def _receive_directory(self, dialogue: Dialogue) -> None:
+        section = self._section(dialogue, lambda _: None)
+        listing = io.BufferedReader(section).read(_LISTING_BYTES_MAX)
+        section.finish()
+        names = [name for name in map(os.fsdecode, listing.split(b"\0")[:-1]) if not _PATTERN.search(name)]
+        received = [
+            name for name in names if (file := self._status(dialogue, name)) and self._receive_file(dialogue, file)
+        ]
+        dialogue.request("archive")
+        dialogue.write(b"".join(os.fsencode(name) + b"\n" for name in received))
+        dialogue.flush(last=True)
+        section = self._section(dialogue, self._progress.add)
+        try:
+            links = self._unpack(io.BufferedReader(section, MIB))
+        except tarfile.TarError as error:
+            raise CopyFailed(f"{self._source} was not copied: tar on the node has failed ({error})") from None
+        self.is_incomplete = not section.finish()
+        self._data.mkdir(exist_ok=True)
+        self._adopt_parts()
+        # Links come last, so that nothing is written through them: a node must not write outside of the folder.
+        for path, destination in links.items():
+            path.symlink_to(destination)
+
+    def _status(self, dialogue: Dialogue, name: str) -> _RemoteFile | None:
+        dialogue.request("status", 0, escaped(name))
+        mode, *numbers = dialogue.answer(r"(?:([0-7]+) (\d+) (-?\d{1,12}) (\d+) (\d+))?")
+        if not mode:
+            return None
+        size, modified_at_s, blocks, block_bytes = map(int, numbers)
+        return _RemoteFile(name, int(mode, 8) & 0o777, size, modified_at_s, blocks * block_bytes < size)
+
+    def _receive_file(self, dialogue: Dialogue, file: _RemoteFile) -> bool:
+        """Complete the file's part, unless its target is already right. Return False if the node cannot read it."""
+        part, old = self._parts / key_of(file.name), _safe_path(self._target, file.name)
+        stamp = Stamp(file.name, file.mode, file.modified_at_s)
+
+        def alike(local: Path, length: int) -> bool:
+            return begins_alike(dialogue, "hash", escaped(file.name), local=local, length=length)
+
+        start = part.stat().st_size if part.exists() else 0
+        if not start and file.size >= LARGE_BYTES and _readable_size(old) == file.size and alike(old, file.size):
+            self._progress.skip(file.size)
+            self.stamps.append(stamp)
+            return True
+        if not (0 < start <= file.size and alike(part, start)):
+            start = 0
+        self._progress.skip(start)
+        dialogue.request("read", start, escaped(file.name))
+        section = self._section(dialogue, self._progress.add)
+        with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as written:
+            written.truncate(written.seek(start))
+            while piece := section.next_piece():
+                if file.has_holes:
+                    _write_with_holes(written, piece)
+                else:
+                    written.write(piece)
+            size = written.truncate()
+        if not section.finish():
+            part.unlink()
+            return False
+        if file.size >= LARGE_BYTES and size != file.size:
+            self.notes.append(f"{file.name or self._source} changed while it was read")
+        self._arrived.append(file)
+        self.stamps.append(stamp)
+        return True
+
+    def _adopt_parts(self) -> None:
+        for file in self._arrived:
+            part, path = self._parts / key_of(file.name), _safe_path(self._data, file.name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.unlink(missing_ok=True)
+            # The kernel shows what the umask or a default access list leaves of the mode.
+            create_file(path, file.mode).close()
+            shutil.copymode(path, part)
+            part.replace(path)
+            self.modes[path] = file.mode
+
+    def _unpack(self, stream: IO[bytes]) -> dict[Path, str]:
+        """Unpack an archive, except for its links, which are returned."""
+        links: dict[Path, str] = {}
+        with tarfile.open(fileobj=stream, mode="r|", encoding="utf-8", errors="surrogateescape") as archive:
+            for member in archive:
+                path = _safe_path(self._data, member.name)
+                path.parent.mkdir(parents=True, exist_ok=True)
+                self.modes[path] = member.mode & 0o777 | (0o700 if member.isdir() else 0)
+                first = _safe_path(self._data, member.linkname) if member.islnk() else None
+                if member.isdir():
+                    path.mkdir(self.modes[path], exist_ok=True)
+                elif member.issym():
+                    links[path] = member.linkname
+                elif first is not None and first in links:
+                    links[path] = links[first]
+                elif first is not None:
+                    # Each name gets a file of its own. Otherwise a later copy into one would change the other too.
+                    with first.open("rb") as original, create_file(path, member.mode) as file:
+                        shutil.copyfileobj(original, file, MIB)
+                elif member.isfile() and (content := archive.extractfile(member)) is not None:
+                    with create_file(path, member.mode) as file:
+                        shutil.copyfileobj(content, file, MIB)
+                else:
+                    self.notes.append(f"{member.name} is neither a file, a directory nor a link: it was left out")
+                    continue
+                self.stamps.append(Stamp(member.name, member.mode & 0o777, int(member.mtime)))
+        return links
+
+    def _section(self, dialogue: Dialogue, count: Callable[[int], None]) -> _Section:
+        return _Section(dialogue, self._boundary.encode(), count, source=self._source)
 
 
-def _show(messages: bytes) -> None:
-    for line in messages.decode(errors="replace").splitlines():
-        say(line)
+class _Section(io.RawIOBase):
+    """The output of one program on the node, up to the boundary."""
 
+    def __init__(self, dialogue: Dialogue, boundary: bytes, count: Callable[[int], None], *, source: str) -> None:
+        self._dialogue, self._boundary, self._count, self._source = dialogue, boundary, count, source
+        self._digest = hashlib.sha256()
+        self._held, self._unread = b"", memoryview(b"")
+        self._has_ended = False
 
-class _HashedStream(io.BufferedReader):
-    """A pipe whose bytes are hashed and counted as they are read."""
-
-    def __init__(self, descriptor: int, progress: CopyProgress) -> None:
-        self.digest = hashlib.sha256()
-        super().__init__(_HashedPipe(descriptor, self.digest, progress), MIB)
-
-
-class _HashedPipe(io.RawIOBase):
-    def __init__(self, descriptor: int, digest: hashlib._Hash, progress: CopyProgress) -> None:
-        self._descriptor, self._digest, self._progress = descriptor, digest, progress
+    def next_piece(self) -> bytes:
+        """Return more data, or nothing at the end."""
+        piece = b""
+        while not piece and not self._has_ended:
+            piece, boundary, after = (self._held + self._dialogue.read()).partition(self._boundary)
+            if boundary:
+                self._has_ended = True
+                self._dialogue.unread(after)
+            else:
+                # The end may be the beginning of the boundary.
+                piece, self._held = piece[: -len(self._boundary)], piece[-len(self._boundary) :]
+        self._digest.update(piece)
+        self._count(len(piece))
+        return piece
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Buffer) -> int:  # type: ignore[override]
-        count = os.readv(self._descriptor, [buffer])
-        self._digest.update(memoryview(buffer)[:count])
-        self._progress.add(count)
+        self._unread = self._unread or memoryview(self.next_piece())
+        count = min(len(buffer), len(self._unread))
+        buffer[:count], self._unread = self._unread[:count], self._unread[count:]
         return count
 
-    def close(self) -> None:
-        if not self.closed:
-            os.close(self._descriptor)
-        super().close()
+    def finish(self) -> bool:
+        """Read to the end, and return whether the program succeeded. Raises `CopyFailed` for a wrong checksum."""
+        while self.next_piece():
+            pass
+        [exit_code] = self._dialogue.answer(r" (\d+)")
+        self._digest.update(b"%s %s\n" % (self._boundary, exit_code.encode()))
+        if self._dialogue.answer(DIGEST) != (self._digest.hexdigest(),):
+            raise CopyFailed(f"{self._source} failed its checksum and was not copied: try again")
+        return exit_code == "0"
 
 
-def _unpack(stream: _HashedStream, scratch: Path, progress: CopyProgress, modes: dict[Path, int]) -> list[str]:
-    """Write the copy to `data` in the scratch folder and fill `modes`. Return the entries that cannot be copied."""
-    kind, *numbers = stream.readline(_HEADER_BYTES_MAX).split() or [b""]
-    skipped: list[str] = []
-    if kind == b"directory":
-        skipped = _unpack_directory(stream, scratch / "data", modes)
-    elif kind == b"file" and len(numbers) == 2:
-        progress.total = int(numbers[1])
-        modes[scratch / "data"] = int(numbers[0], 8)
-        with create_file(scratch / "data", modes[scratch / "data"]) as file:
-            shutil.copyfileobj(stream, file, MIB)
-    while stream.read(MIB):  # the checksum includes the bytes after the archive
-        pass
-    return skipped
+def _readable_size(path: Path) -> int | None:
+    """Return the size of a file that no link leads to: the copy replaces links."""
+    is_plain = os.path.realpath(path) == str(path) and os.access(path, os.R_OK) and path.is_file()
+    return path.stat().st_size if is_plain else None
 
 
-def _unpack_directory(stream: _HashedStream, folder: Path, modes: dict[Path, int]) -> list[str]:
-    """Unpack an archive without following any of its links: a node must not write outside of the folder."""
-    links: dict[Path, str] = {}
-    skipped: list[str] = []
-    with tarfile.open(fileobj=stream, mode="r|", bufsize=MIB, encoding="utf-8", errors="surrogateescape") as archive:
-        for member in archive:
-            path = _safe_path(folder, member.name)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            modes[path] = member.mode & 0o777 | (0o700 if member.isdir() else 0)
-            if member.isdir():
-                path.mkdir(modes[path], exist_ok=True)
-            elif member.issym():
-                links[path] = member.linkname
-            elif member.islnk():
-                # Each name gets a file of its own. Otherwise a later copy into one of them would change the other too.
-                first = _safe_path(folder, member.linkname)
-                if first in links:
-                    links[path] = links[first]
-                    continue
-                with first.open("rb") as original, create_file(path, member.mode) as file:
-                    shutil.copyfileobj(original, file, MIB)
-            elif member.isfile() and (content := archive.extractfile(member)) is not None:
-                with create_file(path, member.mode) as file:
-                    shutil.copyfileobj(content, file, MIB)
-            else:
-                skipped.append(member.name)
-    folder.mkdir(exist_ok=True)
-    for path, destination in links.items():
-        path.symlink_to(destination)
-    return skipped
+def _write_with_holes(file: IO[bytes], data: bytes) -> None:
+    """Skip the blocks of zeros, since a shell on the node cannot say where the holes are."""
+    position = file.tell()
+    first = -position % len(_ZEROS)
+    for start in range(first - len(_ZEROS), len(data), len(_ZEROS)):
+        block = data[max(start, 0) : start + len(_ZEROS)]
+        if not _ZEROS.startswith(block):
+            file.seek(position + max(start, 0))
+            file.write(block)
+    file.seek(position + len(data))
 
 
 def _safe_path(folder: Path, name: str) -> Path:

@@ -1,10 +1,11 @@
-"""Shared by upload and download: run a script on the node, with a local thread at the other end of its stream."""
+"""Shared by upload and download: the request for a script on the node, its failures, and the progress line."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable
 from typing import Final, TypeVar
@@ -32,35 +33,64 @@ class CopyFailed(Unavailable):
     """The script on the node failed, and has printed the reason on standard error."""
 
     exit_code: int | None = None
-    """The script's, if `exchange` raised this."""
+    """The script's, if `raise_for_close` raised this."""
 
 
 class CopyProgress:
-    """A progress line for a copy, shown only on a terminal."""
+    """A progress line for a copy, shown only on a terminal. Several threads may count."""
 
     def __init__(self, name: str, total: int | None = None) -> None:
         self.name, self.total = name, total
-        self._done, self._began_at, self._due_at = 0, time.monotonic(), 0.0
-        self._shown = sys.stderr.isatty()
+        self._moved, self._skipped, self._began_at, self._due_at = 0, 0, time.monotonic(), 0.0
+        self._shown, self._is_open = sys.stderr.isatty(), False
+        self._lock = threading.RLock()
 
     def add(self, count: int) -> None:
         """Count bytes that were copied."""
-        self._done += count
-        if self._shown and (now := time.monotonic()) >= self._due_at:
-            self._due_at = now + PROGRESS_EVERY_S
-            self._show()
+        with self._lock:
+            self._moved += count
+            if self._shown and (now := time.monotonic()) >= self._due_at:
+                self._due_at = now + PROGRESS_EVERY_S
+                self._show()
+
+    def skip(self, count: int) -> None:
+        """Count bytes that need not travel. They do not raise the rate."""
+        with self._lock:
+            self._skipped += count
+            self.add(0)
+
+    def forgo(self, count: int) -> None:
+        """Take bytes that will not be copied out of the total."""
+        with self._lock:
+            self.total = self.total and self.total - count
+
+    def clear(self) -> None:
+        """Remove an unfinished progress line, to make room for a message."""
+        with self._lock:
+            if self._is_open:
+                self._write("", is_open=False)
 
     def end(self) -> None:
         """Leave the progress line in its final state."""
         if self._shown:
-            self._show()
-            sys.stderr.write("\n")
+            self._write(f"{self._line()}\x1b[K\n", is_open=False)
 
     def _show(self) -> None:
-        rate = self._done / max(time.monotonic() - self._began_at, 0.001) / MIB
-        share = f"{min(100 * self._done // self.total, 100)}%  " if self.total else ""
-        name = one_line(os.fsencode(self.name).decode(errors="replace"))
-        sys.stderr.write(f"\r{name}  {share}{self._done / MIB:,.1f} MiB  {rate:,.1f} MiB/s\x1b[K")
+        self._write(self._line(), is_open=True)
+
+    def _line(self) -> str:
+        done, rate = self._moved + self._skipped, self._moved / max(time.monotonic() - self._began_at, 0.001)
+        share = f"{min(100 * done // self.total, 100)}%  " if self.total else ""
+        figures = f"{share}{done / MIB:,.1f} MiB  {rate / MIB:,.1f} MiB/s"
+        if self.total and rate and (left_s := round((self.total - done) / rate)) > 0:
+            figures += f"  {left_s // 60}:{left_s % 60:02} left"
+        # A line that wraps could not be overwritten.
+        room = max(1, (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - len(figures) - 3)
+        return f"{one_line(os.fsencode(self.name).decode(errors='replace'))[-room:]}  {figures}"
+
+    def _write(self, text: str, *, is_open: bool) -> None:
+        self._is_open = is_open
+        sys.stderr.write(f"\r{text}\x1b[K")
         sys.stderr.flush()
 
 
@@ -73,9 +103,9 @@ def copied_name(source: str) -> str:
     return "" if name in {".", ".."} else name
 
 
-def script_request(script: str, *arguments: str, root: bool, why: str) -> ExecRequest:
+def script_request(script: str, *arguments: str, root: bool, why: str, user: str = "") -> ExecRequest:
     """Return the request for a shell script. Refuses arguments that the API would reject."""
-    request = ExecRequest(argv=("sh", "-c", script, "better-compute-cp", *arguments), root=root, why=why)
+    request = ExecRequest(argv=("sh", "-c", script, "better-compute-cp", *arguments), root=root, user=user, why=why)
     parse_request(request_fields(request))
     return request
 
@@ -86,7 +116,7 @@ async def exchange(
     """Run a script on the node, and `work` in a thread that is connected to `streams` by a pipe.
 
     `end` is the side of that pipe that belongs to `streams`. It is closed after the script, so that `work` finishes
-    too.
+    too. `cp` itself uses `copy_dialogue`; this serves programs that were written against a release.
 
     Raises:
         CopyFailed: the script exited with a non-zero code.
@@ -112,6 +142,12 @@ async def exchange(
         os.close(end)
         thread.close()
         await asyncio.gather(worker, return_exceptions=True)
+    raise_for_close(closed, node=node)
+    return worker.result()
+
+
+def raise_for_close(closed: Closed, *, node: str) -> None:
+    """Raise unless the script ran and succeeded."""
     if closed.reason in {TunnelReason.LOST, TunnelReason.STOPPING}:
         raise Unavailable(describe_close(closed, node=node))
     if closed.reason:
@@ -120,4 +156,3 @@ async def exchange(
         failure = CopyFailed(f"the copy ended with exit code {closed.exit_code} on {node}")
         failure.exit_code = closed.exit_code
         raise failure
-    return worker.result()

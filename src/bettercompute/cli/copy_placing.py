@@ -16,10 +16,10 @@ import shutil
 import signal
 import stat
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, NamedTuple
 
 from bettercompute.cli.copy_exchange import SCRATCH_PREFIX, CopyFailed
 from bettercompute.cli.light_command import say_error
@@ -27,7 +27,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.limits import MIB
 from bettercompute.protocol.statuses import Reason, refuse
 
-__all__ = ["create_file", "place"]
+__all__ = ["Stamp", "apply_stamps", "create_file", "place"]
 
 _INHERITED_ATTRIBUTES: Final = ("system.posix_acl_default", "security.selinux")
 # Without a way to read extended attributes and access lists, as on macOS, only the file itself can keep them.
@@ -36,6 +36,15 @@ _SEES_ATTRIBUTES: Final = hasattr(os, "listxattr")
 
 class _PartlyWrittenError(OSError):
     """A file has lost its old content without getting all of the new."""
+
+
+class Stamp(NamedTuple):
+    """What `-p` keeps of an entry."""
+
+    name: str
+    """The path below the target."""
+    mode: int
+    modified_at_s: int
 
 
 def create_file(path: Path, mode: int) -> IO[bytes]:
@@ -74,6 +83,24 @@ def place(copy: Path, target: Path, *, modes: Mapping[Path, int]) -> None:
     if failures:
         rest = "the files named above failed, and all others were copied" if changed else "it has not changed"
         raise CopyFailed(f"the copy to {target} is incomplete: {rest}")
+
+
+def apply_stamps(target: Path, stamps: Sequence[Stamp]) -> None:
+    """Set modes and times, following no link. Raises `CopyFailed` after naming the entries that refused."""
+    failures = 0
+    # Contents come first, because their folder's mode may shut us out.
+    for path, stamp in sorted(((target / stamp.name, stamp) for stamp in stamps), reverse=True):
+        if os.path.realpath(path.parent) != str(path.parent):
+            continue
+        try:
+            if not path.is_symlink():
+                path.chmod(stamp.mode)
+            os.utime(path, (stamp.modified_at_s, stamp.modified_at_s), follow_symlinks=False)
+        except (OSError, OverflowError) as error:
+            failures += 1
+            say_error(f"{path} was copied without its mode and time: {getattr(error, 'strerror', error)}")
+    if failures:
+        raise CopyFailed(f"the copy to {target} is incomplete: only a file's owner can set its mode and time")
 
 
 def _checked_moves(source: Path, final: Path) -> Iterator[tuple[Path, Path]]:

@@ -1,63 +1,241 @@
 """Copy files to a node.
 
-They travel as one tar archive, whose last member is the SHA-256 of their contents. `copy_upload_script` receives it.
+Large files go first, each by itself and only as far as the node lacks it. All else follows in one tar archive, whose
+last member is the SHA-256 of its files. `copy_upload_script` receives both.
 """
 
 from __future__ import annotations
 
-import asyncio
+import errno
 import hashlib
 import io
 import os
+import stat
 import tarfile
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import IO, Final, cast
 
 from bettercompute.cli import copy_upload_script
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress, copied_name, exchange, script_request
-from bettercompute.cli.light_command import say
-from bettercompute.cli.tunnel_streams import LocalStreams
+from bettercompute.cli.copy_dialogue import Dialogue, converse, escaped
+from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress, copied_name, script_request
+from bettercompute.cli.copy_resuming import LARGE_BYTES, begins_alike, key_of
+from bettercompute.cli.light_command import STANDARD_ERROR, say
+from bettercompute.cli.tunnel_streams import write_all
 from bettercompute.errors import BetterComputeError, Refused
+from bettercompute.protocol.limits import KIB, MIB
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.protocol.tunnel_requests import ExecRequest
 from bettercompute.session.tunnels import DATA_BYTES_MAX
+
+__all__ = ["SCRIPT", "Delivery", "Upload", "plan_upload", "upload"]
 
 SCRIPT: Final = copy_upload_script.SCRIPT
 
+# The node notices a full disk at the end of an extent.
+_EXTENT_BYTES_MAX: Final = 64 * MIB
+# Each extent costs the node three processes, so smaller holes are sent as zeros.
+_HOLE_BYTES_MIN: Final = 64 * KIB
+# One round trip asks about this many files. Their answers fit into a pipe, so the node never waits for us to read.
+_ASKED_AT_ONCE: Final = 256
+
+
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    path: Path
+    name: str
+    """The path below the target folder."""
+    mode: int
+    size: int
+    """0 for all but regular files."""
+    modified_at_s: int
+
+    @property
+    def is_large(self) -> bool:
+        return self.size >= LARGE_BYTES
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Upload:
+    """What is copied, and how. It is the same for every node."""
+
+    title: str
+    entries: Sequence[_Entry]
+    """A folder comes before its contents."""
+    request: ExecRequest
+    preserve: bool
+
+    @property
+    def size(self) -> int:
+        """The bytes of all files."""
+        return sum(entry.size for entry in self.entries)
+
+
+class Delivery:
+    """An upload to one node."""
+
+    def __init__(self, plan: Upload, progress: CopyProgress) -> None:
+        self._plan, self._progress = plan, progress
+        self.sent_bytes = self.found_bytes = 0
+        """The bytes of files that were sent, and that the node already had."""
+        self.done_bytes = 0
+        """Those, and the holes that were passed."""
+        self.is_sent = False
+
+    def run(self, api: ApiClient, node: str, on_errors: Callable[[bytes], None]) -> None:
+        """Copy. Raises as `converse` does."""
+        try:
+            converse(api, node, self._plan.request, self._send, on_errors)
+        except CopyFailed as error:
+            if error.exit_code is None:
+                raise
+            raise CopyFailed(_describe_failure(error.exit_code, node=node)) from None
+
+    def _send(self, dialogue: Dialogue) -> None:
+        large = [entry for entry in self._plan.entries if entry.is_large]
+        parts: list[_Entry] = []
+        for first in range(0, len(large), _ASKED_AT_ONCE):
+            batch = large[first : first + _ASKED_AT_ONCE]
+            for entry in batch:
+                dialogue.request("sizes", 0, _subject(entry))
+            answers = [dialogue.answer(r"(\d+) (\d+)") for _ in batch]
+            for entry, (target_bytes, part_bytes) in zip(batch, answers, strict=True):
+                alike = partial(begins_alike, dialogue, subject=_subject(entry), local=entry.path)
+                # A part shows that an earlier attempt has already found the target to differ.
+                if not int(part_bytes) and int(target_bytes) == entry.size and alike("target", length=entry.size):
+                    self._found(entry.size)
+                    continue
+                resumes = 0 < int(part_bytes) <= entry.size and alike("part", length=int(part_bytes))
+                self._send_part(dialogue, entry, start=int(part_bytes) if resumes else 0)
+                parts.append(entry)
+        dialogue.request("archive")
+        self._send_archive(dialogue, parts)
+        dialogue.flush(last=True)
+        self.is_sent = True
+
+    def _send_part(self, dialogue: Dialogue, entry: _Entry, *, start: int) -> None:
+        self._found(start)
+        dialogue.request("write", start, _subject(entry))
+        digest, position = hashlib.sha256(), start
+        with entry.path.open("rb", buffering=0) as file:
+            for offset, length in _extents(file.fileno(), start, entry.size):
+                self._skipped(offset - position)
+                position = offset + length
+                line = b"%d %d\n" % (offset, length)
+                digest.update(line)
+                dialogue.write(line)
+                while offset < position:
+                    piece = os.pread(file.fileno(), min(position - offset, 4 * DATA_BYTES_MAX), offset)
+                    if not piece:
+                        raise _shrunk(entry)
+                    digest.update(piece)
+                    dialogue.write(piece)
+                    self._sent(len(piece))
+                    offset += len(piece)  # noqa: PLW2901 - the next extent has its own
+            if os.fstat(file.fileno()).st_size < entry.size:
+                raise _shrunk(entry)
+        dialogue.request(digest.hexdigest())
+
+    def _send_archive(self, dialogue: Dialogue, parts: Sequence[_Entry]) -> None:
+        """If anything fails, the last member, `sum`, is missing, so the node discards the copy."""
+        digest = hashlib.sha256()
+        archive = tarfile.TarFile(
+            mode="w",
+            fileobj=cast("IO[bytes]", dialogue),
+            format=tarfile.GNU_FORMAT,
+            encoding="utf-8",
+            errors="surrogateescape",
+            copybufsize=DATA_BYTES_MAX,
+        )
+        small = [entry for entry in self._plan.entries if not entry.is_large]
+        for entry in small:
+            # On the node, the files belong to the user who unpacks them. Each name of a file with hard links gets a
+            # file of its own: otherwise a later copy into one of them would change the other too.
+            member = tarfile.TarInfo(f"data/{entry.name}")
+            member.mode = entry.mode & 0o777
+            if stat.S_ISREG(entry.mode):
+                with entry.path.open("rb") as file:
+                    member.size = os.fstat(file.fileno()).st_size
+                    archive.addfile(member, _HashedFile(file, digest, self._sent))
+                continue
+            if stat.S_ISDIR(entry.mode):
+                member.type, member.mode = tarfile.DIRTYPE, member.mode | 0o700
+            else:
+                member.type, member.linkname = tarfile.SYMTYPE, os.readlink(entry.path)  # noqa: PTH115 - Path tidies it
+            archive.addfile(member)
+        _add_list(archive, "names", [f"data/{entry.name}" for entry in small if stat.S_ISREG(entry.mode)])
+        _add_list(archive, "large", [f"{entry.mode & 0o777:o} {key_of(entry.name)} {entry.name}" for entry in parts])
+        if self._plan.preserve:
+            _add_list(archive, "stamps", [_stamp(entry) for entry in reversed(self._plan.entries)])
+        _add_text(archive, "sum", digest.hexdigest().encode())
+        archive.close()
+
+    def _sent(self, count: int) -> None:
+        self.sent_bytes += count
+        self.done_bytes += count
+        self._progress.add(count)
+
+    def _found(self, count: int) -> None:
+        self.found_bytes += count
+        self._skipped(count)
+
+    def _skipped(self, count: int) -> None:
+        self.done_bytes += count
+        self._progress.skip(count)
+
+
+def plan_upload(
+    sources: Sequence[str], target: str, *, recursive: bool, preserve: bool, root: bool, user: str, why: str
+) -> Upload:
+    """Find all that is copied. Raises `Refused` for a source that is not a file, or a folder if `recursive`."""
+    tops = [top for source in sources for top in _tops(source, recursive=recursive)]
+    entries = [entry for path, name in tops for entry in _walk(path, name)]
+    several = len(sources) > 1 or not copied_name(sources[0])
+    key = key_of(*sorted(map(copied_name, sources))) if any(entry.is_large for entry in entries) else ""
+    request = script_request(SCRIPT, target, "several" if several else "", key, root=root, why=why, user=user)
+    title = sources[0] if len(sources) == 1 else f"{len(sources)} files"
+    return Upload(title=title, entries=entries, request=request, preserve=preserve)
+
 
 def upload(
-    api: ApiClient, node: str, sources: Sequence[str], target: str, *, recursive: bool, root: bool, why: str
+    api: ApiClient,
+    node: str,
+    sources: Sequence[str],
+    target: str,
+    *,
+    recursive: bool,
+    root: bool,
+    why: str,
+    preserve: bool = False,
+    user: str = "",
 ) -> None:
-    """Copy files, and folders if `recursive`.
+    """Copy files, and folders if `recursive`. Raises as `plan_upload` and `converse` do."""
+    plan = plan_upload(sources, target, recursive=recursive, preserve=preserve, root=root, user=user, why=why)
+    progress = CopyProgress(plan.title, plan.size)
+    delivery = Delivery(plan, progress)
 
-    Raises as `exchange` does, and `Refused` for a source that is not a file.
-    """
-    entries = [entry for source in sources for entry in _entries(source, recursive=recursive)]
-    total = sum(_size(path) for path, _ in entries)
-    progress = CopyProgress(sources[0] if len(sources) == 1 else f"{len(sources)} files", total)
-    several = len(sources) > 1 or not copied_name(sources[0])
-    request = script_request(SCRIPT, target, "several" if several else "", root=root, why=why)
-    read_fd, write_fd = os.pipe()
-    sink = os.fdopen(write_fd, "wb")
+    def show_errors(data: bytes) -> None:
+        progress.clear()
+        write_all(STANDARD_ERROR, data)
+
     try:
-        streams = LocalStreams(input=read_fd)
-        asyncio.run(exchange(api, node, request, streams, lambda: _pack(entries, sink, progress), end=read_fd))
-    except CopyFailed as error:
-        raise CopyFailed(_describe_failure(error.exit_code, node=node)) from None
-    except BetterComputeError:
-        if sink.closed:
+        delivery.run(api, node, show_errors)
+    except (BetterComputeError, OSError) as error:
+        progress.clear()
+        if isinstance(error, CopyFailed | OSError):
+            raise
+        if delivery.is_sent:
             say(f"all was sent, so {node} may still complete the copy: copy again to be sure")
+        elif delivery.sent_bytes and any(entry.is_large for entry in plan.entries):
+            say(f"{node} keeps what has arrived of large files: the same command sends the rest")
         raise
-    finally:
-        # Close only after the tunnel has ended, or the node would report a truncated archive besides the real error.
-        with suppress(BrokenPipeError):
-            sink.close()
     progress.end()
 
 
-def _describe_failure(exit_code: int | None, *, node: str) -> str:
+def _describe_failure(exit_code: int, *, node: str) -> str:
     if exit_code == copy_upload_script.EXIT_UNCHANGED:
         return f"nothing was copied to {node}"
     if exit_code == copy_upload_script.EXIT_SOME_FAILED:
@@ -65,8 +243,8 @@ def _describe_failure(exit_code: int | None, *, node: str) -> str:
     return f"the copy was stopped on {node} with exit code {exit_code}, and some files may have changed: copy again"
 
 
-def _entries(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
-    """Return the entries to copy for an argument, with their target names."""
+def _tops(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
+    """Return what an argument stands for, with the target names. A link is followed only if it is the argument."""
     path = Path(source)
     if path.is_dir():
         if not recursive:
@@ -77,7 +255,7 @@ def _entries(source: str, *, recursive: bool) -> list[tuple[Path, str]]:
         raise refuse(Reason.BAD_REQUEST, f"there is no {source} here")
     elif not path.is_file():
         raise _not_a_regular_file(source)
-    return [(path, path.name)]
+    return [(path.resolve() if path.is_symlink() else path, path.name)]
 
 
 def _not_a_regular_file(source: str) -> Refused:
@@ -87,53 +265,59 @@ def _not_a_regular_file(source: str) -> Refused:
     )
 
 
-def _size(path: Path) -> int:
-    if path.is_dir():
-        return sum(file.lstat().st_size for file in path.rglob("*") if file.is_file() and not file.is_symlink())
-    return path.stat().st_size
+def _shrunk(entry: _Entry) -> OSError:
+    return OSError(errno.EIO, "it shrank while it was read: copy it again", str(entry.path))
 
 
-def _pack(entries: Sequence[tuple[Path, str]], sink: IO[bytes], progress: CopyProgress) -> None:
-    """Write the archive. If anything fails, the last member, `sum`, is missing, so the node discards the copy."""
-    names: list[bytes] = []
-    digest = hashlib.sha256()
-    archive = tarfile.TarFile(
-        mode="w",
-        fileobj=cast("IO[bytes]", _CountedSink(sink)),
-        format=tarfile.GNU_FORMAT,
-        encoding="utf-8",
-        errors="surrogateescape",
-        copybufsize=DATA_BYTES_MAX,
-    )
+def _walk(path: Path, name: str) -> Iterator[_Entry]:
+    status = path.lstat()
+    is_file = stat.S_ISREG(status.st_mode)
+    if not (is_file or stat.S_ISDIR(status.st_mode) or stat.S_ISLNK(status.st_mode)):
+        say(f"{path} is neither a file, a directory nor a link: it was left out")
+        return
+    if is_file and not os.access(path, os.R_OK):
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
+    yield _Entry(path, name, status.st_mode, status.st_size if is_file else 0, status[stat.ST_MTIME])
+    if stat.S_ISDIR(status.st_mode):
+        for child in sorted(path.iterdir()):
+            yield from _walk(child, f"{name}/{child.name}")
 
-    def add(path: Path, name: str, *, follow: bool) -> None:
-        if not (path.is_symlink() or path.is_file() or path.is_dir()):
-            say(f"{path} is neither a file, a directory nor a link: it was left out")
-            return
-        member = archive.gettarinfo(str(path.resolve() if follow else path), arcname=name)
-        if member.islnk():
-            # Each name gets a file of its own. Otherwise a later copy into one of them would change the other too.
-            member.type, member.linkname, member.size = tarfile.REGTYPE, "", path.stat().st_size
-        # On the node, the files belong to the user who unpacks them.
-        member.uid = member.gid = 0
-        member.uname = member.gname = "root"
-        member.mode = member.mode & 0o777 | (0o700 if member.isdir() else 0)
-        if member.isfile():
-            names.append(os.fsencode(name))
-            with path.open("rb") as file:
-                archive.addfile(member, _HashedFile(file, digest, progress))
-            return
-        archive.addfile(member)
-        if member.isdir():
-            for child in sorted(path.iterdir()):
-                add(child, f"{name}/{child.name}", follow=False)
 
-    for path, name in entries:
-        add(path, f"data/{name}", follow=True)
-    _add_text(archive, "names", b"".join(name + b"\0" for name in names))
-    _add_text(archive, "sum", digest.hexdigest().encode())
-    archive.close()
-    sink.close()
+def _subject(entry: _Entry) -> str:
+    return f"{key_of(entry.name)} {escaped(entry.name)}"
+
+
+def _stamp(entry: _Entry) -> str:
+    mode = "link" if stat.S_ISLNK(entry.mode) else f"{entry.mode & 0o777:o}"
+    return f"{mode} {entry.modified_at_s} {entry.name}"
+
+
+def _extents(descriptor: int, start: int, size: int) -> Iterator[tuple[int, int]]:
+    """Yield the offset and length of each stretch of data from `start` on, and last `size` with the length 0."""
+
+    def next_data(offset: int) -> int:
+        try:
+            return min(os.lseek(descriptor, offset, os.SEEK_DATA), size)
+        except OSError as error:  # ENXIO: only a hole follows. Otherwise the file system cannot tell.
+            return size if error.errno == errno.ENXIO else offset
+
+    def next_hole(offset: int) -> int:
+        try:
+            return max(os.lseek(descriptor, offset, os.SEEK_HOLE), offset + 1)
+        except OSError:
+            return size
+
+    while (start := next_data(start)) < size:
+        limit, end = min(start + _EXTENT_BYTES_MAX, size), next_hole(start)
+        while end < limit and (following := next_data(end)) < min(end + _HOLE_BYTES_MIN, size):
+            end = next_hole(following)
+        yield start, min(end, limit) - start
+        start = min(end, limit)
+    yield size, 0
+
+
+def _add_list(archive: tarfile.TarFile, name: str, records: Sequence[str]) -> None:
+    _add_text(archive, name, b"".join(os.fsencode(record) + b"\0" for record in records))
 
 
 def _add_text(archive: tarfile.TarFile, name: str, content: bytes) -> None:
@@ -142,28 +326,14 @@ def _add_text(archive: tarfile.TarFile, name: str, content: bytes) -> None:
     archive.addfile(member, io.BytesIO(content))
 
 
-class _CountedSink:
-    """Adds `tell` to a pipe, because `tarfile` needs it for writing."""
-
-    def __init__(self, sink: IO[bytes]) -> None:
-        self._sink, self._written = sink, 0
-
-    def write(self, data: bytes) -> int:
-        self._written += len(data)
-        return self._sink.write(data)
-
-    def tell(self) -> int:
-        return self._written
-
-
 class _HashedFile(io.RawIOBase):
     """A file whose bytes are hashed and counted as they are read."""
 
-    def __init__(self, file: IO[bytes], digest: hashlib._Hash, progress: CopyProgress) -> None:
-        self._file, self._digest, self._progress = file, digest, progress
+    def __init__(self, file: IO[bytes], digest: hashlib._Hash, count: Callable[[int], None]) -> None:
+        self._file, self._digest, self._count = file, digest, count
 
     def read(self, size: int = -1) -> bytes:
         data = self._file.read(size)
         self._digest.update(data)
-        self._progress.add(len(data))
+        self._count(len(data))
         return data

@@ -1,6 +1,6 @@
 """The shell script that receives a copy on the node.
 
-It unpacks into a scratch folder, verifies the checksum, checks every target, and only then changes anything. The result
+It fills a scratch folder, verifies the checksums, checks every target, and only then changes anything. The result
 is what scp leaves, which creates each file in its folder and writes into files that exist. A rename gives the same
 result atomically, so it is used wherever the tools can show that nothing would differ. BusyBox cannot see access lists
 or extended attributes, so there files are always written as scp writes them.
@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import shlex
 from typing import Final
+
+from bettercompute.cli.copy_resuming import DIGEST_FUNCTION, KEPT_MINUTES, PARTIAL_PREFIX
 
 __all__ = ["EXIT_SOME_FAILED", "EXIT_UNCHANGED", "SCRIPT"]
 
@@ -22,7 +24,33 @@ fail() { printf "error: %s\n" "$*" >&2; exit 1; }
 [ "$(id -u)" = 0 ] && cure= || cure=": try --root"
 """
 
-# $1 is the scratch folder, $2 the folder that holds it, and $3 the new name of a single source.
+# Set $old to the target of $1, a path below the sources. $name replaces the name of a single source.
+_TARGET_OF: Final = r"""
+target_of() { case $name:$1 in :*) old=$folder$1 ;; */*) old=$folder$name/${1#*/} ;; *) old=$folder$name ;; esac; }
+"""
+
+# The arguments of these two are records of the form "MODE WORD PATH".
+_EACH_RECORD: Final = r"""
+for record; do
+  mode=${record%% *} record=${record#* }
+  apply "${record%% *}" "${record#* }" || code=1
+done
+exit ${code:-0}
+"""
+_ADOPT: Final = r"""
+apply() { chmod -- "$mode" "parts/$1" && mv -f -- "parts/$1" "data/$2"; }
+"""
+_STAMP: Final = r"""
+folder=$1 name=$2
+shift 2
+apply() {
+  target_of "$2"
+  if [ "$mode" = link ]; then touch -h -d "@$1" -- "$old"; return; fi
+  chmod -- "$mode" "$old" && touch -c -d "@$1" -- "$old"
+}
+"""
+
+# $1 is the scratch folder, $2 the folder that holds it, $3 the new name of a single source, and $4 `_STAMP`.
 _PLACE: Final = r"""
 scratch=$1 folder=$2 name=$3 near= changed= failed= known=
 trap "rm -rf -- \"\$scratch\"" EXIT
@@ -129,13 +157,17 @@ place() {
 
 each check "$scratch/data" "$folder" "$name"
 each place "$scratch/data" "$folder" "$name"
+# After a failure, a file with its old content would get the new time.
+if [ -z "$failed" ] && [ -f "$scratch/stamps" ]; then
+  xargs -0 -r sh -c "$4" "$0" "$folder" "$name" < "$scratch/stamps" || exit 3
+fi
 [ -n "$failed" ] || exit 0
 [ -n "$changed" ] && exit 3 || exit 1
 """
 
-# $1 is the target; $2 is not empty if it must be a directory.
+# $1 is the target; $2 is not empty if it must be a directory. $3 stands for the sources if some are large.
 _RECEIVE: Final = r"""
-target=$1 several=$2
+target=$1 several=$2 key=$3
 case $target in '') target=. ;; -*) target=./$target ;; esac
 if [ -d "$target" ]; then
   folder=${target%/}/ name=
@@ -148,25 +180,80 @@ else
   esac
   [ -d "$folder" ] || fail "there is no directory $folder on the node"
 fi
-scratch=$(mktemp -d "${folder}.better-compute.XXXXXX" 2>&1) || {
+
+# Make or find the scratch folder of these sources, and lock it. NFS locks a folder only for one host.
+claim() {
+  [ -n "$key" ] && command -v flock >/dev/null || return
+  scratch=$folder$prefix$(echo "$key $(uname -n) $(id -u) $name" | sha256sum | cut -c 1-16)
+  for attempt in 1 2 3; do
+    mkdir -m 700 -- "$scratch" 2>/dev/null
+    is_ours "$scratch" && command exec 9< "$scratch" || return
+    flock -n 9 || { echo "waiting for another copy of the same files into $folder" >&2; flock 9; } ||
+      { rmdir -- "$scratch"; return 1; }
+    # The copy that held the lock may have removed the folder.
+    [ "$scratch" -ef /proc/self/fd/9 ] && touch -- "$scratch" && return
+  done
+  return 1
+}
+is_ours() { [ -d "$1" ] && [ ! -L "$1" ] && [ -O "$1" ]; }
+claim || scratch=$(mktemp -d "$folder${prefix}XXXXXX" 2>&1) || {
   case $folder in /*) ;; *) folder=${PWD%/}/${folder#./} ;; esac
   fail "user $(id -un) cannot write into $folder (${scratch##*: })$cure"
 }
-trap 'rm -rf -- "$scratch"' EXIT
+keep_only_parts() { for entry in data names large stamps sum; do rm -rf -- "$scratch/$entry"; done; }
+trap 'keep_only_parts; rmdir -- "$scratch/parts" "$scratch" 2>/dev/null' EXIT
 # PIPE: once bcd is gone, the first message would end this shell before it has cleaned up.
 trap 'exit 1' HUP INT TERM PIPE
+keep_only_parts
+mkdir -p -- "$scratch/parts" "$scratch/data" || fail "the copy could not be stored; nothing has changed in $folder"
+for other in "$folder$prefix"*; do
+  is_ours "$other" && [ -z "$(find "$other" -mmin "-$kept_minutes" 2>&1 | head -n 1)" ] && rm -rf -- "$other"
+done
+
+incomplete() { fail "the copy is incomplete; nothing has changed in $folder"; }
+size_of() { [ -f "$1" ] && [ -r "$1" ] && stat -L -c %s -- "$1" || echo 0; }
+# Append to $part the data after each line "OFFSET LENGTH", and print both for the checksum. The gaps become holes.
+extents() {
+  while read -r offset length && truncate -s "$offset" -- "$part" && echo "$offset $length" && [ "$length" != 0 ]; do
+    # Unlike head, dd reads no more than it is asked for.
+    { dd bs=65536 count=$((length / 65536)) iflag=fullblock
+      [ $((length % 65536)) = 0 ] || dd bs=$((length % 65536)) count=1 iflag=fullblock
+    } 2>/dev/null | tee -a -- "$part" || return
+  done
+}
+while read -r verb number part path || incomplete; [ "$verb" != archive ]; do
+  part=$scratch/parts/${part##*/} path=$(printf '%b/' "$path")
+  target_of "${path%/}"
+  case $verb in
+    sizes) echo "$(size_of "$old") $(size_of "$part")" ;;
+    target) head -c "$number" -- "$old" | digest ;;
+    part) head -c "$number" -- "$part" | digest ;;
+    write)
+      sum=$({ true >> "$part" && truncate -s "$number" -- "$part" && extents; } | digest)
+      read -r expected || incomplete
+      [ "${sum%% *}" = "$expected" ] || {
+        # Parts must not keep a disk full.
+        rm -rf -- "$scratch/parts"
+        fail "$old could not be stored, or failed its checksum; nothing has changed in $folder"
+      } ;;
+  esac
+done
 
 # Files get their source's mode here, where nobody else can reach them. The umask applies when they are placed.
 tar -xpmof - -C "$scratch" || fail "the copy could not be stored; nothing has changed in $folder"
-[ -f "$scratch/sum" ] || fail "the copy is incomplete; nothing has changed in $folder"
+[ -f "$scratch/sum" ] || incomplete
 sum=$(cd "$scratch" && xargs -0 -r cat -- < names | sha256sum)
 [ "${sum%% *}" = "$(cat "$scratch/sum")" ] || fail "the copy failed its checksum on the node and was removed"
 
 # The rest runs to its end even if the tunnel is lost, after which bcd kills this session.
 trap '' HUP INT TERM PIPE
+(cd "$scratch" && xargs -0 -r sh -c "$adopt" "$0" < large) || incomplete
+trap - EXIT
 """
 
-SCRIPT: Final = f"""{_SHARED}{_RECEIVE}\
-$(command -v setsid) sh -c {shlex.quote(_SHARED + _PLACE)} "$0" "$scratch" "$folder" "$name"
+SCRIPT: Final = f"""\
+prefix={PARTIAL_PREFIX} kept_minutes={KEPT_MINUTES} adopt={shlex.quote(_ADOPT + _EACH_RECORD)}
+stamp={shlex.quote(_TARGET_OF + _STAMP + _EACH_RECORD)}{_SHARED}{DIGEST_FUNCTION}{_TARGET_OF}{_RECEIVE}\
+$(command -v setsid) sh -c {shlex.quote(_SHARED + _PLACE)} "$0" "$scratch" "$folder" "$name" "$stamp"
 exit $?
 """

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import io
 import os
-import signal
 import subprocess
 import tempfile
 import time
@@ -90,6 +90,24 @@ def make_tree(folder: Path) -> None:
     (folder / "d" / "link").symlink_to("/etc/hostname")
 
 
+class Recording(io.BytesIO):
+    """Takes the place of a script that is never asked, as in an upload without large files."""
+
+    def request(self, *words):
+        self.write(f"{' '.join(words)}\n".encode())
+
+    def flush(self, *, last=False):
+        pass
+
+
+def archive_of(source):
+    """Return the input of the node's script."""
+    plan = copy_upload.plan_upload([str(source)], "", recursive=True, preserve=False, root=False, user="", why="")
+    recording = Recording()
+    copy_upload.Delivery(plan, CopyProgress(""))._send(recording)
+    return recording.getvalue()
+
+
 def test_a_file_there_and_back(api: TunnelApi, here: Path, there: Path) -> None:
     content = os.urandom(1 << 20) * 30
     (here / "big.img").write_bytes(content)
@@ -162,27 +180,6 @@ def test_a_file_without_a_size(api: TunnelApi, here: Path) -> None:
     assert (here / "version").read_bytes() == Path("/proc/version").read_bytes()
 
 
-@pytest.mark.parametrize("signalled", [False, True])
-@pytest.mark.parametrize("to_node", [False, True])
-def test_a_cut_copy_leaves_nothing(api: TunnelApi, here: Path, there: Path, signalled: bool, to_node: bool) -> None:
-    with (here / "large").open("wb") as file:
-        file.truncate(1 << 30)
-    (there / "large").write_text("old")
-    arguments = ("large", f"web-7:{there}") if to_node else (f"web-7:{here}/large", str(there))
-    with subprocess.Popen([*PROGRAM, "cp", *arguments], cwd=here, env=api.environment) as process:
-        try:
-            until(lambda: any(any(scratch.iterdir()) for scratch in there.glob(".better-compute.*")))
-            if signalled:
-                process.send_signal(signal.SIGTERM)
-            else:
-                api.cut_all()
-            assert process.wait(BOUND_S) == (-signal.SIGTERM if signalled else 3)
-        finally:
-            process.kill()
-    until(lambda: [path.name for path in there.iterdir()] == ["large"])
-    assert (there / "large").read_text() == "old"
-
-
 def until(found) -> None:
     deadline = time.monotonic() + BOUND_S
     while not found():
@@ -203,6 +200,14 @@ def until(found) -> None:
         (("web-7:/etc/hosts", "web-8:/etc/hosts", "."), 2, "several sources are named hosts"),
         (("web-7:/etc/hostname", "/none/a"), 2, "error: there is no directory /none here\n"),
         (("web-7:/etc/hostname", "none/"), 2, "error: there is no directory none/ here\n"),
+        (("a",), 2, "TARGET is missing"),
+        (("a", "--all"), 2, "the path on the nodes is missing"),
+        (("a", "--selector", ":/srv/"), 2, "--selector is empty"),
+        (("a", "--all", "--selector", "a=b:/srv/"), 2, "one of the three"),
+        (("web-7:a", "--all", ":/srv/"), 2, "on one side only"),
+        (("a", "web-[9-1]:"), 2, "is not a range of nodes"),
+        (("a", ",:"), 2, "no node is named"),
+        (("a", "web-[1-9]:", "--max-concurrency", "0"), 2, "write a number from 1 to 50"),
         (("a", "web-8:"), 2, "error: there is no node web-8\n"),
     ],
 )
@@ -218,6 +223,13 @@ def test_a_user_before_the_node_is_refused(api, here):
     assert "cp takes no user, as in admin@web-7" in copy(api, here, "a", "admin@web-7:").stderr
 
 
+def test_both_directions_name_the_user(api, here, there):
+    (here / "a").write_text("a")
+    assert copy(api, here, "--user", "postgres", "a", f"web-7:{there}").stderr == ""
+    assert copy(api, here, "--user", "postgres", f"web-7:{there}/a", "b").stderr == ""
+    assert [request.user for request in api.requests[-2:]] == ["postgres"] * 2
+
+
 def test_a_copy_whose_daemon_is_killed_leaves_nothing(there):
     pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(["sh", "-c", copy_upload.SCRIPT, "cp", there, ""], **pipes) as script:
@@ -230,7 +242,6 @@ def test_a_copy_whose_daemon_is_killed_leaves_nothing(there):
 @pytest.mark.parametrize(("mode", "content", "says"), [(0o666, "new", ""), (0o644, "old", "may not write")])
 def test_the_file_of_another_user_stays_theirs(here, mode, content, says):
     (here / "file").write_text("new")
-    copy_upload._pack([(here / "file", "file")], (here / "archive").open("wb"), CopyProgress("file"))
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # not below tmp_path, which only root may enter
         os.chown(folder, 65534, 65534)
         target = Path(folder, "file")
@@ -238,7 +249,7 @@ def test_the_file_of_another_user_stays_theirs(here, mode, content, says):
         target.chmod(mode)
         ended = subprocess.run(
             ["/bin/sh", "-c", copy_upload.SCRIPT, "cp", target, ""],
-            input=(here / "archive").read_bytes(),
+            input=archive_of(here / "file"),
             capture_output=True,
             cwd=folder,
             user=65534,

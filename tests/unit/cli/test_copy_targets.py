@@ -16,7 +16,7 @@ from bettercompute.cli import copy_download, copy_upload
 from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress
 from bettercompute.cli.copy_placing import place
 from bettercompute.errors import Refused
-from tests.unit.cli.test_copy import api, copy, here, served, there, tree, until  # noqa: F401 - fixtures
+from tests.unit.cli.test_copy import api, archive_of, copy, here, served, there, tree, until  # noqa: F401 - fixtures
 
 NOBODY = 65534
 ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"
@@ -89,12 +89,6 @@ def write_plainly(source, target):
         file.write(source.read_bytes())
 
 
-def archive_of(source):
-    with tempfile.NamedTemporaryFile() as file:
-        copy_upload._pack([(source, source.name)], Path(file.name).open("wb"), CopyProgress(""))  # noqa: SIM115
-        return file.read()
-
-
 def upload(source, folder, **options):
     command = ["/bin/sh", "-c", copy_upload.SCRIPT, "cp", folder, ""]
     ended = subprocess.run(command, input=archive_of(source), capture_output=True, cwd="/", check=False, **options)
@@ -102,14 +96,15 @@ def upload(source, folder, **options):
 
 
 def download(source, folder):
-    modes = {}
     with copy_download.scratch_folder(folder) as scratch, tempfile.TemporaryFile() as stream:
         with tarfile.open(fileobj=stream, mode="w") as archive:
             archive.add(source, ".")
         stream.seek(0)
-        copy_download._unpack_directory(stream, scratch / "data", modes)
+        receiver = copy_download._Receiver("", scratch=scratch, target=folder, progress=CopyProgress(""))
+        for path, destination in receiver._unpack(stream).items():
+            path.symlink_to(destination)
         try:
-            place(scratch / "data", folder / source.name, modes=modes)
+            place(scratch / "data", folder / source.name, modes=receiver.modes)
         except (Refused, CopyFailed) as error:
             return 1, error.message
     return 0, ""

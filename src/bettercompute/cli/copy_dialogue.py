@@ -1,0 +1,186 @@
+"""Talk with a script of `cp` on a node, from blocking code.
+
+Requests and answers are lines of words, and data follows some of them. The blocking code runs in a thread, so that the
+tunnel stays alive while it hashes a large file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeVar
+
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.copy_exchange import CopyFailed, raise_for_close
+from bettercompute.cli.tunnel_client import ClientTunnel, open_tunnel
+from bettercompute.cli.tunnel_streams import BlockingThread
+from bettercompute.protocol.limits import KIB
+from bettercompute.protocol.tunnel_frames import Closed, Data
+from bettercompute.protocol.tunnel_requests import ExecRequest
+from bettercompute.session.tunnels import DATA_BYTES_MAX
+
+__all__ = ["Dialogue", "Messages", "converse", "escaped"]
+
+T = TypeVar("T")
+
+_LINE_BYTES_MAX: Final = 200
+_MESSAGES_BYTES_MAX: Final = 64 * KIB
+# Each step between the thread and the loop costs a wake-up, so it carries several frames.
+_BUFFERED_FRAMES: Final = 8
+
+
+class _ScriptEndedError(Exception):
+    """The tunnel has ended. Its closing frame says why."""
+
+
+class Messages:
+    """The last part of what a script has written to standard error."""
+
+    def __init__(self) -> None:
+        self._tail = b""
+
+    def add(self, data: bytes) -> None:
+        """Keep more output."""
+        self._tail = (self._tail + data)[-_MESSAGES_BYTES_MAX:]
+
+    def lines(self) -> list[str]:
+        """Return the lines, which may have control characters."""
+        return self._tail.decode(errors="replace").splitlines()
+
+
+class Dialogue:
+    """The standard input and output of a script. `tarfile` can write to it."""
+
+    def __init__(self, tunnel: ClientTunnel) -> None:
+        self._tunnel, self._loop = tunnel, asyncio.get_running_loop()
+        self._unsent, self._unread = bytearray(), b""
+        self._written = 0
+        self._arrived: list[bytes] = []
+        self._news, self._room = asyncio.Event(), asyncio.Event()
+        self._has_ended = False
+
+    def write(self, data: bytes) -> int:
+        """Send bytes, at the latest before the next read."""
+        self._written += len(data)
+        self._unsent += data
+        if len(self._unsent) >= _BUFFERED_FRAMES * DATA_BYTES_MAX:
+            self.flush()
+        return len(data)
+
+    def tell(self) -> int:
+        """Return the number of bytes written."""
+        return self._written
+
+    def request(self, *words: object) -> None:
+        """Send a line."""
+        self.write(" ".join(map(str, words)).encode() + b"\n")
+
+    def flush(self, *, last: bool = False) -> None:
+        """Send all that was written. After the `last` bytes, the script reads the end of its input."""
+        if self._unsent or last:
+            data, self._unsent = bytes(self._unsent), bytearray()
+            self._wait(self._send(data, last=last))
+
+    def read(self) -> bytes:
+        """Return the next bytes of the output, at least one."""
+        data, self._unread = self._unread, b""
+        self.flush()
+        return data or self._wait(self._receive())
+
+    def unread(self, data: bytes) -> None:
+        """Put back the end of what `read` returned."""
+        self._unread = data
+
+    def answer(self, pattern: str) -> tuple[str, ...]:
+        """Read a line that matches `pattern`, and return its groups."""
+        data = self.read()
+        while b"\n" not in data and len(data) <= _LINE_BYTES_MAX:
+            data += self.read()
+        line, _, self._unread = data.partition(b"\n")
+        match = re.fullmatch(pattern, line[:_LINE_BYTES_MAX].decode(errors="replace"), re.ASCII)
+        if match is None:
+            raise CopyFailed(f"the node answered {line[:40]!r}: `cp` needs GNU coreutils or BusyBox there")
+        return match.groups()
+
+    async def relay(self, on_errors: Callable[[bytes], None]) -> Closed:
+        """Receive until the tunnel is closed, and return its closing frame."""
+        try:
+            while not isinstance(frame := await self._tunnel.receive(), Closed):
+                if isinstance(frame, Data) and frame.channel:
+                    on_errors(bytes(frame.data))
+                elif isinstance(frame, Data) and frame.data:
+                    self._arrived.append(bytes(frame.data))
+                    self._news.set()
+                    if len(self._arrived) >= _BUFFERED_FRAMES:
+                        self._room.clear()
+                        await self._room.wait()
+            return frame
+        finally:
+            self._has_ended = True
+            self._news.set()
+
+    def _wait(self, step: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(step, self._loop).result()
+
+    async def _send(self, data: bytes, *, last: bool) -> None:
+        for start in range(0, len(data), DATA_BYTES_MAX):
+            if self._has_ended:
+                raise _ScriptEndedError
+            await self._tunnel.send(data[start : start + DATA_BYTES_MAX])
+        if last:
+            self._tunnel.end_input()
+
+    async def _receive(self) -> bytes:
+        while not self._arrived:
+            if self._has_ended:
+                raise _ScriptEndedError
+            self._news.clear()
+            await self._news.wait()
+        arrived, self._arrived = self._arrived, []
+        self._room.set()
+        return b"".join(arrived)
+
+
+def escaped(name: str) -> str:
+    """Return a file's name as one word, which `printf %b` turns back into the name."""
+    return re.sub(rb"[^\w./-]", lambda match: b"\\0%03o" % ord(match[0]), os.fsencode(name)).decode()
+
+
+def converse(
+    api: ApiClient, node: str, request: ExecRequest, work: Callable[[Dialogue], T], on_errors: Callable[[bytes], None]
+) -> T:
+    """Run a script on the node and `work` here, and return the result of `work`.
+
+    Raises:
+        CopyFailed: the script exited with a non-zero code, or before `work` was done.
+        Refused, Unavailable: the tunnel was refused or lost.
+        OSError: `work` failed, which ends the script.
+    """
+
+    async def run() -> T:
+        tunnel = await open_tunnel(api, node, request)
+        if isinstance(tunnel, Closed):
+            raise_for_close(tunnel, node=node)
+            raise _ScriptEndedError
+        dialogue, thread = Dialogue(tunnel), BlockingThread()
+        relay = asyncio.create_task(dialogue.relay(on_errors))
+        worker = asyncio.create_task(thread.call(lambda: work(dialogue)))
+        try:
+            await asyncio.wait({relay, worker}, return_when=asyncio.FIRST_COMPLETED)
+            if not relay.done():
+                worker.result()
+            closed = await relay
+        finally:
+            relay.cancel()
+            tunnel.close()
+            thread.close()
+            await asyncio.gather(relay, worker, return_exceptions=True)
+        raise_for_close(closed, node=node)
+        return worker.result()
+
+    try:
+        return asyncio.run(run())
+    except _ScriptEndedError:
+        raise CopyFailed(f"the copy ended early on {node}: copy again") from None

@@ -1,0 +1,117 @@
+"""Upload the same files to many nodes, a few at a time, and say how each has ended."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from dataclasses import dataclass
+from typing import Final
+
+import typer
+
+from bettercompute.cli import confirmation, output
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.copy_dialogue import Messages
+from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress
+from bettercompute.cli.copy_upload import Delivery, Upload
+from bettercompute.cli.exit_codes import EXIT_FAILED, EXIT_UNAVAILABLE
+from bettercompute.cli.hardware import describe_bytes
+from bettercompute.cli.light_command import say
+from bettercompute.cli.node_names import fold
+from bettercompute.cli.selector_hints import likely_label
+from bettercompute.errors import BetterComputeError, Bug
+from bettercompute.protocol.statuses import Reason, refuse
+
+__all__ = ["is_confirmed", "select_nodes", "upload_to_all"]
+
+_UNASKED_NODES_MAX: Final = 100
+_LINES_PER_FAILURE_MAX: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class _Outcome:
+    """How a copy ended. It lacks the node's name, so that equal outcomes share a line."""
+
+    has_failed: bool
+    has_answered: bool
+    lines: tuple[str, ...]
+
+
+def select_nodes(api: ApiClient, selector: str | None) -> list[str]:
+    """Return the nodes that match, or all for None. As for a run, revoked nodes do not count."""
+    nodes = [node["node_id"] for node in api.pages("/v1/nodes", selector=selector) if not node["revoked"]]
+    if nodes:
+        return nodes
+    if selector is None:
+        raise refuse(Reason.BAD_REQUEST, "the fleet has no nodes")
+    likely = likely_label(api, selector)
+    raise refuse(Reason.BAD_REQUEST, f"no node matches {selector}" + (f"; {likely}" if likely else ""))
+
+
+def is_confirmed(plan: Upload, nodes: Sequence[str], *, yes: bool) -> bool:
+    """Ask on a terminal before a copy to very many nodes."""
+    if len(nodes) <= _UNASKED_NODES_MAX or not confirmation.should_prompt(yes=yes):
+        return True
+    try:
+        confirmation.confirm_nodes(f"{plan.title} goes to {len(nodes):,} nodes: {fold(nodes)[:500]}", len(nodes))
+    except (typer.Exit, typer.Abort):
+        return False
+    return True
+
+
+def upload_to_all(api: ApiClient, nodes: Sequence[str], plan: Upload, *, at_once: int) -> int:
+    """Copy to every node, print a summary, and return the exit code that `script` would have."""
+    size = plan.size
+    progress = CopyProgress(f"{plan.title}  0 of {len(nodes):,} nodes", size * len(nodes))
+
+    def deliver(node: str) -> _Outcome:
+        delivery, messages = Delivery(plan, progress), Messages()
+        try:
+            delivery.run(api, node, messages.add)
+        except Bug:
+            raise
+        except (BetterComputeError, OSError) as error:
+            progress.forgo(size - delivery.done_bytes)
+            lines = [line.removeprefix("error: ") for line in messages.lines()[-_LINES_PER_FAILURE_MAX:]]
+            lines.append(error.message if isinstance(error, BetterComputeError) else str(error))
+            name = re.compile(rf"(?<![\w./-]){re.escape(node)}(?![\w./-])")
+            has_answered = isinstance(error, CopyFailed | OSError)
+            return _Outcome(True, has_answered, tuple(name.sub("NODE", line) for line in lines))
+        return _Outcome(False, True, (_describe_success(delivery),))
+
+    nodes_by_outcome: dict[_Outcome, list[str]] = {}
+    with ThreadPoolExecutor(at_once) as pool:
+        running = {pool.submit(deliver, node): node for node in nodes}
+        for ended, future in enumerate(as_completed(running), start=1):
+            nodes_by_outcome.setdefault(future.result(), []).append(running[future])
+            progress.name = f"{plan.title}  {ended:,} of {len(nodes):,} nodes"
+            progress.add(0)
+    progress.end()
+    return _summarize(nodes_by_outcome, total=len(nodes))
+
+
+def _describe_success(delivery: Delivery) -> str:
+    if not delivery.found_bytes:
+        return f"sent {describe_bytes(delivery.sent_bytes)}"
+    had = f"{describe_bytes(delivery.found_bytes)} were already there"
+    return f"sent {describe_bytes(delivery.sent_bytes) if delivery.sent_bytes else 'nothing'}; {had}"
+
+
+def _summarize(nodes_by_outcome: dict[_Outcome, list[str]], *, total: int) -> int:
+    ordered = sorted(nodes_by_outcome.items(), key=lambda item: (-len(item[1]), min(item[1])))
+    succeeded = 0
+    for outcome, nodes in ordered:
+        if not outcome.has_failed:
+            succeeded += len(nodes)
+            output.console.print(f"{fold(nodes)}: {outcome.lines[0]}")
+    say(f"{succeeded} of {total} succeeded")
+    # Failures come last, so that they stay on the screen.
+    for outcome, nodes in ordered:
+        for line in outcome.lines if outcome.has_failed else ():
+            named = line.replace("NODE", nodes[0]) if len(nodes) == 1 else line
+            output.error_console.print(output.one_line(f"{fold(nodes)}: {named}"), style="red")
+    if succeeded == total:
+        return 0
+    say("the same command tries again, and sends of large files only what is missing")
+    return EXIT_FAILED if any(outcome.has_answered for outcome in nodes_by_outcome) else EXIT_UNAVAILABLE

@@ -1,0 +1,66 @@
+"""Decide how much of a large file its receiver already has.
+
+A large file travels by itself into a part, which a lost connection leaves in the scratch folder. Neither a part nor an
+old target is trusted before its SHA-256 has been compared with that of the source.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import threading
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+from bettercompute.cli.copy_dialogue import Dialogue
+from bettercompute.protocol.limits import KIB, MIB
+
+__all__ = ["DIGEST", "DIGEST_FUNCTION", "KEPT_MINUTES", "LARGE_BYTES", "PARTIAL_PREFIX", "begins_alike", "key_of"]
+
+LARGE_BYTES: Final = MIB
+"""Smaller files travel together in an archive: to ask about each would take longer than to send it."""
+PARTIAL_PREFIX: Final = ".better-compute.partial."
+KEPT_MINUTES: Final = 24 * 60
+"""A copy removes the scratch folders beside its own in which nothing was written for this long."""
+DIGEST: Final = r"([0-9a-f]{64})\b.*"
+"""Matches what `digest` prints."""
+DIGEST_FUNCTION: Final = r"""
+# OpenSSL uses the processor's instructions for SHA-256, and most builds of sha256sum do not.
+digest() { if openssl dgst -sha256 -r </dev/null >/dev/null 2>&1; then openssl dgst -sha256 -r; else sha256sum; fi; }
+"""
+
+_SAMPLE_BYTES: Final = 64 * KIB
+# Copies to many nodes ask for the same digest at the same time. The first computes it, and the others find it.
+_HASHING: Final = threading.Lock()
+
+
+def key_of(*names: str) -> str:
+    """Return a file name that stands for `names`."""
+    return hashlib.sha256(os.fsencode("\0".join(names))).hexdigest()[:16]
+
+
+def begins_alike(dialogue: Dialogue, verb: str, subject: str, *, local: Path, length: int) -> bool:
+    """Return whether a file on the node and `local` have the same first `length` bytes.
+
+    Both sides hash at the same time. A sample comes first, so that most files that differ are not read whole.
+    """
+    for count in sorted({min(_SAMPLE_BYTES, length), length}):
+        dialogue.request(verb, count, subject)
+        dialogue.flush()
+        status = local.stat()
+        with _HASHING:
+            ours = _digest(local, count, (status.st_ino, status.st_size, status.st_ctime_ns))
+        if dialogue.answer(DIGEST) != (ours,):
+            return False
+    return True
+
+
+@lru_cache(maxsize=4096)
+def _digest(path: Path, length: int, _version: tuple[int, ...]) -> str:
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while piece := file.read(min(length, MIB)):
+            digest.update(piece)
+            length -= len(piece)
+    return digest.hexdigest()

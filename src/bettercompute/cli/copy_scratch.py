@@ -1,0 +1,113 @@
+"""The folder beside a download's target that holds the download until it is whole."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import signal
+import socket
+import stat
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from types import FrameType
+from typing import Final
+
+from bettercompute.cli.copy_resuming import KEPT_MINUTES, PARTIAL_PREFIX, key_of
+from bettercompute.cli.light_command import end_by_signal, say
+from bettercompute.errors import BetterComputeError
+
+__all__ = ["PARTS", "scratch_folder"]
+
+PARTS: Final = "parts"
+"""The subfolder for large files on their way."""
+
+
+@contextmanager
+def scratch_folder(parent: Path, *, key: str = "") -> Iterator[Path]:
+    """Yield a folder that is removed afterwards.
+
+    If a signal or a lost tunnel ends the copy, its parts stay, and the next copy with the same `key` finds them.
+    """
+    with ExitStack() as stack:
+        folder = (key and _claim(parent, key, stack)) or Path(tempfile.mkdtemp(prefix=PARTIAL_PREFIX, dir=parent))
+        shutil.rmtree(folder / "data", ignore_errors=True)
+        with suppress(OSError):
+            (folder / "data").unlink()
+        (folder / PARTS).mkdir(exist_ok=True)
+        _remove_abandoned(folder)
+
+        def end(number: int, _frame: FrameType | None) -> None:
+            _keep_only_parts(folder)
+            end_by_signal(signal.Signals(number))
+
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) is signal.SIG_DFL:
+                signal.signal(number, end)
+                stack.callback(signal.signal, number, signal.SIG_DFL)
+        is_interrupted = False
+        try:
+            yield folder
+        except BetterComputeError:
+            is_interrupted = True
+            raise
+        finally:
+            if is_interrupted:
+                _keep_only_parts(folder)
+            else:
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _claim(parent: Path, key: str, stack: ExitStack) -> Path | None:
+    """Make or find the folder for `key`, and lock it. None: the name is another user's, or there are no locks."""
+    # NFS locks a folder only for one host.
+    folder = parent / f"{PARTIAL_PREFIX}{key_of(key, socket.gethostname(), str(os.geteuid()))}"
+    while True:
+        with suppress(FileExistsError):
+            folder.mkdir(0o700)
+        if not _is_ours(folder):
+            return None
+        descriptor = os.open(folder, os.O_RDONLY | os.O_NOFOLLOW)
+        stack.callback(os.close, descriptor)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            say(f"waiting for another copy of the same files into {parent}")
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        except OSError:
+            _keep_only_parts(folder)
+            return None
+        # The copy that held the lock may have removed the folder.
+        with suppress(FileNotFoundError):
+            if os.path.samestat(os.fstat(descriptor), folder.lstat()):
+                os.utime(folder)
+                return folder
+
+
+def _is_ours(folder: Path) -> bool:
+    try:
+        status = folder.lstat()
+    except FileNotFoundError:
+        return False
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+
+
+def _keep_only_parts(folder: Path) -> None:
+    with suppress(OSError):
+        if (folder / "data").is_dir():
+            shutil.rmtree(folder / "data")
+        (folder / "data").unlink(missing_ok=True)
+    for empty in (folder / PARTS, folder):
+        with suppress(OSError):
+            empty.rmdir()
+
+
+def _remove_abandoned(own: Path) -> None:
+    written_by = time.time() - KEPT_MINUTES * 60
+    for folder in own.parent.glob(f"{PARTIAL_PREFIX}*"):
+        with suppress(OSError):
+            if _is_ours(folder) and all(path.lstat().st_mtime < written_by for path in (folder, *folder.rglob("*"))):
+                shutil.rmtree(folder)
