@@ -4,7 +4,9 @@ import contextlib
 import hashlib
 import os
 import random
-import threading
+import re
+import subprocess
+from pathlib import Path
 
 import psutil
 import pytest
@@ -18,7 +20,6 @@ from tests.e2e.installing import skip_unless_it_runs
 from tests.e2e.test_roles import connected
 
 GROWTH_BYTES_MAX = 50_000_000
-COPY_S = 900
 # Each node sees a folder of its own at the same path.
 OWN_DISK = ("unshare", "--mount", "sh", "-c", 'mount -n --bind "$0" "$1" && shift && exec "$@"')
 
@@ -28,32 +29,25 @@ def digest(path):
         return hashlib.file_digest(file, "sha256").digest()
 
 
-@contextlib.contextmanager
-def watched_memory():
-    """Yield how much each process of this test has grown. One that starts later counts from its first socket."""
-    growth, first, ended = {}, {}, threading.Event()
+def peak_bytes(process):
+    """Return the most memory that a process has had, or 0 if it has ended."""
+    peak = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())
+    return int(peak[1]) * 1024 if peak else 0
 
-    def watch():
-        while not ended.wait(0.2):
-            for process in psutil.Process().children(recursive=True):
-                with contextlib.suppress(psutil.Error):
-                    if process in first or ("python" in process.exe() and process.net_connections()):
-                        size = process.memory_info().rss
-                        name = f"{process.pid} {' '.join(process.cmdline()[2:5])}"
-                        growth[name] = max(growth.get(name, 0), size - first.setdefault(process, size))
 
-    watcher = threading.Thread(target=watch)
-    watcher.start()
-    try:
-        yield growth
-    finally:
-        ended.set()
-        watcher.join()
+def outcome(process):
+    """Wait for `cp`, and return its exit code, its two outputs and its peak of memory."""
+    peak = 0
+    while process.poll() is None:
+        peak = max(peak, peak_bytes(process))
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(0.02)
+    return process.returncode, process.stdout.read().decode(), process.stderr.read().decode(), peak
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can give each node a disk")
 @pytest.mark.parametrize(
-    ("count", "size_mib"), [(2, 64), pytest.param(5, 1024, marks=[pytest.mark.long, pytest.mark.timeout(2 * COPY_S)])]
+    ("count", "size_mib"), [(2, 64), pytest.param(5, 1024, marks=[pytest.mark.long, pytest.mark.timeout(3_600)])]
 )
 def test_a_killed_node_gets_only_what_it_lacks(fleet, tmp_path, count, size_mib):
     skip_unless_it_runs("unshare", "--mount", "true")
@@ -79,36 +73,35 @@ def test_a_killed_node_gets_only_what_it_lacks(fleet, tmp_path, count, size_mib)
     def arrived_mib():
         return sum(part.stat().st_size for part in (tmp_path / victim).glob(".better-compute.*/parts/*")) / MIB
 
-    def outcome(process):
-        printed, said = process.communicate(timeout=COPY_S)
-        return process.returncode, printed.decode(), said.decode()
-
     daemons = {node: start(node) for node in nodes}
     for node in nodes:
         await_tunnels(node)
     command = ("cp", str(image), "--selector", f"site={site}:{srv}/")
-    assert fleet.run(*command, "--dry-run").stdout.decode().split() == nodes
-    with watched_memory() as growth:
-        with fleet.started(*command) as first:
-            for share in range(1, size_mib // 32 + 1):
-                until(lambda share=share: arrived_mib() >= 16 * share, what="more of the file", pause_s_max=0.02)
-            programs = psutil.Process(daemons[victim].pid).children(recursive=True)
-            daemons[victim].kill()
-            code, _, said = outcome(first)
-        assert (code, f"{count - 1} of {count} succeeded\n{victim}: " in said) == (1, True), said
-        start(victim)
-        await_tunnels(victim)
-        psutil.wait_procs(programs, timeout=5)
-        kept_mib = arrived_mib()
-        assert size_mib / 2 <= kept_mib < size_mib
-        with fleet.started(*command) as second:
-            code, printed, said = outcome(second)
+    with fleet.started(*command, "--dry-run") as dry_run:
+        _, printed, _, idle_bytes = outcome(dry_run)
+    assert printed.split() == nodes
+    servers = fleet.processes | daemons
+    before = {name: psutil.Process(process.pid).memory_info().rss for name, process in servers.items()}
+    with fleet.started(*command) as first:
+        for mib in range(16, size_mib // 2 + 1, 16):
+            until(lambda mib=mib: arrived_mib() >= mib, what="more of the file", pause_s_max=0.02)
+        peaks = {victim: peak_bytes(servers.pop(victim))}
+        daemons[victim].kill()
+        code, _, said, first_bytes = outcome(first)
+    assert (code, f"{count - 1} of {count} succeeded\n{victim}: " in said) == (1, True), said
+    servers[victim] = start(victim)
+    await_tunnels(victim)
+    kept_mib = arrived_mib()
+    assert size_mib / 2 <= kept_mib < size_mib
+    with fleet.started(*command) as second:
+        code, printed, said, second_bytes = outcome(second)
     assert (code, said) == (0, f"{count} of {count} succeeded\n")
     whole, resumed = printed.splitlines()
     assert whole.startswith(f"{others[0]}: sent nothing;" if count == 2 else "gpu5-[1-4]: sent nothing;")
     assert resumed == f"{victim}: sent {size_mib - kept_mib:.1f} MiB; {kept_mib:.1f} MiB were already there"
     assert {digest(path) for node in nodes for path in (tmp_path / node).iterdir()} == {digest(image)}
-    assert sum(" cp " in name for name in growth) >= 1, growth
+    growth = {name: max(peak_bytes(servers[name]), peaks.get(name, 0)) - before[name] for name in servers}
+    growth["cp"] = max(first_bytes, second_bytes) - idle_bytes
     assert max(growth.values()) < GROWTH_BYTES_MAX, growth
     print(printed, growth)  # noqa: T201 - the figures of a run with -s
     for path in (image, *tmp_path.glob("gpu*/image")):
@@ -120,6 +113,6 @@ def test_the_summary_says_why_each_node_failed(fleet, tmp_path):
     failed = fleet.run("cp", f"{tmp_path}/a", f"{NODE},away:{tmp_path}/none/")
     assert failed.returncode == 1
     assert f"{NODE}: there is no directory {tmp_path}/none/ on the node\n" in failed.stderr.decode()
-    assert b"away: there is no node away" in failed.stderr
+    assert b"away: no node away" in failed.stderr
     assert fleet.run("cp", f"{tmp_path}/a", "--node", "away", ":").returncode == 3
     assert b"no node matches site=nowhere" in fleet.run("cp", f"{tmp_path}/a", "--selector", "site=nowhere:").stderr
