@@ -166,6 +166,7 @@ def user_for(settings: AccessSettings, *, root: bool, name: str = "") -> HostUse
 def base_environment(user: HostUser, extra: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a program: the variables that a login has, and `extra`."""
     # The standard folders always follow the host's, so that a mistake in its PATH cannot close the way in.
+    # Relative entries are dropped: after `PATH=$PATH:...`, root would run what any user has put into /tmp/$PATH.
     folders = f"{user.login.environment.get('PATH', '')}:{_PATH}".split(":")
     return {
         "HOME": user.home,
@@ -173,7 +174,7 @@ def base_environment(user: HostUser, extra: Mapping[str, str]) -> dict[str, str]
         "USER": user.name,
         "LOGNAME": user.name,
         **user.login.environment,
-        "PATH": ":".join(dict.fromkeys(filter(None, folders))),
+        "PATH": ":".join(dict.fromkeys(folder for folder in folders if folder.startswith("/"))),
         **extra,
     }
 

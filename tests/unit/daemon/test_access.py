@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
+from dataclasses import replace
 
 import pytest
 
@@ -16,6 +17,7 @@ from bettercompute.daemon.access import (
     parse_tcp_rule,
     user_for,
 )
+from bettercompute.daemon.login.host_files import LoginSettings
 from bettercompute.errors import Refused
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root becomes another user")
@@ -64,6 +66,12 @@ def test_the_environment_is_that_of_a_login() -> None:
     environment = base_environment(user, {"TERM": "xterm"})
     assert environment.keys() == {"PATH", "HOME", "SHELL", "USER", "LOGNAME", "TERM", *user.login.environment}
     assert environment["HOME"] == user.home
+
+
+def test_the_path_has_no_relative_folder() -> None:
+    login = LoginSettings(environment={"PATH": "$PATH:.::/opt/cuda/bin:~/bin"})
+    user = replace(user_for(AccessSettings(user="root"), root=False), login=login)
+    assert base_environment(user, {})["PATH"].startswith("/opt/cuda/bin:/usr/local/sbin:")
 
 
 def test_an_operation_that_is_off_says_how_to_allow_it() -> None:
