@@ -163,8 +163,8 @@ def test_the_ordinary_user_of_an_earlier_installation_gets_a_home(host):
 
 
 def test_a_script_can_open_and_execute_itself(host):
-    done = host.script('[ "$1" ] || exec "$0" again\ncd "$(dirname "$0")" && stat -c "%U %a" . "$(realpath "$0")"\n')
-    assert done.stdout == "root 755\nbcd-run 500\n"
+    done = host.script('[ "$1" ] || exec "$0" again\ncd "$(dirname "$0")" && stat -c "%U %a" .\n')
+    assert done.stdout == "root 755\n"
     assert not host.scripts()
 
 

@@ -1,6 +1,6 @@
 """Gives a script a real path while it runs, because Node.js, Python's workers and `dirname "$0"` resolve or reopen it.
 
-The file is its user's and closed to others. It lies alone in a folder that only bcd can change. The folder's name
+Only its user can read the file. It lies alone in a folder that only bcd can change. The folder's name
 identifies the daemon, so the next one removes what a killed one left, and nothing of another bcd on the same host.
 """
 
@@ -10,6 +10,7 @@ import contextlib
 import hashlib
 import os
 import shutil
+import struct
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,8 +22,12 @@ __all__ = ["remove_leftover_scripts", "script_file"]
 
 # /run is in memory, so it works when the disk is full or read-only.
 _ROOT_PLACES: Final = (Path("/run"), Path("/var/lib"))
-# These come last: Node.js loads modules from the folders above a script, and here every user can write.
+# These come last, and never for root: Node.js loads modules from the folders above a script, and here anybody writes.
 _SHARED_PLACES: Final = (Path("/tmp"), Path("/dev/shm"))  # noqa: S108 - used only through mkdtemp
+# The tags and permissions of an access ACL, as in <linux/posix_acl.h>.
+_ACL_VERSION, _NO_ID = 2, 0xFFFFFFFF
+_OWNER, _NAMED_USER, _GROUP, _MASK, _OTHERS = 0x01, 0x02, 0x04, 0x10, 0x20
+_READ_AND_EXECUTE = 0o5
 
 
 @contextlib.contextmanager
@@ -33,7 +38,7 @@ def script_file(content: bytes, *, user: HostUser, state_dir: Path) -> Iterator[
         OSError: no place takes the file.
     """
     # An interpreter reads the file on a `noexec` mount too, but `exec sudo "$0"` needs another.
-    places = [*sorted(_ROOT_PLACES, key=_is_noexec), *_SHARED_PLACES]
+    places = [*sorted(_ROOT_PLACES, key=_is_noexec), *((state_dir,) if user.uid == 0 else _SHARED_PLACES)]
     for place in places:
         with contextlib.ExitStack() as stack:
             try:
@@ -50,7 +55,7 @@ def script_file(content: bytes, *, user: HostUser, state_dir: Path) -> Iterator[
 
 def remove_leftover_scripts(state_dir: Path) -> None:
     """Remove the scripts of an earlier daemon with this state folder."""
-    for place in (*_ROOT_PLACES, *_SHARED_PLACES):
+    for place in (*_ROOT_PLACES, *_SHARED_PLACES, state_dir):
         with contextlib.suppress(OSError):
             for folder in place.glob(f"{_prefix(state_dir)}*"):
                 if folder.lstat().st_uid == os.geteuid():
@@ -61,10 +66,24 @@ def _write(folder: Path, content: bytes, user: HostUser) -> Path:
     path = folder / "script"
     path.write_bytes(content)
     path.chmod(0o500)
-    if os.geteuid() == 0:
-        os.chown(path, user.uid, user.gid)
+    if os.geteuid() == 0 and user.uid != 0:
+        try:  # as its owner, the user could write to the file, and fill /run
+            os.setxattr(path, "system.posix_acl_access", _acl_for(user.uid))
+        except OSError:  # a file system without ACLs
+            os.chown(path, user.uid, user.gid)
     folder.chmod(0o755)  # last: until now the folder has hidden the file
     return path
+
+
+def _acl_for(uid: int) -> bytes:
+    entries = (
+        (_OWNER, _READ_AND_EXECUTE, _NO_ID),
+        (_NAMED_USER, _READ_AND_EXECUTE, uid),
+        (_GROUP, 0, _NO_ID),
+        (_MASK, _READ_AND_EXECUTE, _NO_ID),
+        (_OTHERS, 0, _NO_ID),
+    )
+    return struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
 
 
 def _prefix(state_dir: Path) -> str:

@@ -151,7 +151,7 @@ def _script_file(text: str, state_dir: Path, user: HostUser) -> Iterator[Path | 
         with script_file(clean.encode(), user=user, state_dir=state_dir) as path:
             yield path
     except OSError as error:
-        why = f"the script cannot be written to /run, /var/lib, /tmp or /dev/shm: {error.strerror}"
+        why = f"the script cannot be written to /run, /var/lib or a temporary folder: {error.strerror}"
         raise HandlerFailed("disk", f"{why}; make room with `exec`, or with a program after --") from None
 
 
