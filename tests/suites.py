@@ -26,6 +26,7 @@ SYSTEM = {
         "unit/api/test_scripts.py",
         "unit/api/test_tunnels.py",
         "unit/cli/test_copy.py",
+        "unit/cli/test_copy_resuming.py",
         "unit/cli/test_copy_targets.py",
         "unit/cli/test_exec.py",
         "unit/cli/test_forward.py",

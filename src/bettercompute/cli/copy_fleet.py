@@ -10,7 +10,7 @@ from typing import Final
 
 import typer
 
-from bettercompute.cli import confirmation, output
+from bettercompute.cli import confirmation, output, selector_hints
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.copy_dialogue import Messages
 from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress
@@ -18,14 +18,12 @@ from bettercompute.cli.copy_upload import Delivery, Upload
 from bettercompute.cli.exit_codes import EXIT_FAILED, EXIT_UNAVAILABLE
 from bettercompute.cli.hardware import describe_bytes
 from bettercompute.cli.light_command import say
+from bettercompute.cli.node_groups import CONFIRMED_ABOVE
 from bettercompute.cli.node_names import fold
-from bettercompute.cli.selector_hints import likely_label
 from bettercompute.errors import BetterComputeError, Bug
-from bettercompute.protocol.statuses import Reason, refuse
 
 __all__ = ["is_confirmed", "select_nodes", "upload_to_all"]
 
-_UNASKED_NODES_MAX: Final = 100
 _LINES_PER_FAILURE_MAX: Final = 10
 
 
@@ -39,19 +37,15 @@ class _Outcome:
 
 
 def select_nodes(api: ApiClient, selector: str | None) -> list[str]:
-    """Return the nodes that match, or all for None. As for a run, revoked nodes do not count."""
-    nodes = [node["node_id"] for node in api.pages("/v1/nodes", selector=selector) if not node["revoked"]]
-    if nodes:
-        return nodes
-    if selector is None:
-        raise refuse(Reason.BAD_REQUEST, "the fleet has no nodes")
-    likely = likely_label(api, selector)
-    raise refuse(Reason.BAD_REQUEST, f"no node matches {selector}" + (f"; {likely}" if likely else ""))
+    """Return the nodes that a script would run on for this selector, or for `--all` if it is None."""
+    targets = {"all": True} if selector is None else {"selector": selector}
+    script = {"kind": "script.run", "payload": {"argv": ["true"]}}
+    return [node["node_id"] for node in selector_hints.post(api, "/v1/commands/preview", script | targets)["nodes"]]
 
 
 def is_confirmed(plan: Upload, nodes: Sequence[str], *, yes: bool) -> bool:
     """Ask on a terminal before a copy to very many nodes."""
-    if len(nodes) <= _UNASKED_NODES_MAX or not confirmation.should_prompt(yes=yes):
+    if len(nodes) <= CONFIRMED_ABOVE or not confirmation.should_prompt(yes=yes):
         return True
     try:
         confirmation.confirm_nodes(f"{plan.title} goes to {len(nodes):,} nodes: {fold(nodes)[:500]}", len(nodes))

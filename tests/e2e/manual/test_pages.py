@@ -414,6 +414,18 @@ def test_security(page):
     page.play()
 
 
+@plays("files.md", commands=4)
+def test_files(page):
+    page.start_stack()
+    page.start_node("web-7", "tier=web")
+    page.write("big.img", "an image")
+    page.write("site/index.html", "a site")
+    (page.folder / "srv").mkdir()
+    page.play()
+    assert (page.folder / "back.img").read_text() == "an image"
+    assert (page.folder / "srv/site/index.html").read_text() == "a site"
+
+
 @plays("testing.md", commands=2)
 def test_testing(page):
     page.play()
