@@ -115,4 +115,6 @@ def test_the_summary_says_why_each_node_failed(fleet, tmp_path):
     assert f"{NODE}: there is no directory {tmp_path}/none/ on the node\n" in failed.stderr.decode()
     assert b"away: no node away" in failed.stderr
     assert fleet.run("cp", f"{tmp_path}/a", "--node", "away", ":").returncode == 3
-    assert b"no node that matches the selector" in fleet.run("cp", f"{tmp_path}/a", "--selector", "site=nowhere:").stderr
+    assert (
+        b"no node that matches the selector" in fleet.run("cp", f"{tmp_path}/a", "--selector", "site=nowhere:").stderr
+    )
