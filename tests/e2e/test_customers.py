@@ -136,7 +136,7 @@ def test_ssh_keeps_host_keys_by_instance_rebuild_and_rescue(customer):
     assert (failed.returncode, "the instance does not answer" in failed.stderr) == (255, True), failed.stderr
 
 
-async def test_eight_open_consoles_of_each_instance_leave_the_node_its_16_tunnels(customer):
+async def test_eight_open_consoles_of_each_instance_leave_the_node_its_own_tunnels(customer):
     """Together they are more than the 32 calls that a node's connection has at first."""
     operator, tunnels = customer.stack.client, []
     [node_id] = {one["node_id"] for one in operator.get("/v1/instances")["items"]}
