@@ -277,7 +277,7 @@ def _walk(path: Path, name: str) -> Iterator[_Entry]:
         return
     if is_file and not os.access(path, os.R_OK):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
-    yield _Entry(path, name, status.st_mode, status.st_size if is_file else 0, status[stat.ST_MTIME])
+    yield _Entry(path, name, status.st_mode, status.st_size if is_file else 0, status.st_mtime_ns // 10**9)
     if stat.S_ISDIR(status.st_mode):
         for child in sorted(path.iterdir()):
             yield from _walk(child, f"{name}/{child.name}")
