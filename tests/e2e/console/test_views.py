@@ -29,7 +29,7 @@ pytestmark = pytest.mark.foreign
 
 MARKUP = "<img src=x onerror=alert(1)>"
 TOLD_WITHIN_MS = 15_000
-NO_CHANGE = {"More", "Check again", "Discard", "Open in the editor", "Clear", "End…"}
+NO_CHANGE = {"More", "Select in Fleet", "Check again", "Discard", "Open in the editor", "Clear", "End…"}
 with_and_without_axe = pytest.mark.parametrize("with_axe", [False, pytest.param(True, marks=pytest.mark.long)])
 
 
