@@ -258,7 +258,7 @@ def test_output_looks_as_on_a_terminal_and_its_nodes_open_in_the_fleet(stack, si
     button(page.locator(".same"), "Select in Fleet").click()
     expect(page.get_by_text("2 selected")).to_be_visible()
     show(page, "audit?target=NODE-2")
-    page.get_by_role("row", name="seq 20000").get_by_role("link", name="batch/").click()
+    page.get_by_role("row").filter(has_text="seq 20000").get_by_role("link", name="batch/").click()
     expect(headline(page)).to_contain_text("seq 20000")
 
 
