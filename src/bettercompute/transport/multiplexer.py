@@ -91,7 +91,8 @@ class Multiplexer:
             self._outbox.changed.clear()
             if message := self._outbox.next_message():
                 await send(message)
-                await asyncio.sleep(0)  # so that other sockets can join the queue
+                if len(self._streams) > 1:
+                    await asyncio.sleep(0)  # so that the other sockets can join the queue
             elif self._outbox.control_frames:
                 continue
             elif self._finishing and not self._streams:
