@@ -311,7 +311,8 @@ def label(
 ) -> None:
     """Set or remove labels of nodes, which selectors match."""
     if node_id is not None and (node or selector is not None or all_nodes or "=" in node_id):
-        node_id, changes = None, [node_id, *(changes or ())]
+        changes = [node_id, *(changes or ())]
+        node_id = None
     targets = node_groups.targets_of([node_id, *(node or ())], selector=selector, all_nodes=all_nodes)
     if not changes:
         output.fail("name a change: KEY=VALUE to set a label, KEY- to remove it", code=output.EXIT_USAGE)
