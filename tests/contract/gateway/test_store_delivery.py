@@ -93,6 +93,13 @@ async def test_a_fact_moves_a_row_exactly_as_the_table_says(fleet):
         assert (counts.moved, counts.late) == (moved, expected is Merge.LATE), command_id
 
 
+async def test_a_piece_of_output_is_not_published(fleet):
+    await seed.add_command(fleet, "node-a", "c1", kind="script.output", state=2, key=KEY)
+    await delivery.store_command_facts(fleet, [news("c1", CommandState.SUCCEEDED)], event_type="command.finished")
+    assert await seed.state_of(fleet, "c1") == CommandState.SUCCEEDED
+    assert not await fleet.query("SELECT id FROM outbox")
+
+
 async def test_a_finished_command_is_published_once(fleet):
     await seed.add_command(fleet, "node-a", "c1", state=2, key=KEY)
     for _ in range(2):

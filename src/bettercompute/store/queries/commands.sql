@@ -159,7 +159,7 @@ published AS (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT outbox_id, :event_type, node_id,
          jsonb_build_object('commandId', id, 'kind', kind, 'state', state, 'reason', reason, 'batchId', batch_id)
-    FROM cancelled ORDER BY outbox_id)
+    FROM cancelled WHERE kind <> 'script.output' ORDER BY outbox_id)
 SELECT id AS command_id FROM cancelled;
 
 -- name: commands.request_cancel

@@ -36,7 +36,8 @@ WITH input AS MATERIALIZED (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT outbox_id, :event_type, node_id,
     jsonb_build_object('commandId', id, 'kind', kind, 'state', state, 'reason', reason, 'batchId', batch_id)
-  FROM moved WHERE state >= 5 ORDER BY outbox_id
+  FROM moved WHERE state >= 5 AND kind <> 'script.output' -- a piece of a download is no news
+  ORDER BY outbox_id
 )
 SELECT (SELECT count(*) FROM moved) AS moved,
   (SELECT count(*) FROM input JOIN held USING (id, node_id) WHERE held.state < 5 AND input.state < held.state)
@@ -298,7 +299,7 @@ WITH input AS MATERIALIZED (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT outbox_id, :event_type, node_id,
     jsonb_build_object('commandId', id, 'kind', kind, 'state', state, 'reason', reason, 'batchId', batch_id)
-  FROM back WHERE state >= 5 ORDER BY outbox_id
+  FROM back WHERE state >= 5 AND kind <> 'script.output' ORDER BY outbox_id
 )
 SELECT id, kind, lane::int AS lane, seq, signed, state FROM back;
 
@@ -370,7 +371,7 @@ WITH overdue AS MATERIALIZED (
   INSERT INTO outbox (id, type, node_id, payload)
   SELECT numbered.outbox_id, :event_type, e.node_id,
     jsonb_build_object('commandId', e.id, 'kind', e.kind, 'state', e.state, 'reason', e.reason, 'batchId', e.batch_id)
-  FROM (SELECT *, row_number() OVER (ORDER BY id) AS n FROM expired) e
+  FROM (SELECT *, row_number() OVER (ORDER BY id) AS n FROM expired WHERE kind <> 'script.output') e
   JOIN unnest(:outbox_ids::text[]) WITH ORDINALITY AS numbered (outbox_id, n) ON numbered.n = e.n
   ORDER BY numbered.outbox_id
 )
