@@ -64,7 +64,11 @@ def test_output_outlasts_the_daemon_and_a_changed_file_is_refused(node, cli, tmp
     assert (away.returncode, b"not connected" in away.stderr) == (1, True), away.stderr
     assert not (folder / f"{node.node_id}.stdout").exists()
 
+    stale = tmp_path / "state" / "output" / "old.stdout"
+    stale.touch()
+    os.utime(stale, (0, 0))
     node.start()
+    until(lambda: not stale.exists(), what="the deletion of old output without a new script")
     connected(node)
     assert cli("commands", "output", "--batch", command["batch_id"], "--out", str(folder)).returncode == 0
     assert (folder / f"{node.node_id}.stdout").read_bytes() == bytes(2_000_000)
@@ -76,6 +80,15 @@ def test_output_outlasts_the_daemon_and_a_changed_file_is_refused(node, cli, tmp
     changed = cli("commands", "output", command["id"])
     assert (changed.returncode, b"is not what the script wrote" in changed.stderr) == (1, True), changed.stderr
     assert changed.stdout == bytes(960 * 1024)
+
+
+def test_a_cancelled_script_gives_all_that_it_wrote(node, cli):
+    command_id = node.script("sh", "-c", 'printf %s "$(seq 50000)"; exec sleep 600')
+    until(lambda: b"49999" in cli("commands", "show", command_id).stdout, what="its last output")
+    node.stack.client.post(f"/v1/commands/{command_id}/cancel", {"reason": "it hangs"})
+    assert node.ended(command_id)["state"] == "cancelled"
+    done = cli("commands", "output", command_id)
+    assert (done.returncode, done.stdout.split() == [b"%d" % number for number in range(1, 50_001)]) == (0, True)
 
 
 @pytest.mark.long

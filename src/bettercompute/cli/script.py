@@ -33,6 +33,7 @@ from bettercompute.cli.script_output import (
     Report,
     describe_failure,
     exit_code_of,
+    has_streams,
     left_running_note,
     print_streams,
     stream_of,
@@ -295,10 +296,10 @@ class _RunFollower:
         if json:
             return True
         if live is not None and live.has_printed:
-            if live.has_gaps and exit_code_of(command) is not None:
+            if live.has_gaps and has_streams(command):
                 output.note(f"the whole output: better-compute commands output {command['id']}")
             return True
-        if exit_code_of(command) is None:
+        if not has_streams(command):
             print_streams(command)
             return False
         return print_whole(self._client, command, waits_for_node=True)

@@ -60,6 +60,12 @@ def exit_code_of(command: Mapping[str, Any]) -> int | None:
     return int(command["result"].get("exit_code", 0))
 
 
+def has_streams(command: Mapping[str, Any]) -> bool:
+    """Return whether the node has reported stdout and stderr. Otherwise there is at most the live output."""
+    result = command["result"]
+    return result is not None and (command["reason"] in {"", EXIT_CODE} or "exit_code" in result)
+
+
 def describe_failure(command: Mapping[str, Any], *, left_out: Mapping[str, str]) -> str:
     """Describe briefly how a program failed. Return an empty string if it succeeded."""
     if command["state"] == "succeeded":

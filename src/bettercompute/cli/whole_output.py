@@ -19,7 +19,7 @@ from bettercompute.cli import connection, output
 from bettercompute.cli.batch_run import RESTART_S, RETRY_S_MAX, RETRY_S_MIN, TERMINAL
 from bettercompute.cli.client import ApiClient, explain_answer, path_of
 from bettercompute.cli.http_client import HttpError, HttpResponse
-from bettercompute.cli.script_output import EXIT_CODE, STREAMS, stream_of, write_bytes
+from bettercompute.cli.script_output import STREAMS, has_streams, stream_of, write_bytes
 from bettercompute.errors import BetterComputeError, Refused, Unavailable
 from bettercompute.protocol.statuses import Reason
 
@@ -108,7 +108,7 @@ def _copy(
 ) -> str:
     """Write as much of a stream as can be had. Return why that is not all of it, or an empty string."""
     tail = stream_of(command, name)
-    if command["reason"] not in {"", EXIT_CODE} and command["result"] is not None:
+    if command["result"] is not None and not has_streams(command):
         write(tail.data)
         return "the script did not run to its end, so only the last 64 KiB of its output are kept, in one stream"
     if not tail.dropped_bytes and command.get("attestation") not in _DOUBTED:

@@ -42,6 +42,7 @@ from bettercompute.daemon.journal import owner
 from bettercompute.daemon.journal.journal import Journal
 from bettercompute.daemon.journal.records import DropProcess, NoteProcess, PutDocument, Write
 from bettercompute.daemon.optional import OptionalPart, OptionalParts, PartKind
+from bettercompute.daemon.output_files import prune_regularly
 from bettercompute.daemon.releases import Releases
 from bettercompute.daemon.renewal.rotator import IdentityParts, IdentityRotator
 from bettercompute.daemon.script_files import remove_leftover_scripts
@@ -279,6 +280,7 @@ class NodeRuntime:
             asyncio.create_task(reporter.watch_pressure(), name="pressure"),
             asyncio.create_task(rotation, name="identity"),
             asyncio.create_task(self._follow_config(), name="configuration"),
+            asyncio.create_task(prune_regularly(self._state_dir, self._parts.world), name="old output"),
         ]
         if releases is not None and upgrade is not None and not upgrade.failure:
             self._tasks.append(asyncio.create_task(self._end_upgrade(releases, upgrade.command_id), name="upgrade"))

@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import os
 import shutil
+import threading
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -23,12 +24,14 @@ from bettercompute.protocol.limits import (
     OUTPUT_KEPT_MS,
     OUTPUT_PIECE_BYTES,
 )
+from bettercompute.world import World
 
-__all__ = ["OutputFile", "OutputFiles"]
+__all__ = ["OutputFile", "OutputFiles", "prune_regularly"]
 
 FOLDER_BYTES_MAX: Final = 512 * MIB
 # Output is never what fills a disk.
 DISK_FREE_BYTES_MIN: Final = 256 * MIB
+PRUNE_EVERY_S: Final = 3_600.0
 
 
 class OutputFiles:
@@ -62,8 +65,16 @@ class OutputFiles:
                     path.unlink()
 
 
+async def prune_regularly(state_dir: Path, world: World) -> None:
+    """Delete old output until cancelled, because the next script may never come."""
+    files = OutputFiles(state_dir)
+    while True:
+        await asyncio.to_thread(files.prune, now_ms=world.clock.now_ms())
+        await asyncio.sleep(PRUNE_EVERY_S)
+
+
 class OutputFile:
-    """Keeps the beginning of one stream. A stream that fits into the result never touches the disk."""
+    """Keeps the beginning and the end of one stream. A stream that fits into the result never touches the disk."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -71,9 +82,14 @@ class OutputFile:
         self._hashes: list[bytes] = []
         self._kept_bytes = 0
         self._cut_by = ""
+        self._tail = b""
+        self._size_bytes = 0
+        self._writing = threading.Lock()  # the thread of a cancelled `add` may still write when `finish` begins
 
     async def add(self, data: bytes) -> None:
         """Append output. What exceeds the limit or the disk is dropped, so that the program goes on."""
+        self._tail = (self._tail + data)[-MAX_OUTPUT_BYTES:]
+        self._size_bytes += len(data)
         if self._cut_by:
             return
         room_bytes = MAX_KEPT_OUTPUT_BYTES - self._kept_bytes - len(self._unwritten)
@@ -81,15 +97,24 @@ class OutputFile:
         if len(data) > room_bytes:
             self._cut_by = "limit"
         if len(self._unwritten) >= OUTPUT_PIECE_BYTES:
-            await asyncio.to_thread(self._write_piece)
+            await asyncio.to_thread(self._write, at_least_bytes=OUTPUT_PIECE_BYTES)
 
-    async def finish(self, output: messages.ScriptOutput) -> None:
-        """Write the rest, and describe the file in `output`."""
-        if self._kept_bytes + len(self._unwritten) > MAX_OUTPUT_BYTES:
-            while self._unwritten:
-                await asyncio.to_thread(self._write_piece)
-        output.kept_bytes, output.cut_by = self._kept_bytes, self._cut_by
-        output.piece_sha256.extend(self._hashes)
+    async def finish(self) -> messages.ScriptOutput:
+        """Write the rest, and return the end of the stream with a description of the file."""
+        if self._size_bytes > MAX_OUTPUT_BYTES:
+            await asyncio.to_thread(self._write, at_least_bytes=1)
+        return messages.ScriptOutput(
+            data=self._tail,
+            dropped_bytes=self._size_bytes - len(self._tail),
+            kept_bytes=self._kept_bytes,
+            piece_sha256=self._hashes,
+            cut_by=self._cut_by,
+        )
+
+    def _write(self, *, at_least_bytes: int) -> None:
+        with self._writing:
+            while len(self._unwritten) >= at_least_bytes:
+                self._write_piece()
 
     def _write_piece(self) -> None:
         piece = self._unwritten[:OUTPUT_PIECE_BYTES]

@@ -16,12 +16,11 @@ LIMIT = 2 * OUTPUT_PIECE_BYTES + 5
 
 
 async def kept(files, data):
-    file, output = OutputFile(files.path("c", stderr=False)), messages.ScriptOutput()
+    file = OutputFile(files.path("c", stderr=False))
     for start in range(0, len(data), 60_001):
         await file.add(data[start : start + 60_001])
     await file.add(b"")
-    await file.finish(output)
-    return output
+    return await file.finish()
 
 
 @pytest.mark.parametrize("size", [MAX_OUTPUT_BYTES + 1, OUTPUT_PIECE_BYTES, LIMIT, LIMIT + 1])
@@ -37,9 +36,10 @@ async def test_the_beginning_is_kept_with_a_hash_for_each_piece(tmp_path, monkey
 
 async def test_short_output_and_a_short_disk_leave_no_file(tmp_path, monkeypatch):
     files = OutputFiles(tmp_path)
-    assert await kept(files, bytes(MAX_OUTPUT_BYTES)) == messages.ScriptOutput()
+    assert await kept(files, bytes(MAX_OUTPUT_BYTES)) == messages.ScriptOutput(data=bytes(MAX_OUTPUT_BYTES))
     monkeypatch.setattr(output_files, "DISK_FREE_BYTES_MIN", 1 << 62)
-    assert await kept(files, bytes(LIMIT)) == messages.ScriptOutput(cut_by="disk")
+    output = await kept(files, bytes(LIMIT))
+    assert (output.cut_by, output.kept_bytes, output.dropped_bytes) == ("disk", 0, LIMIT - MAX_OUTPUT_BYTES)
     assert not files.path("c", stderr=False).exists()
 
 

@@ -137,6 +137,12 @@ async def test_a_cancel_ends_all_that_a_script_started(bench: HandlerBench) -> N
     assert not session_is_alive(session)
 
 
+async def test_a_timeout_has_the_output_so_far(bench: HandlerBench) -> None:
+    ended = await bench.run("script.run", argv("sh", "-c", "echo stuck >&2; exec sleep 600"), timeout_ms=1_000)
+    live = b"".join(told.output.data for told in bench.progressed if told.output)
+    assert (ended.reason, result(ended).exit_code, result(ended).stderr.data) == ("timeout", 255, live)
+
+
 async def test_nobody_is_root_as_it_comes(bench: HandlerBench) -> None:
     ended = await bench.run("script.root", argv("id", "-u"))
     assert (ended.state, ended.reason) == (CommandState.FAILED, "not-allowed")

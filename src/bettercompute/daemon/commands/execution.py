@@ -59,6 +59,7 @@ class CommandExecution:
     payload: Message = field(default_factory=messages.CommandBody)
     cancelled: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[None] | None = None
+    kept_result: bytes = b""
     reporter: ProgressReporter = field(init=False)
     run_program: Programs = field(init=False)
 
@@ -130,13 +131,17 @@ class CommandExecution:
 
     # How it ended.
 
+    def keep_result(self, result: bytes) -> None:
+        """Set the result that the command has if it is cancelled or times out."""
+        self.kept_result = result
+
     def succeeded(self, result: bytes) -> HandlerFinished:
         """Return the report of a success."""
         return self._finished(CommandState.SUCCEEDED, result=result)
 
     def was_cancelled(self) -> HandlerFinished:
         """Return the report of a command that stopped because it was cancelled."""
-        return self._finished(CommandState.CANCELLED, reason="cancelled")
+        return self._finished(CommandState.CANCELLED, result=self.kept_result, reason="cancelled")
 
     def failed(self, reason: str, message: str, *, result: bytes = b"") -> HandlerFinished:
         """Return the report of a failure."""

@@ -110,9 +110,8 @@ class Executor:
             async with asyncio.timeout(timeout_ms / 1000):
                 result = await handler.run(execution)
         except TimeoutError:
-            return partial(
-                execution.failed, "timeout", f"the command exceeded its timeout of {timeout_ms} ms and was stopped"
-            )
+            message = f"the command exceeded its timeout of {timeout_ms} ms and was stopped"
+            return partial(execution.failed, "timeout", message, result=execution.kept_result)
         except HandlerCancelled:
             return execution.was_cancelled
         except HandlerFailed as error:

@@ -192,6 +192,10 @@ class HandlerContext(Protocol):
         """Add to the live output, of which the last 64 KiB are kept."""
         ...
 
+    def keep_result(self, result: bytes) -> None:
+        """Set the result that the command has if it is cancelled or times out."""
+        ...
+
     async def secret(self, ref: str) -> bytes:
         """Return the value of a secret that the payload refers to, in a field whose name ends in `_ref`.
 

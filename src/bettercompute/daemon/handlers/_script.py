@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.access import HostUser, base_environment, check_op, user_for
-from bettercompute.daemon.handlers import HandlerContext, HandlerFailed, ProgramOutcome
+from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed, ProgramOutcome
 from bettercompute.daemon.output_files import OutputFile, OutputFiles
 from bettercompute.daemon.program_ends import exit_status, explain_start_failure
 from bettercompute.daemon.script_files import script_file
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
-from bettercompute.protocol.limits import MAX_OUTPUT_BYTES, MAX_TIMEOUT_MS
+from bettercompute.protocol.limits import MAX_TIMEOUT_MS
 from bettercompute.session.node.authority import CommandAuthority
-from bettercompute.session.tunnels import TunnelReason
+from bettercompute.session.tunnels import FAILED_EXIT_CODE, TunnelReason
 from bettercompute.text.left_running import distinct_names
 
 ROOT_KIND: Final = "script.root"
@@ -59,15 +59,23 @@ class Script:
                     argv,
                     environment=environment,
                     timeout_ms=MAX_TIMEOUT_MS,  # the command's timeout expires first
-                    limit_bytes=MAX_OUTPUT_BYTES,
+                    limit_bytes=0,  # the copies keep the output
                     live=True,
-                    keep_last=True,
                     user=user,
                     directory=payload.directory,
                     stdin=payload.input,
                     secrets=secrets,
                     copies=(stdout.add, stderr.add),
                 )
+            except (HandlerCancelled, asyncio.CancelledError):  # the latter is how a timeout arrives
+                so_far = messages.ScriptResult(
+                    exit_code=FAILED_EXIT_CODE,
+                    stdout=await stdout.finish(),
+                    stderr=await stderr.finish(),
+                    user=user.name,
+                )
+                context.keep_result(encode_result(KINDS[self.kind], so_far))
+                raise
             except OSError as error:
                 reason, sentence = explain_start_failure(error)
                 if script is None and isinstance(error, FileNotFoundError):
@@ -104,14 +112,12 @@ class Script:
         exit_code = exit_status(outcome.exit_code)
         result = messages.ScriptResult(
             exit_code=exit_code,
-            stdout=messages.ScriptOutput(data=outcome.stdout, dropped_bytes=outcome.stdout_dropped_bytes),
-            stderr=messages.ScriptOutput(data=outcome.stderr, dropped_bytes=outcome.stderr_dropped_bytes),
+            stdout=await stdout.finish(),
+            stderr=await stderr.finish(),
             user=user.name,
             ended_processes=len(outcome.left_running),
             ended_process_names=distinct_names(outcome.left_running),
         )
-        await stdout.finish(result.stdout)
-        await stderr.finish(result.stderr)
         encoded = encode_result(KINDS[self.kind], result)
         if exit_code:
             # Do not quote the output: only users who may run scripts may see it, and anyone can read this message.
