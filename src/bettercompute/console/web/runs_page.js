@@ -11,6 +11,8 @@ import { are } from "./words.js";
 
 // The largest page of `/v1/batches`.
 const ROWS = 50;
+/** What stands in the place of "running", by what a rollout waits for. @type {Record<string, string>} */
+const HELD = { approval: "waits for approval", "not-before": "scheduled" };
 
 export function runsPage() {
   const after = asked("after"), page = { after, limit: String(ROWS) };
@@ -32,8 +34,8 @@ export function runsPage() {
     runs.length
       ? table(runs, "id", {
         run: (run) => h("a", { class: "link wraps", href: `/console/runs/${run.id}` }, what(run)),
-        state: ({ state, waits_for }) =>
-          state === "running" && waits_for === "approval" ? [mark("paused"), "waits for approval"] : marked(state),
+        state: ({ state, waits_for = "" }) =>
+          state === "running" && waits_for in HELD ? [mark("paused"), HELD[waits_for]] : marked(state),
         progress: bar,
         nodes: tally,
         by: ({ by }) => by,
