@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated
 
 from fastapi import APIRouter, Depends
@@ -21,6 +22,7 @@ from bettercompute.pki.identity import ROLES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import node_groups
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets, choose_by_role
+from bettercompute.session.node_locks import Lock
 from bettercompute.store.database import Queries, Transaction
 
 __all__ = ["router"]
@@ -51,7 +53,9 @@ class GroupAnswer(BaseModel):
 
     nodes: list[str]
     unchanged: list[str] = Field(default_factory=list)
-    """Those of them that were not locked, for an unlock."""
+    """Those of them that kept a lock that lasts at least as long or, for an unlock, that were not locked."""
+    nodes_by_reason: dict[str, list[str]] = Field(default_factory=dict)
+    """The locks that a lock keeps, or that an unlock lifts."""
 
 
 @router.post("/label")
@@ -84,15 +88,20 @@ async def lock_nodes(
     once: Once,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
 ) -> GroupAnswer:
-    """End the sessions of many nodes, and refuse new ones for a time or until they are unlocked."""
+    """End the sessions of many nodes, and refuse new ones for a time or until they are unlocked.
+
+    No lock is shortened: one that lasts at least as long stays, with its reason.
+    """
 
     async def work(transaction: Transaction) -> GroupAnswer:
         node_ids = await _chosen(transaction, request, caller)
-        if not request.dry_run:
+        kept = await node_groups.outlasting(transaction, node_ids, ttl_ms=request.ttl_ms)
+        others = [node_id for node_id in node_ids if node_id not in kept]
+        if others and not request.dry_run:
             await node_groups.lock(
-                context, transaction, node_ids, ttl_ms=request.ttl_ms, locked_by=caller.name, reason=request.reason
+                context, transaction, others, ttl_ms=request.ttl_ms, locked_by=caller.name, reason=request.reason
             )
-        return GroupAnswer(nodes=node_ids)
+        return GroupAnswer(nodes=node_ids, unchanged=list(kept), nodes_by_reason=_by_reason(kept))
 
     return await once(GroupAnswer, work)
 
@@ -108,12 +117,20 @@ async def unlock_nodes(
 
     async def work(transaction: Transaction) -> GroupAnswer:
         node_ids = await _chosen(transaction, request, caller)
+        lifted = _by_reason(await node_groups.locks_in_force(transaction, node_ids))
         if request.dry_run:
-            return GroupAnswer(nodes=node_ids)
+            return GroupAnswer(nodes=node_ids, nodes_by_reason=lifted)
         freed = await node_groups.unlock(context, transaction, node_ids, unlocked_by=caller.name)
-        return GroupAnswer(nodes=node_ids, unchanged=sorted(set(node_ids) - set(freed)))
+        return GroupAnswer(nodes=node_ids, unchanged=sorted(set(node_ids) - set(freed)), nodes_by_reason=lifted)
 
     return await once(GroupAnswer, work)
+
+
+def _by_reason(locks: Mapping[str, Lock]) -> dict[str, list[str]]:
+    nodes_by_reason: dict[str, list[str]] = {}
+    for node_id, lock in locks.items():
+        nodes_by_reason.setdefault(lock.reason, []).append(node_id)
+    return nodes_by_reason
 
 
 async def _chosen(queries: Queries, request: GroupRequest, caller: Principal) -> list[str]:

@@ -59,11 +59,16 @@ def change(client: ApiClient, verb: str, body: dict[str, Any], group: NodeGroup,
     """Send one request for all nodes, and print what it did. `done` is the past tense of `verb`."""
     targets = group.targets
     if group.dry_run or confirmation.should_prompt(yes=group.yes):
-        nodes = _post(client, verb, body | targets | {"dry_run": True})["nodes"]
+        preview = _post(client, verb, body | targets | {"dry_run": True})
+        nodes = preview["nodes"]
         if group.dry_run:
+            _note_locks(preview, verb)
             _print_preview(nodes, verb, json=group.json)
             return
-        if len(nodes) > CONFIRMED_ABOVE:
+        if verb == "unlock" and len(preview["nodes_by_reason"]) > 1:
+            _note_locks(preview, verb)
+            confirmation.confirm_nodes(f"this unlocks {_described(nodes)}, whatever their reasons", len(nodes))
+        elif len(nodes) > CONFIRMED_ABOVE:
             confirmation.confirm_nodes(f"this {verb}s {_described(nodes)}", len(nodes))
         targets = {"nodes": nodes}  # those that were counted, even if more match by now
     answer = _post(client, verb, body | targets)
@@ -71,10 +76,23 @@ def change(client: ApiClient, verb: str, body: dict[str, Any], group: NodeGroup,
     if group.json:
         for node_id in answer["nodes"]:
             output.print_json({"node_id": node_id, "changed": node_id not in unchanged})
+    else:
+        changed = [node_id for node_id in answer["nodes"] if node_id not in unchanged]
+        output.console.print(f"{done} {_described(changed)}", markup=False)
+        if unchanged and verb == "unlock":
+            output.note(f"not locked before: {_described(answer['unchanged'])}")
+    _note_locks(answer, verb)
+
+
+def _note_locks(answer: dict[str, Any], verb: str) -> None:
+    """Name the locks that a lock keeps, and those that an unlock lifts if their reasons differ."""
+    nodes_by_reason = answer["nodes_by_reason"]
+    if verb == "unlock" and len(nodes_by_reason) <= 1:
         return
-    output.console.print(f"{done} {_described([one for one in answer['nodes'] if one not in unchanged])}", markup=False)
-    if unchanged:
-        output.note(f"not locked before: {_described(answer['unchanged'])}")
+    for reason, nodes in nodes_by_reason.items():
+        why = f'for "{reason}"' if reason else "without a reason"
+        said = f"lifting the lock {why} from" if verb == "unlock" else f"keeping the earlier lock {why} on"
+        output.note(output.one_line(f"{said} {_described(nodes)}"))
 
 
 def _post(client: ApiClient, verb: str, body: dict[str, Any]) -> Any:

@@ -5,6 +5,7 @@ Each node gets its own event and audit entry, so its history is the same as if i
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
@@ -13,10 +14,11 @@ from bettercompute.delivery.selectors import check_label, check_label_key
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.unknown_node import no_node
-from bettercompute.store import audit, node_groups, node_locks, outbox
+from bettercompute.session.node_locks import Lock, in_force
+from bettercompute.store import audit, controller_runs, node_groups, node_locks, nodes, outbox
 from bettercompute.store.database import Transaction
 
-__all__ = ["change_labels", "check_label_changes", "lock", "unlock"]
+__all__ = ["change_labels", "check_label_changes", "lock", "locks_in_force", "outlasting", "unlock"]
 
 LABEL_CHANGES_MAX: Final = 200_000
 """The most labels times nodes in one transaction."""
@@ -37,6 +39,25 @@ async def lock(
     event = {"by": locked_by, "reason": reason, "ttlMs": ttl_ms}
     await _publish(context, transaction, telemetry.EVENT_NODE_LOCKED, node_ids, event)
     await _record(context, transaction, "node.lock", node_ids, {"ttl_ms": ttl_ms}, actor=locked_by, why=reason)
+
+
+async def locks_in_force(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, Lock]:
+    """Return the locks of those nodes that have one. Nobody else can change them until the transaction ends."""
+    await node_groups.lock_sessions(transaction, node_ids=node_ids)
+    now_ms = await controller_runs.now_ms(transaction)
+    locks = {
+        node.node_id: Lock(by=node.locked_by or "", reason=node.lock_reason or "", until_ms=node.locked_until_ms)
+        for node in await nodes.get_many(transaction, node_ids=node_ids)
+        if node.locked_at_ms is not None
+    }
+    return {node_id: held for node_id, held in locks.items() if in_force(held, now_ms=now_ms)}
+
+
+async def outlasting(transaction: Transaction, node_ids: Sequence[str], *, ttl_ms: int | None) -> dict[str, Lock]:
+    """Return those of `locks_in_force` that last at least as long as a new lock for `ttl_ms` would."""
+    locks = await locks_in_force(transaction, node_ids)
+    until_ms = math.inf if ttl_ms is None else await controller_runs.now_ms(transaction) + ttl_ms
+    return {node_id: held for node_id, held in locks.items() if held.until_ms is None or held.until_ms >= until_ms}
 
 
 async def unlock(

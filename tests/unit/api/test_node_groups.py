@@ -86,3 +86,23 @@ async def test_a_terminal_asks_for_the_number_of_many_nodes(bettercompute, datab
     assert len(await locked(database)) == 3
     await bettercompute("nodes", "lock", "--all", "--yes")
     assert len(await locked(database)) == 4
+
+
+async def test_a_lock_of_many_shortens_none_and_an_unlock_names_the_reasons(
+    bettercompute, database, four_nodes, monkeypatch
+):
+    await bettercompute("nodes", "lock", "n1", "--ttl", "1m", "--reason", "short")
+    await bettercompute("nodes", "lock", "n2", "--ttl", "9h", "--reason", "long")
+    await bettercompute("nodes", "lock", "n3", "--reason", "compromised")
+    said = (await bettercompute("nodes", "lock", "--all", "--ttl", "1h", "--reason", "maint")).output
+    assert "locked 2 nodes: n1, n4" in said
+    assert 'keeping the earlier lock for "compromised" on 1 node: n3' in said
+    rows = await database.query("SELECT lock_reason, locked_until IS NULL AS is_endless FROM nodes ORDER BY node_id")
+    assert [row["lock_reason"] for row in rows] == ["maint", "long", "compromised", "maint"]
+    assert rows[2]["is_endless"]
+    monkeypatch.setattr(confirmation, "should_prompt", lambda *, yes: not yes)
+    monkeypatch.setattr(confirmation.typer, "prompt", lambda *_, **__: "no")
+    for words, still_locked in (((), 4), (("--yes",), 0)):
+        said = (await bettercompute("nodes", "unlock", "--all", *words)).output
+        assert 'lifting the lock for "compromised" from 1 node: n3' in said
+        assert len(await locked(database)) == still_locked
