@@ -37,7 +37,7 @@ def scratch_folder(parent: Path, *, key: str = "") -> Iterator[Path]:
         shutil.rmtree(folder / "data", ignore_errors=True)
         with suppress(OSError):
             (folder / "data").unlink()
-        (folder / PARTS).mkdir(exist_ok=True)
+        _prepare_parts(folder / PARTS)
         _remove_abandoned(folder)
 
         def end(number: int, _frame: FrameType | None) -> None:
@@ -69,6 +69,8 @@ def _claim(parent: Path, key: str, stack: ExitStack) -> Path | None:
         with suppress(FileExistsError):
             folder.mkdir(0o700)
         if not _is_ours(folder):
+            with suppress(OSError):
+                folder.rmdir()  # a file system without modes may have just made it
             return None
         descriptor = os.open(folder, os.O_RDONLY | os.O_NOFOLLOW)
         stack.callback(os.close, descriptor)
@@ -92,7 +94,18 @@ def _is_ours(folder: Path) -> bool:
         status = folder.lstat()
     except FileNotFoundError:
         return False
-    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+    is_shared = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not is_shared
+
+
+def _prepare_parts(parts: Path) -> None:
+    """Make the folder, or remove the links in it: a node can send a scratch folder as part of an earlier download."""
+    if parts.is_symlink():
+        parts.unlink()
+    parts.mkdir(exist_ok=True)
+    for part in parts.iterdir():
+        if part.is_symlink():
+            part.unlink()
 
 
 def _keep_only_parts(folder: Path) -> None:

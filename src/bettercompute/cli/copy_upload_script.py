@@ -66,19 +66,30 @@ each() {
     if [ -e "$entry" ] || [ -L "$entry" ]; then "$1" "$entry" "$3${4:-${entry##*/}}"; fi
   done
 }
+# Whether $1 is another user's entry in a folder like /tmp. Linux would neither follow nor open it for scp
+# (fs.protected_symlinks, fs.protected_regular), but readlink and a rename escape these checks.
+is_planted() {
+  [ -k "${1%/*}/" ] && owner=$(stat -c %u -- "$1" 2>/dev/null) && [ "$owner" != "$(id -u)" ] || return
+  case $(stat -c "%u %A" -- "${1%/*}/") in "$owner "*) return 1 ;; *w?) ;; *) return 1 ;; esac
+}
 # Set $real to the path that $1 replaces: a link replaces a link, and all else goes where the link $2 leads.
 follow() {
   real=$2
+  ! is_planted "$2" || return
   if [ -L "$2" ] && [ ! -L "$1" ]; then
     # The slash keeps line breaks at the end of the name.
     real=$(readlink -f -- "$2" && echo /) || return
     real=${real%?/}
+    ! is_planted "$real"
   fi
 }
 
 check() {
   if is_folder "$1" && [ -d "$2" ]; then each check "$1" "$2/"; return; fi
-  follow "$1" "$2" || fail "the link $2 is broken"
+  follow "$1" "$2" || {
+    ! is_planted "$real" || fail "$real is another user's, in a folder that all may write: remove it, or copy elsewhere"
+    fail "the link $2 is broken"
+  }
   if [ -e "$real" ] && [ ! -L "$real" ]; then
     [ ! -d "$real" ] || fail "$real is a directory on the node"
     ! is_folder "$1" || fail "$real is not a directory on the node"
@@ -187,7 +198,7 @@ claim() {
   scratch=$folder$prefix$(echo "$key $(uname -n) $(id -u) $name" | sha256sum | cut -c 1-16)
   for attempt in 1 2 3; do
     mkdir -m 700 -- "$scratch" 2>/dev/null
-    is_ours "$scratch" && command exec 9< "$scratch" || return
+    is_ours "$scratch" && command exec 9< "$scratch" || { rmdir -- "$scratch" 2>/dev/null; return 1; }
     flock -n 9 || { echo "waiting for another copy of the same files into $folder" >&2; flock 9; } ||
       { rmdir -- "$scratch"; return 1; }
     # The copy that held the lock may have removed the folder.
@@ -195,7 +206,8 @@ claim() {
   done
   return 1
 }
-is_ours() { [ -d "$1" ] && [ ! -L "$1" ] && [ -O "$1" ]; }
+# One look, since another user could swap the entry between two. Nobody else may write into the folder.
+is_ours() { case $(stat -c '%u %A' -- "$1" 2>/dev/null) in "$(id -u) d"????-??-?) ;; *) return 1 ;; esac; }
 claim || scratch=$(mktemp -d "$folder${prefix}XXXXXX" 2>&1) || {
   case $folder in /*) ;; *) folder=${PWD%/}/${folder#./} ;; esac
   fail "user $(id -un) cannot write into $folder (${scratch##*: })$cure"
@@ -205,6 +217,8 @@ trap 'keep_only_parts; rmdir -- "$scratch/parts" "$scratch" 2>/dev/null' EXIT
 # PIPE: once bcd is gone, the first message would end this shell before it has cleaned up.
 trap 'exit 1' HUP INT TERM PIPE
 keep_only_parts
+# A scratch folder may have arrived inside an earlier copy, with links that lead anywhere.
+for entry in "$scratch/parts" "$scratch/parts"/*; do [ ! -L "$entry" ] || rm -f -- "$entry" || exit; done
 mkdir -p -- "$scratch/parts" "$scratch/data" || fail "the copy could not be stored; nothing has changed in $folder"
 for other in "$folder$prefix"*; do
   is_ours "$other" && [ -z "$(find "$other" -mmin "-$kept_minutes" 2>&1 | head -n 1)" ] && rm -rf -- "$other"

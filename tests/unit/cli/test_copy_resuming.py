@@ -97,6 +97,45 @@ def test_a_part_that_differs_is_not_trusted(api, moved, here, there, to_node):
 
 
 @both_ways
+@pytest.mark.parametrize("linked", ["part", "parts"])
+def test_nothing_is_written_through_a_link_in_a_scratch_folder(api, moved, here, there, to_node, linked):
+    part = cut(api, here, there, to_node=to_node)
+    (here / "outside").mkdir()
+    (here / "outside" / part.name).write_text("mine")
+    part.unlink()
+    if linked == "part":
+        part.symlink_to(here / "outside" / part.name)
+    else:
+        part.parent.rmdir()
+        part.parent.symlink_to(here / "outside")
+    moved(here / "app", there, to_node=to_node)
+    assert (here / "outside" / part.name).read_bytes() == b"mine"
+    assert tree(there / "app") == tree(here / "app")
+
+
+@both_ways
+def test_a_scratch_folder_that_others_may_write_is_not_used(api, moved, here, there, to_node):
+    cut(api, here, there, to_node=to_node).parent.parent.chmod(0o777)
+    assert moved(here / "app", there, to_node=to_node) >= len(CONTENT)
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+def test_what_another_user_left_in_a_folder_like_tmp_is_refused(api, here, there, monkeypatch, is_link):
+    (here / "planted").write_text("new")
+    old = here / "outside" if is_link else there / "planted"
+    old.write_text("old")
+    if is_link:
+        (there / "planted").symlink_to(old)
+    other_owner = 'case $* in "-c %u -- "*/planted) echo 54321; exit ;; esac'
+    monkeypatch.setenv("PATH", shim(here, "stat", other_owner)["PATH"])
+    there.chmod(0o1777)
+    ended = copy(api, here, "planted", f"web-7:{there}")
+    assert (ended.returncode, "is another user's" in ended.stderr, old.read_text()) == (1, True, "old")
+    there.chmod(0o755)
+    assert (copy(api, here, "planted", f"web-7:{there}").returncode, old.read_text()) == (0, "new")
+
+
+@both_ways
 def test_a_file_that_is_there_does_not_travel_but_one_that_only_looks_so_does(moved, here, there, to_node):
     (here / "large").write_bytes(CONTENT)
     os.utime(here / "large", (1e9, 1e9))
