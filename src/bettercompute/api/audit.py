@@ -13,6 +13,7 @@ from bettercompute.api.context import Context
 from bettercompute.api.fields import Text
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import rfc3339
+from bettercompute.protocol.copy_scripts import describe_copy
 from bettercompute.services import scripts
 from bettercompute.store import audit
 from bettercompute.store.api_tokens import Login
@@ -138,7 +139,8 @@ def sentence_for(entry: Entry, caller: Principal) -> str:
         named, count = details.get("node_ids", [])[:3], details.get("nodes", 0)
         more = f" and {count - len(named):,} more" if count > len(named) else ""
         nodes = ", ".join(named) + more if named else f"{count:,} node{'' if count == 1 else 's'}"
-        said = f"asked to run {details.get('kind', 'a command')}{_program(details.get('payload', {}))} on {nodes}"
+        kind, payload = details.get("kind", "a command"), details.get("payload", {})
+        said = f"asked to run {kind}{_account(payload, root=kind == 'script.root')}{_program(payload)} on {nodes}"
     elif entry.action == "rollout.begin":
         what, count = details.get("kind") or details.get("type", "work"), details.get("nodes", 0)
         said = f"began a rollout of {what} on {count:,} node{'' if count == 1 else 's'}"
@@ -146,7 +148,8 @@ def sentence_for(entry: Entry, caller: Principal) -> str:
         changes = [f"{key}={value}" for key, value in details.get("set", {}).items()]
         said = f"labelled node {name}: {' '.join([*changes, *(f'{key}-' for key in details.get('removed', ()))])}"
     elif entry.action == "tunnel.open":
-        said = f"asked for a tunnel to {name}{_program(details)}"
+        account = _account(details, root=details.get("op") == "exec" and details.get("root", False))
+        said = f"asked for a tunnel to {name}{account}{_copy(details) or _program(details)}"
     elif entry.action == "spec.set":
         said = f"set {', '.join(details.get('values') or details.get('changed') or ['the spec'])} on {name}"
     elif entry.action == "request.refused":
@@ -161,6 +164,18 @@ def sentence_for(entry: Entry, caller: Principal) -> str:
         said = f"did {entry.action} on {entry.target}"
     outcome = "" if entry.outcome == "done" else f", refused: {entry.outcome}"
     return f"{entry.actor} {said}{f' ({entry.why})' if entry.why else ''}{outcome}"
+
+
+def _account(fields: dict[str, Any], *, root: bool) -> str:
+    user = "root" if root else fields.get("user")
+    return f" as {user}" if user else ""
+
+
+def _copy(request: dict[str, Any]) -> str:
+    # With variables or a directory of the caller's choice, the same script could do something else.
+    is_plain = not request.get("environment") and not request.get("directory")
+    copy = describe_copy(request.get("argv", ()))
+    return f": {copy}" if copy and is_plain else ""
 
 
 def _program(fields: dict[str, Any]) -> str:

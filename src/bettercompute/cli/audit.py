@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import heapq
+from collections.abc import Iterator, Sequence
 from datetime import datetime
-from itertools import islice
-from typing import Annotated
+from itertools import chain, groupby, islice
+from operator import itemgetter
+from typing import Annotated, Any
 
 import typer
 
 from bettercompute.cli import output
-from bettercompute.cli.client import ApiClient
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.node_names import unfold
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import local, parse_past
+from bettercompute.errors import Refused
+from bettercompute.protocol.statuses import Reason
 
 # The default of --limit.
 SHOWN = 50
+# Each node takes a request of its own.
+NODES_MAX = 100
 
 
 def audit(
@@ -30,20 +38,25 @@ def audit(
     wide: Wide = False,
     since: Annotated[str | None, typer.Option(help="Only entries since then: 1h, 10:00, 2026-12-24.")] = None,
     until: Annotated[str | None, typer.Option(help="Only entries before then, written like --since.")] = None,
-    node: Annotated[str | None, typer.Option(help="Only actions on this node, with the runs that include it.")] = None,
+    node: Annotated[
+        list[str] | None,
+        typer.Option(help="Only actions on a node, a,b,c or web-[1-40], with their runs; may be repeated."),
+    ] = None,
 ) -> None:
     """List who changed what, the newest first."""
-    if node is not None:
-        if target is not None:
-            output.fail("--node and --target both name the target: leave one out", code=output.EXIT_USAGE)
-        target = f"node/{node.strip().lower()}"
+    if node and target is not None:
+        output.fail("--node and --target both name the target: leave one out", code=output.EXIT_USAGE)
     if target is not None and "/" not in target:
-        target = f"node/{target.strip().lower()}"
+        node = [target]
+    nodes = _node_names(node) if node else []
     client = output.run(lambda: ApiClient.from_environment(api))
     now = datetime.now().astimezone()
     times = {"since": since, "until": until}
     period = output.run(lambda: {name: parse_past(text, now=now).isoformat() for name, text in times.items() if text})
-    entries = output.each(client.pages("/v1/audit", actor=actor, action=action, target=target, **period))
+    filters = {"actor": actor, "action": action, **period}
+    entries = output.each(
+        _of_nodes(client, nodes, filters) if nodes else client.pages("/v1/audit", target=target, **filters)
+    )
     found = islice(entries, None if json and limit is None else limit or SHOWN)
     if json:
         for entry in found:
@@ -70,3 +83,39 @@ def audit(
         wide=wide,
         empty="no matching audit entries",
     )
+
+
+def _node_names(texts: Sequence[str]) -> list[str]:
+    try:
+        nodes = list(dict.fromkeys(name.lower() for text in texts for name in unfold(text)))
+    except ValueError as error:
+        output.fail(str(error), code=output.EXIT_USAGE)
+    if not 0 < len(nodes) <= NODES_MAX:
+        output.fail(
+            f"{len(nodes):,} nodes are named: name 1 to {NODES_MAX}, or leave the option out for all",
+            code=output.EXIT_USAGE,
+        )
+    return nodes
+
+
+def _of_nodes(client: ApiClient, nodes: Sequence[str], filters: dict[str, Any]) -> Iterator[Any]:
+    """Yield the entries of the nodes, the newest first. A run on several of them comes once."""
+    logs = []
+    for node in nodes:
+        entries = iter(client.pages("/v1/audit", target=f"node/{node}", **filters))
+        if (newest := next(entries, None)) is None:
+            _note_if_unknown(client, node)
+        else:
+            logs.append(chain([newest], entries))
+    for _, same in groupby(heapq.merge(*logs, key=itemgetter("id"), reverse=True), key=itemgetter("id")):
+        yield next(same)
+
+
+def _note_if_unknown(client: ApiClient, node: str) -> None:
+    # It is no error: the node may have been forgotten, and have entries that the other filters leave out.
+    try:
+        client.get(path_of("nodes", node))
+    except Refused as refusal:
+        if refusal.reason != Reason.NOT_FOUND:
+            raise
+        output.note(output.one_line(f"no entry matches {node}, and there is {refusal.message}"))

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import hashlib
-import shlex
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -17,11 +15,9 @@ from bettercompute.cli.exit_codes import EXIT_FAILED
 from bettercompute.cli.light_command import Argument, LightCommand, say, say_error
 from bettercompute.cli.node_names import unfold
 from bettercompute.cli.user_option import USER_HELP, choose_user
+from bettercompute.protocol.copy_scripts import describe_copy as describe_copy  # noqa: PLC0414 - a released name
 from bettercompute.protocol.statuses import Reason, refuse
 
-# The SHA-256 of the scripts of earlier releases, which stored tunnels and older command lines still have.
-_EARLIER_UPLOAD_SCRIPTS: Final = frozenset({"c73dec9cda51c48117c87d9ed494554acf7bf7b01caddc5db6a7d29de5a99870"})
-_EARLIER_DOWNLOAD_SCRIPTS: Final = frozenset({"80b09fd34e37ac32fd99d36d9e2f50b5fbc2c029bcb16a97209af8ad974fa204"})
 # Each node takes a few threads and file descriptors, and macOS allows 256 of the latter.
 _NODES_AT_ONCE_MAX: Final = 50
 
@@ -48,21 +44,6 @@ def parse_place(text: str) -> Place:
         return Place("", text)
     # The remote script starts in the user's home, so `~` is `.`.
     return Place(node, f".{path[1:]}" if path.partition("/")[0] == "~" else path)
-
-
-def describe_copy(argv: Sequence[str]) -> str | None:
-    """Describe what a `cp` script copies. Only the exact scripts match, so no other program can pose as a copy."""
-    match argv:
-        case ["sh", "-c", script, _, path, _, *_] if _is(script, copy_upload.SCRIPT, _EARLIER_UPLOAD_SCRIPTS):
-            return f"cp to {shlex.quote(path or '.')}"
-        case ["sh", "-c", script, _, path, _] if _is(script, copy_download.SCRIPT, _EARLIER_DOWNLOAD_SCRIPTS):
-            return f"cp from {shlex.quote(path or '.')}"
-        case _:
-            return None
-
-
-def _is(script: str, current: str, earlier: frozenset[str]) -> bool:
-    return script == current or hashlib.sha256(script.encode(errors="replace")).hexdigest() in earlier
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -99,6 +80,10 @@ def run(options: argparse.Namespace) -> int:
         )
     if named := next((place.node for place in (*sources, target) if "@" in place.node), None):
         raise refuse(Reason.BAD_REQUEST, f"cp takes no user, as in {named}: write --user {named.partition('@')[0]}")
+    if several := next((source.node for source in sources if _is_list(source.node)), None):
+        raise refuse(
+            Reason.BAD_REQUEST, f"a download takes one node, not {several}: copy from each into a folder of its own"
+        )
     names = [copied_name(source.path) for source in sources]
     if duplicates := [name for name, count in Counter(names).items() if name and count > 1]:
         raise refuse(Reason.BAD_REQUEST, f"several sources are named {duplicates[0]}: copy each to a name of its own")
@@ -129,6 +114,10 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
+def _is_list(nodes: str) -> bool:
+    return "," in nodes or "[" in nodes
+
+
 def _read_places(options: argparse.Namespace) -> tuple[list[Place], Place, _Selection | None]:
     """Return the sources, the target, and the target's nodes unless it is a plain NODE:PATH."""
     words, names, selector = list(options.words), list(options.node), options.selector
@@ -141,7 +130,7 @@ def _read_places(options: argparse.Namespace) -> tuple[list[Place], Place, _Sele
         *sources, target = map(parse_place, words)
         if options.dry_run and not target.node:
             raise refuse(Reason.BAD_REQUEST, "--dry-run lists the nodes of an upload: write NODE:PATH as the target")
-        is_many = options.dry_run or "," in target.node or "[" in target.node
+        is_many = options.dry_run or _is_list(target.node)
         return sources, target, _Selection([target.node], None) if is_many else None
     if words[1:] and words[-1].startswith(":"):
         path = words.pop()[1:]

@@ -91,6 +91,8 @@ check() {
     fail "the link $2 is broken"
   }
   if [ -e "$real" ] && [ ! -L "$real" ]; then
+    # Another node that shares this disk may have made the folder since.
+    if is_folder "$1" && [ -d "$real" ]; then each check "$1" "$2/"; return; fi
     [ ! -d "$real" ] || fail "$real is a directory on the node"
     ! is_folder "$1" || fail "$real is not a directory on the node"
     [ -f "$real" ] || fail "$real is not a regular file on the node"
@@ -124,8 +126,9 @@ create() {
     copy_near "$1" "$2" || return
     set -- "$near/new" "$2"
   fi
-  # Without -T, mv follows a link to a folder. Older versions of BusyBox lack it.
-  if [ -d "$2" ]; then mv -fT -- "$1" "$2" 2>/dev/null && return; rm -f -- "$2" || return; fi
+  # Without -T, mv moves into a folder or a link to one. Older versions of BusyBox lack it.
+  mv -fT -- "$1" "$2" 2>/dev/null && return
+  if [ -d "$2" ]; then [ -L "$2" ] && [ -L "$1" ] && rm -f -- "$2" || return; fi
   mv -f -- "$1" "$2"
 }
 
@@ -161,6 +164,8 @@ place() {
   if is_folder "$1" && [ -d "$2" ]; then each place "$1" "$2/"; return; fi
   if follow "$1" "$2" && if [ -f "$real" ] && [ ! -L "$1" ]; then replace "$1" "$real"; else create "$1" "$real"; fi
   then changed=yes
+  # Another node that shares this disk has just made the folder.
+  elif is_folder "$1" && [ -d "$2" ]; then forget_near; each place "$1" "$2/"
   else failed=yes; printf "error: %s could not be written\n" "$2" >&2
   fi
   forget_near

@@ -54,6 +54,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Run the program and return its exit code."""
     node, *argv = options.words
+    if "@" in node:
+        account, _, name = node.rpartition("@")
+        raise refuse(Reason.BAD_REQUEST, f"exec takes no user, as in {node}: write `exec --user {account} {name}`")
     on_terminal = os.isatty(0) and not options.no_input
     variables = _variables(options.env)
     size = None

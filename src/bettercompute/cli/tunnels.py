@@ -11,10 +11,10 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.copy import describe_copy
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, relative
+from bettercompute.protocol.copy_scripts import describe_copy
 
 app = typer.Typer(no_args_is_help=True, help="Tunnels into nodes: terminals, programs and ports.")
 

@@ -17,6 +17,8 @@ NAMED_NODES_MAX: Final = 20
 """The most nodes that an entry's details name. A lookup by node finds the entry for each of its nodes."""
 _CHARACTERS_MAX: Final = 8_192
 _FIELD_CHARACTERS_MAX: Final = 4_096
+# Long values must not crowd out short ones, such as the name of an account.
+_ALWAYS_KEPT_CHARACTERS: Final = 64
 
 
 def of_payload(payload: messages.ProtoMessage) -> dict[str, Any]:
@@ -50,7 +52,7 @@ def _bounded(fields: Mapping[str, Any]) -> dict[str, Any]:
         text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
         limit = min(room, _FIELD_CHARACTERS_MAX)
         kept[name] = value
-        if len(text) > limit:
+        if len(text) > max(limit, _ALWAYS_KEPT_CHARACTERS):
             digest = hashlib.sha256(text.encode()).hexdigest()
             kept[name] = f"{text[:limit]}... ({len(text):,} characters, SHA-256 {digest})"
         room -= min(len(text), limit)

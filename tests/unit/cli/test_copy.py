@@ -206,6 +206,7 @@ def until(found) -> None:
         (("a", "--all", "--selector", "a=b:/srv/"), 2, "one of the three"),
         (("web-7:a", "--all", ":/srv/"), 2, "on one side only"),
         (("a", "web-[9-1]:"), 2, "is not a range of nodes"),
+        (("web-[1-3]:a", "."), 2, "a download takes one node, not web-[1-3]"),
         (("a", ",:"), 2, "no node is named"),
         (("a", "web-[1-9]:", "--max-concurrency", "0"), 2, "write a number from 1 to 50"),
         (("a", "web-8:"), 2, "error: there is no node web-8\n"),
@@ -221,6 +222,9 @@ def test_refusals(api: TunnelApi, here: Path, arguments: tuple[str, ...], code: 
 
 def test_a_user_before_the_node_is_refused(api, here):
     assert "cp takes no user, as in admin@web-7" in copy(api, here, "a", "admin@web-7:").stderr
+    command = [*PROGRAM, "exec", "admin@web-7", "id"]
+    refused = subprocess.run(command, env=api.environment, capture_output=True, text=True, check=False)
+    assert "write `exec --user admin web-7`" in refused.stderr
 
 
 def test_both_directions_name_the_user(api, here, there):

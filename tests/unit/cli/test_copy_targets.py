@@ -194,6 +194,13 @@ def shim(folder, name, text):
     return {"PATH": f"{folder}/bin:{os.environ['PATH']}"}
 
 
+def test_a_folder_that_another_node_makes_on_a_shared_disk_is_merged(here, there):  # noqa: F811
+    write(here, {"app/a": "new", "app/sub/b": "new"})
+    other_node = f"[ -d {there}/app ] || cp -r {here}/app {there}/"
+    assert upload(here / "app", there, env=shim(here, "mv", other_node)) == (0, "")
+    assert set(tree(there)) == {"app", "app/a", "app/sub", "app/sub/b"}
+
+
 def test_a_copy_that_fails_halfway_says_what_it_changed(api, here, there, monkeypatch):  # noqa: F811
     write(here, {"app/a": "new", "app/m": "new", "app/z": "new"})
     (there / "app").mkdir()
