@@ -14,6 +14,7 @@ from bettercompute.cli import confirmation, output, selector_hints
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.copy_dialogue import Messages
 from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress
+from bettercompute.cli.copy_resuming import hint_on_interrupt
 from bettercompute.cli.copy_upload import Delivery, Upload
 from bettercompute.cli.exit_codes import EXIT_FAILED, EXIT_UNAVAILABLE
 from bettercompute.cli.hardware import describe_bytes
@@ -25,6 +26,8 @@ from bettercompute.errors import BetterComputeError, Bug
 __all__ = ["is_confirmed", "select_nodes", "upload_to_all"]
 
 _LINES_PER_FAILURE_MAX: Final = 10
+# Stands for the node's name in an outcome. No path has this character.
+_NODE: Final = "\0"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,11 +74,11 @@ def upload_to_all(api: ApiClient, nodes: Sequence[str], plan: Upload, *, at_once
             lines.append(error.message if isinstance(error, BetterComputeError) else str(error))
             name = re.compile(rf"(?<![\w./-]){re.escape(node)}(?![\w./-])")
             has_answered = isinstance(error, CopyFailed | OSError)
-            return _Outcome(True, has_answered, tuple(name.sub("NODE", line) for line in lines))
+            return _Outcome(True, has_answered, tuple(name.sub(_NODE, line) for line in lines))
         return _Outcome(False, True, (_describe_success(delivery),))
 
     nodes_by_outcome: dict[_Outcome, list[str]] = {}
-    with ThreadPoolExecutor(at_once) as pool:
+    with hint_on_interrupt(resumes=plan.resumes), ThreadPoolExecutor(at_once) as pool:
         running = {pool.submit(deliver, node): node for node in nodes}
         for ended, future in enumerate(as_completed(running), start=1):
             nodes_by_outcome.setdefault(future.result(), []).append(running[future])
@@ -102,9 +105,10 @@ def _summarize(nodes_by_outcome: dict[_Outcome, list[str]], *, total: int) -> in
     say(f"{succeeded} of {total} succeeded")
     # Failures come last, so that they stay on the screen.
     for outcome, nodes in ordered:
+        names = fold(nodes)
         for line in outcome.lines if outcome.has_failed else ():
-            named = line.replace("NODE", nodes[0]) if len(nodes) == 1 else line
-            output.error_console.print(output.one_line(f"{fold(nodes)}: {named}"), style="red")
+            named = line.replace(_NODE, names)
+            output.error_console.print(output.one_line(f"{names}: {named}"), style="red")
     if succeeded == total:
         return 0
     say("the same command tries again, and sends of large files only what is missing")

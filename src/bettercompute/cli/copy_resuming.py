@@ -8,15 +8,30 @@ from __future__ import annotations
 
 import hashlib
 import os
+import signal
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
+from types import FrameType
 from typing import Final
 
 from bettercompute.cli.copy_dialogue import Dialogue
+from bettercompute.cli.light_command import STANDARD_ERROR, end_by_signal
 from bettercompute.protocol.limits import KIB, MIB
 
-__all__ = ["DIGEST", "DIGEST_FUNCTION", "KEPT_MINUTES", "LARGE_BYTES", "PARTIAL_PREFIX", "begins_alike", "key_of"]
+__all__ = [
+    "DIGEST",
+    "DIGEST_FUNCTION",
+    "KEPT_MINUTES",
+    "LARGE_BYTES",
+    "PARTIAL_PREFIX",
+    "begins_alike",
+    "hint_at_resuming",
+    "hint_on_interrupt",
+    "key_of",
+]
 
 LARGE_BYTES: Final = MIB
 """Smaller files travel together in an archive: to ask about each would take longer than to send it."""
@@ -38,6 +53,30 @@ _HASHING: Final = threading.Lock()
 def key_of(*names: str) -> str:
     """Return a file name that stands for `names`."""
     return hashlib.sha256(os.fsencode("\0".join(names))).hexdigest()[:16]
+
+
+def hint_at_resuming() -> None:
+    """Say after Ctrl-C that the copy can be resumed. Safe in a signal handler, which `sys.stderr` is not."""
+    with suppress(OSError):
+        os.write(STANDARD_ERROR, b"\ninterrupted: the same command resumes the copy of large files\n")
+
+
+@contextmanager
+def hint_on_interrupt(*, resumes: bool) -> Iterator[None]:
+    """If the copy `resumes`, let Ctrl-C say so before it ends the process."""
+
+    def end(_number: int, _frame: FrameType | None) -> None:
+        hint_at_resuming()
+        end_by_signal(signal.SIGINT)
+
+    if not resumes or signal.getsignal(signal.SIGINT) is not signal.SIG_DFL:
+        yield
+        return
+    signal.signal(signal.SIGINT, end)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def begins_alike(dialogue: Dialogue, verb: str, subject: str, *, local: Path, length: int) -> bool:

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-from bettercompute.cli.copy_resuming import KEPT_MINUTES, PARTIAL_PREFIX, key_of
+from bettercompute.cli.copy_resuming import KEPT_MINUTES, PARTIAL_PREFIX, hint_at_resuming, key_of
 from bettercompute.cli.light_command import end_by_signal, say
 from bettercompute.errors import BetterComputeError
 
@@ -42,6 +42,8 @@ def scratch_folder(parent: Path, *, key: str = "") -> Iterator[Path]:
 
         def end(number: int, _frame: FrameType | None) -> None:
             _keep_only_parts(folder)
+            if number == signal.SIGINT and folder.exists():
+                hint_at_resuming()
             end_by_signal(signal.Signals(number))
 
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):

@@ -22,7 +22,7 @@ from bettercompute.cli import copy_upload_script
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.copy_dialogue import Dialogue, converse, escaped
 from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress, copied_name, script_request
-from bettercompute.cli.copy_resuming import LARGE_BYTES, begins_alike, key_of
+from bettercompute.cli.copy_resuming import LARGE_BYTES, begins_alike, hint_on_interrupt, key_of
 from bettercompute.cli.light_command import STANDARD_ERROR, say
 from bettercompute.cli.tunnel_streams import write_all
 from bettercompute.errors import BetterComputeError, Refused
@@ -72,6 +72,11 @@ class Upload:
     def size(self) -> int:
         """The bytes of all files."""
         return sum(entry.size for entry in self.entries)
+
+    @property
+    def resumes(self) -> bool:
+        """Whether a repeated copy can use what a cut one has left."""
+        return any(entry.is_large for entry in self.entries)
 
 
 class Delivery:
@@ -222,14 +227,15 @@ def upload(
         write_all(STANDARD_ERROR, data)
 
     try:
-        delivery.run(api, node, show_errors)
+        with hint_on_interrupt(resumes=plan.resumes):
+            delivery.run(api, node, show_errors)
     except (BetterComputeError, OSError) as error:
         progress.clear()
         if isinstance(error, CopyFailed | OSError):
             raise
         if delivery.is_sent:
             say(f"all was sent, so {node} may still complete the copy: copy again to be sure")
-        elif delivery.sent_bytes and any(entry.is_large for entry in plan.entries):
+        elif delivery.sent_bytes and plan.resumes:
             say(f"{node} keeps what has arrived of large files: the same command sends the rest")
         raise
     progress.end()

@@ -65,9 +65,9 @@ def cut(api, here, there, *, to_node, signalled=False):
         with subprocess.Popen(command, env=api.environment, stderr=subprocess.PIPE, text=True) as process:
             try:
                 until(lambda: any(part.stat().st_size > MIB for part in there.glob(".better-compute.*/parts/*")))
-                process.terminate() if signalled else api.cut_all()
-                assert process.wait(BOUND_S) == (-signal.SIGTERM if signalled else 3)
-                assert signalled or re.search("the same command|copy again", process.stderr.read())
+                process.send_signal(signalled) if signalled else api.cut_all()
+                assert process.wait(BOUND_S) == (-signalled if signalled else 3)
+                assert signalled == signal.SIGTERM or re.search("the same command|copy again", process.stderr.read())
             finally:
                 process.kill()
     until(lambda: api.programs[-1].returncode is not None)
@@ -76,7 +76,7 @@ def cut(api, here, there, *, to_node, signalled=False):
 
 
 @both_ways
-@pytest.mark.parametrize("signalled", [False, True])
+@pytest.mark.parametrize("signalled", [False, signal.SIGTERM, signal.SIGINT])
 def test_a_cut_copy_changes_nothing_and_resumes(api, moved, here, there, to_node, signalled):
     (there / "app").mkdir()
     (there / "app/large").write_text("old")
@@ -250,5 +250,5 @@ def test_very_many_nodes_need_their_number_typed(api, here, there):
         window = Window(api.environment, "cp", str(here / "a"), f"web-[1-101]:{there}")
         window.wait_for("Type the number of nodes")
         window.type(f"{answer}\r")
-        window.wait_for("web-[1-6,8-101]: there is no node NODE" if has_copied else "not confirmed")
+        window.wait_for("web-[1-6,8-101]: there is no node web-[1-6,8-101]" if has_copied else "not confirmed")
         assert (window.ended(), (there / "a").exists()) == (1, has_copied)
