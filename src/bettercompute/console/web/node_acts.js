@@ -45,6 +45,7 @@ export function lockDialog(ids) {
   groupDialog("Lock", ids, {
     content: () => [
       h("p", null, "A locked node has no session and runs no commands. Nothing is revoked."),
+      ids.length > 1 && quiet("A lock that lasts at least as long stays as it is."),
       field("Reason", values, "reason", { maxlength: 1000 }),
       field("For how long", values, "lasts", { placeholder: "2h; empty: until it is unlocked" }),
     ],
@@ -71,7 +72,11 @@ function groupDialog(verb, ids, { button = verb, content, isReady = () => true, 
     content: () => [ids.length > 1 && quiet(listed(ids)), content(), needsCount && countField(ids, typed)],
     isReady: () => isReady() && (!needsCount || isCounted(ids, typed)),
     command: () => shellLine(["better-compute", "nodes", name, ...words(), ...nodeOptions(ids)]),
-    submit: (key) => change(`/v1/nodes/${name}`, { method: "POST", body: { ...body(), nodes: ids }, key }),
+    // As on the command line, only a lock of one node can shorten its lock.
+    submit: (key) =>
+      name === "lock" && ids.length === 1
+        ? change(`/v1/nodes/${ids[0]}/lock`, { method: "POST", body: body() })
+        : change(`/v1/nodes/${name}`, { method: "POST", body: { ...body(), nodes: ids }, key }),
   });
 }
 
