@@ -44,7 +44,7 @@ COMMANDS = {
     "exec": LazyCommand(f"{_CLI}.exec:COMMAND", "Run a program on a node, or open a shell.", light=True),
     "ssh": LazyCommand(f"{_CLI}.ssh:COMMAND", "SSH into a node through a tunnel.", light=True),
     "forward": LazyCommand(f"{_CLI}.forward:COMMAND", "Forward local ports to a node.", light=True),
-    "cp": LazyCommand(f"{_CLI}.copy:COMMAND", "Copy files to a node, or from one.", light=True),
+    "cp": LazyCommand(f"{_CLI}.copy:COMMAND", "Copy files to nodes, or from one.", light=True),
     "logs": LazyCommand(f"{_CLI}.logs:logs", "Print the logs of a node, or follow them."),
     "events": LazyCommand(f"{_CLI}.events:events", "List what happened in the fleet, or follow it."),
     "audit": LazyCommand(f"{_CLI}.audit:audit", "List who changed what, and why."),

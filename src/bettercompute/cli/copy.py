@@ -174,7 +174,7 @@ def _upload_to_many(
 
 COMMAND = LightCommand(
     name="cp",
-    description="Copy files to nodes, or from one. A large copy that was cut resumes when it is repeated.",
+    description="Copy files to nodes, or from one.",
     arguments=(
         Argument("SOURCE", "A local file, or NODE:PATH.", several=True),
         Argument(
