@@ -68,7 +68,7 @@ def views(stack):
         "approvals": "None are set",
         "events?node=spare-10": MARKUP,
         "health": "lease renewed",
-        "audit?action=node.lock": MARKUP,
+        "audit?action=node.lock&target=spare-10": MARKUP,
         "settings?tab=sessions": "(this browser)",
         "join": "Add a node",
     }
