@@ -2,6 +2,6 @@
 
 from bettercompute import former_names
 
-__version__ = "0.1.0.dev0"
+__version__ = "0.2.0"
 
 former_names.install()

@@ -101,7 +101,7 @@ def test_a_release_runs_in_a_debian_without_python(tmp_path):
             daemon.wait()
 
     # An installation by hand wins, also of the same archive.
-    assert inside(f"bcd --version\n{install}\nbcd --version").split() == ["9.0.0", "8.0.0"]
+    assert inside(f"bcd --version\n{install}\nbcd --version").split()[::3] == ["9.0.0", "8.0.0"]
     authority = control_plane().node_ca.certificate.public_bytes(Encoding.PEM).decode()
     inside("mkdir -p /etc/ssl/certs; cat > /etc/ssl/certs/ca-certificates.crt", authority)
     assert inside("/opt/bcd/python/bin/python3 -I", COUNT_AUTHORITIES) == "1\n"

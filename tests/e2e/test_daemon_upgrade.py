@@ -93,9 +93,9 @@ async def test_a_node_goes_to_another_version_and_back(host: Host) -> None:
     assert (code, json.loads(out)["version"]) == (0, "9.0.0")
     if os.geteuid() == 0:
         # Root runs no program from the folder of another user's daemon.
-        assert (await host.bcd.run("--version"))[1].strip() == "9.0.0"
+        assert (await host.bcd.run("--version"))[1].split()[0] == "9.0.0"
         os.chown(host.releases, 65534, -1)
-        assert (await host.bcd.run("--version"))[1].strip() == __version__
+        assert (await host.bcd.run("--version"))[1].split()[0] == __version__
         os.chown(host.releases, 0, -1)
 
     host.upgrade(second, make_release(__version__, KEY), "c2")

@@ -23,7 +23,9 @@ app = typer.Typer(
 
 def _version(requested: bool) -> None:
     if requested:
-        typer.echo(bettercompute.__version__)
+        from bettercompute.commit import describe_version, own_commit
+
+        typer.echo(describe_version(bettercompute.__version__, commit=own_commit()))
         raise typer.Exit
 
 

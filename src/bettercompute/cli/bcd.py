@@ -320,9 +320,19 @@ def clock_reset(options: argparse.Namespace) -> int:
     return 0
 
 
+class _PrintVersion(argparse.Action):
+    """Looks for the commit only when asked: in a checkout that starts git."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
+        from bettercompute.commit import describe_version, own_commit
+
+        _write(describe_version(__version__, commit=own_commit()) + "\n")
+        parser.exit()
+
+
 def _parser() -> PlainParser:
     parser = PlainParser(prog="bcd", description="The node daemon of better-compute.")
-    parser.add_argument("--version", action="version", version=__version__)
+    parser.add_argument("--version", action=_PrintVersion, nargs=0, help="print the version")
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
     for name, rejoin, help_ in (

@@ -19,6 +19,7 @@ from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.selector_hints import likely_label
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, local, relative
+from bettercompute.commit import describe_version
 from bettercompute.text.quoting import describe_fields
 
 CERTIFICATES_SHOWN = 3
@@ -110,6 +111,12 @@ def show(node_id: str, api: Api = None, json: Json = False) -> None:
     _print_commands(client, node_id)
 
 
+def _daemon(version: str | None, software: dict[str, Any]) -> str | None:
+    # Just after an upgrade the inventory is still that of the previous daemon.
+    is_current = software.get("daemon_version") == version
+    return version and describe_version(version, commit=software.get("daemon_commit", "") if is_current else "")
+
+
 def _print_node(node: dict[str, Any]) -> None:
     session, inventory, host = node["session"], node["inventory"], node.get("host") or {}
     output.print_facts(
@@ -139,7 +146,7 @@ def _print_node(node: dict[str, Any]) -> None:
             "connected": dated(session["connected_at"]),
             "disconnected": dated(session["disconnected_at"]) if node["state"] != "connected" else None,
             "from": session["peer_address"],
-            "daemon": session["daemon_version"],
+            "daemon": _daemon(session["daemon_version"], inventory.get("software") or {}),
             "epoch": session["epoch"],
             "boot": session["boot_id"],
             "journal": session["journal_id"],

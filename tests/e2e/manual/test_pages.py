@@ -357,8 +357,8 @@ def test_rollouts(page):
     shutil.rmtree(page.folder / "tmp/fleet")
     page.start_stack("--nodes", "3")
     page.instead["packaging/build-release"] = f"{ROOT}/packaging/build-release --out dist"
-    page.play(before="upgrade 0.2.1")
-    page.run("upgrade 0.2.1", exits=(1,))
+    page.play(before="upgrade 0.3.1")
+    page.run("upgrade 0.3.1", exits=(1,))
 
 
 @plays("rotation.md", commands=14)

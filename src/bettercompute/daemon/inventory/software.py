@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator
 
 import bettercompute
+from bettercompute.commit import own_commit
 from bettercompute.daemon.inventory.findings import Findings, key_values
 from bettercompute.daemon.inventory.host import NOT_FOUND, HostRoot
 from bettercompute.daemon.inventory.packages import installed_versions
@@ -99,6 +100,7 @@ def collect(root: HostRoot) -> messages.SoftwareInventory:
         libc_version=root.calls.libc_version,
         init=f"{init} {versions.get(init, '')}".strip(),
         daemon_version=bettercompute.__version__,
+        daemon_commit=own_commit(),
         time_zone=_time_zone(findings),
         cgroup_version=_cgroup_version(root),
     )

@@ -1316,6 +1316,7 @@ class SoftwareInventory(_message.Message):
     PROGRAMS_FIELD_NUMBER: _builtins.int
     KERNEL_MODULES_FIELD_NUMBER: _builtins.int
     CGROUP_VERSION_FIELD_NUMBER: _builtins.int
+    DAEMON_COMMIT_FIELD_NUMBER: _builtins.int
     UNREADABLE_FIELD_NUMBER: _builtins.int
     os_id: _builtins.str
     """For example `debian`."""
@@ -1341,6 +1342,8 @@ class SoftwareInventory(_message.Message):
     """Whether the host's clock says that it is synchronized; absent: not told."""
     cgroup_version: _builtins.int
     """Control group version, 1 or 2; 0: none."""
+    daemon_commit: _builtins.str
+    """The commit that the daemon was built from, abbreviated; empty: unknown."""
     @_builtins.property
     def programs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Program]:
         """Programs that the daemon's features look for and found, by name."""
@@ -1370,11 +1373,12 @@ class SoftwareInventory(_message.Message):
         programs: _abc.Iterable[Global___Program] | None = ...,
         kernel_modules: _abc.Iterable[_builtins.str] | None = ...,
         cgroup_version: _builtins.int = ...,
+        daemon_commit: _builtins.str = ...,
         unreadable: _abc.Iterable[Global___Unreadable] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_clock_synchronized", b"_clock_synchronized", "clock_synchronized", b"clock_synchronized"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_clock_synchronized", b"_clock_synchronized", "cgroup_version", b"cgroup_version", "clock_synchronized", b"clock_synchronized", "daemon_version", b"daemon_version", "init", b"init", "kernel_command_line", b"kernel_command_line", "kernel_modules", b"kernel_modules", "kernel_release", b"kernel_release", "kernel_version", b"kernel_version", "libc_version", b"libc_version", "os_id", b"os_id", "os_name", b"os_name", "os_version", b"os_version", "programs", b"programs", "time_zone", b"time_zone", "unreadable", b"unreadable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_clock_synchronized", b"_clock_synchronized", "cgroup_version", b"cgroup_version", "clock_synchronized", b"clock_synchronized", "daemon_commit", b"daemon_commit", "daemon_version", b"daemon_version", "init", b"init", "kernel_command_line", b"kernel_command_line", "kernel_modules", b"kernel_modules", "kernel_release", b"kernel_release", "kernel_version", b"kernel_version", "libc_version", b"libc_version", "os_id", b"os_id", "os_name", b"os_name", "os_version", b"os_version", "programs", b"programs", "time_zone", b"time_zone", "unreadable", b"unreadable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__clock_synchronized: _TypeAlias = _typing.Literal["clock_synchronized"]  # noqa: Y015
     _WhichOneofArgType__clock_synchronized: _TypeAlias = _typing.Literal["_clock_synchronized", b"_clock_synchronized"]  # noqa: Y015
