@@ -1,0 +1,80 @@
+"""`/v1/install` and `/install.sh`: what makes a machine a node. See docs/adding-a-machine.md."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Annotated, Any, Final
+
+from fastapi import APIRouter, Depends, Query, Request
+from fastapi.responses import PlainTextResponse
+from pydantic import BaseModel
+
+from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.pki.keyfiles import public_key_from_pem
+from bettercompute.protocol.addresses import is_gateway_url
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.install_script import compose
+from bettercompute.text.quoting import shown
+
+__all__ = ["router"]
+
+# As many as bcd's configuration takes.
+RELEASE_KEYS_MAX: Final = 4
+
+router = APIRouter(tags=["tokens"])
+
+
+class InstallShape(BaseModel):
+    """How to install `bcd` on a machine. It has no secret: both forms read the join token from standard input."""
+
+    script: str
+    """A POSIX shell script."""
+    command: str
+    """One line that fetches the script from a gateway, checks its hash and runs it."""
+    versions: dict[str, str]
+    """The version of `bcd` for each platform."""
+    allow_root: bool
+    release_keys: int
+    """How many release keys the machine will pin."""
+
+
+@router.get("/v1/install")
+async def installer(
+    context: Context,
+    _: Annotated[Principal, Depends(require(Role.OPERATOR))],
+    allow_root: Annotated[bool | None, Query(description="Let operators run programs as root.")] = None,
+    release_key: Annotated[
+        list[str] | None, Query(max_length=RELEASE_KEYS_MAX, description="A public release key in PEM.")
+    ] = None,
+    websocket_url: Annotated[str | None, Query(description="wss://HOST:PORT of a gateway.")] = None,
+    proxy_ca_file: Annotated[str | None, Query(description="The path of the proxy's CA on the machine.")] = None,
+) -> InstallShape:
+    """Return the install script and the line that runs it. A choice that is left out is the one under `[install]`."""
+    if websocket_url and not (websocket_url.startswith("wss://") and is_gateway_url(f"https{websocket_url[3:]}")):
+        raise refuse(Reason.BAD_REQUEST, f"{shown(websocket_url)} is not a WebSocket's URL: write wss://HOST:PORT")
+    if proxy_ca_file and not (proxy_ca_file.startswith("/") and proxy_ca_file.isprintable()):
+        raise refuse(Reason.BAD_REQUEST, f"{shown(proxy_ca_file)}: name the CA by its absolute path on the machine")
+    choices: dict[str, Any] = {
+        "allow_root": allow_root,
+        "release_keys": release_key and tuple(public_key_from_pem(k.encode(), name="release_key") for k in release_key),
+        "websocket_url": websocket_url,
+        "proxy_ca_file": proxy_ca_file,
+    }
+    settings = replace(context.install, **{name: value for name, value in choices.items() if value is not None})
+    found = await compose(context.database, settings, gateway_urls=context.join_endpoint.gateway_urls)
+    return InstallShape(
+        script=found.script,
+        command=found.command,
+        versions=found.versions,
+        allow_root=settings.allow_root,
+        release_keys=len(settings.release_keys),
+    )
+
+
+@router.get("/install.sh", response_class=PlainTextResponse)
+async def install_script(request: Request, context: Context) -> PlainTextResponse:
+    """Return the install script with the choices under `[install]`. It needs no token."""
+    async with request.app.state.install_script:
+        found = await compose(context.database, context.install, gateway_urls=context.join_endpoint.gateway_urls)
+    return PlainTextResponse(found.script, headers={"cache-control": "no-store"})
