@@ -161,7 +161,7 @@ install_bcd() {
     before=$(settings)
     configure
     # printf is part of the shell, so the token is in no process's arguments.
-    [ -z "$token" ] || printf %s "$token" | "$bcd" join --quiet
+    [ -z "$token" ] || printf %s "$token" | "$bcd" join
     if [ "$(settings)" != "$before" ]; then
         systemctl daemon-reload
         systemctl try-restart bcd

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 from fastapi import Depends
@@ -12,6 +12,7 @@ from starlette.requests import HTTPConnection
 from bettercompute.api.finished import FinishedFeed
 from bettercompute.services.context import JoinEndpoint, ServiceContext
 from bettercompute.services.doctor.service import DoctorService
+from bettercompute.services.install_script import InstallSettings
 from bettercompute.services.provision import ProvisionService
 from bettercompute.services.rotation import RotationService
 from bettercompute.services.secrets.stored import SecretStore
@@ -42,6 +43,8 @@ class ApiContext(ServiceContext):
     """None: this process reaches no gateway."""
     node_link: str = ""
     """The URL of a node's external dashboard, with `{node}` for its id. Empty: there is none."""
+    install: InstallSettings = field(default_factory=InstallSettings)
+    """The default choices for new machines."""
 
 
 def _context(request: HTTPConnection) -> ApiContext:

@@ -252,20 +252,32 @@ def _config_option(path: Path | None) -> str:
 def install_unit(options: argparse.Namespace) -> int:
     """Install a systemd unit for the daemon of this installation."""
     from bettercompute.cli import units
+    from bettercompute.cli.host_choices import HostChoices
     from bettercompute.system import environment
 
     config_path = None if options.config == DEFAULT_CONFIG else options.config
     paths = units.service_paths("bcd", per_user=options.user, config=config_path, variables=environment())
+    choices = HostChoices(
+        paths.config,
+        allow_root=options.allow_root,
+        release_keys=options.release_key,
+        websocket_url=options.websocket_url,
+        proxy_ca_file=options.proxy_ca_file,
+    )
     text = units.unit("bcd", paths, command=["bettercompute.cli.bcd", "node"])
     existing = units.installed("bcd", paths)
-    for path in units.install("bcd", paths, {"bcd": text}):
-        _write(f"{path}\n")
+    written = units.install("bcd", paths, {"bcd": text})
+    if lacking := choices.write():
+        _note(f"warning: {paths.config} has settings and is kept: write into it {'; '.join(lacking)}")
     if not paths.per_user:
         try:
-            _write(f"{units.install_accounts('bcd')}\n")
+            written.append(units.install_accounts("bcd"))
         except Refused as refused:  # the node must be able to run without these accounts
             _note(f"{refused.message}. Until then operators' programs run as `nobody`")
     units.compile_byte_code()
+    if options.quiet:
+        return 0
+    _write("".join(f"{path}\n" for path in written))
     program = shlex.quote(str(units.program("bcd")))
     setup = [] if "bcd" in existing else [f"{program} join{_config_option(paths.config)}"]
     _note("\n  ".join(["next:", *setup, *units.start_steps(paths, ["bcd"], existing=existing)]))
@@ -386,6 +398,20 @@ def _parser() -> PlainParser:
     install_parser = _command(commands, "install-unit", install_unit, "install a systemd unit for this daemon")
     install_parser.set_defaults(config=DEFAULT_CONFIG)
     install_parser.add_argument("--user", action="store_true", help="install a user service, for `systemctl --user`")
+    install_parser.add_argument("--allow-root", action="store_true", help="let operators run programs as root")
+    install_parser.add_argument(
+        "--release-key",
+        action="append",
+        type=Path,
+        default=[],
+        metavar="FILE",
+        help="a public key whose releases this host takes; may be repeated",
+    )
+    install_parser.add_argument(
+        "--websocket-url", default="", metavar="URL", help="wss://HOST:PORT, behind a proxy that intercepts TLS"
+    )
+    install_parser.add_argument("--proxy-ca-file", default="", metavar="FILE", help="the CA of that proxy")
+    install_parser.add_argument("--quiet", action="store_true", help="print only warnings")
 
     journal = _group(commands, "journal", "the node's record of commands, and of undelivered results and events")
     check_parser = _command(journal, "check", journal_check, "read the whole journal; the daemon must be stopped")

@@ -86,7 +86,7 @@ def fetch_installer(
     """Return the answer of `/v1/install` for these choices."""
     # The keys are parsed here, so that a private key that is named by mistake is never sent.
     query = {
-        "allow_root": None if allow_root is None else str(allow_root).lower(),
+        "allow_root": allow_root,
         "release_key": output.run(lambda: [read_release_key(path) for path in release_keys]) or None,
         "websocket_url": websocket_url,
         "proxy_ca_file": proxy_ca_file,

@@ -12,6 +12,14 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.durations import parse_duration_ms
+from bettercompute.cli.install_script import (
+    AllowRoot,
+    ProxyCaFile,
+    ReleaseKeys,
+    WebSocketUrl,
+    explain,
+    fetch_installer,
+)
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, relative
@@ -58,6 +66,13 @@ def create(
     ] = None,
     api: Api = None,
     json: Json = False,
+    install: Annotated[
+        bool, typer.Option("--install", help="Print one line that installs bcd on the machine, and joins it.")
+    ] = False,
+    allow_root: AllowRoot = None,
+    release_key: ReleaseKeys = None,
+    websocket_url: WebSocketUrl = None,
+    proxy_ca_file: ProxyCaFile = None,
 ) -> None:
     """Create a join token and print it once: the secret, the gateway's address and the keys to trust."""
     machine = {"dmi_uuid": machine_uuid, "serial": machine_serial, "mac_addresses": machine_mac}
@@ -65,6 +80,10 @@ def create(
     malformed = [text for text in label or () if "=" not in text]
     if malformed:
         output.fail(f"--label {malformed[0]!r}: write KEY=VALUE", code=output.EXIT_USAGE)
+    if not install and (allow_root is not None or release_key or websocket_url or proxy_ca_file):
+        output.fail("the choices for a machine are not part of a token: add --install", code=output.EXIT_USAGE)
+    if install and role.strip().lower() != "node":
+        output.fail("--install makes ordinary nodes: leave it out, and use `bcd join --role`", code=output.EXIT_USAGE)
     body = {
         "site": site,
         "role": role,
@@ -78,12 +97,26 @@ def create(
         "labels": dict(text.split("=", 1) for text in label or ()) or None,
     }
     client = output.run(lambda: ApiClient.from_environment(api))
+    installer = None
+    if install:  # first, so that a refusal leaves no token behind
+        installer = fetch_installer(
+            client,
+            allow_root=allow_root,
+            release_keys=release_key or (),
+            websocket_url=websocket_url,
+            proxy_ca_file=proxy_ca_file,
+        )
     response = output.run(lambda: client.post("/v1/tokens", {k: v for k, v in body.items() if v is not None}))
+    if installer is not None:
+        # `printf` is part of the shell, so the token is in no process's arguments.
+        response["line"] = f"printf %s {response['token']} | {installer['command']}"
     if json:
         output.print_json(response)
     else:
-        output.console.print(response["token"], markup=False)
+        output.console.print(response.get("line", response["token"]), markup=False)
         _explain(response, uses=uses)
+        if installer is not None:
+            explain(installer)
     if response["node_id"]:
         _warn_of_replacement(client, response["node_id"])
 
@@ -116,7 +149,9 @@ def _explain(response: Mapping[str, Any], *, uses: int) -> None:
             "under [gateway] if it is set, and restart it"
         )
     join = "sudo bcd join" if role == "node" else f"sudo bcd join --role {role}"
-    if output.on_terminal():
+    if "line" in response:
+        output.note("paste the line into a root shell on the machine, or pipe it into `ssh root@MACHINE sh`")
+    elif output.on_terminal():
         output.note(f"on the machine:  echo {response['token']} | {join}")
     else:  # a redirected token is not repeated on the terminal
         output.note(f"on the machine:  {join} --token-file FILE")

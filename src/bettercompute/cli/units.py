@@ -134,9 +134,10 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
             written.append(path)
     for unit_name, text in units.items():
         path = paths.units / f"{unit_name}.service"
-        if path.exists() and path.read_text(encoding="utf-8", errors="replace") != text:
-            path.replace(path.with_suffix(".service.before"))
-        path.write_text(text, encoding="utf-8")
+        if not _has_text(path, text):
+            if path.exists():
+                path.replace(path.with_suffix(".service.before"))
+            path.write_text(text, encoding="utf-8")
         written.append(path)
     return written
 
@@ -179,7 +180,8 @@ def install_accounts(name: str, *, root: Path = Path("/")) -> Path:
     """
     path = root / f"etc/sysusers.d/{name}.conf"
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(read_template(f"{name}.sysusers"), encoding="utf-8")
+    if not _has_text(path, text := read_template(f"{name}.sysusers")):
+        path.write_text(text, encoding="utf-8")
     command = ["systemd-sysusers", f"--root={root}", path.name]
     try:
         subprocess.run(command, check=True, capture_output=True, text=True)
@@ -204,6 +206,10 @@ def _is_release() -> bool:
     """Return whether this runs from an archive of `packaging/build-release`."""
     prefix = Path(sys.prefix)
     return prefix.name == "python" and prefix.with_name("release.json").is_file()
+
+
+def _has_text(path: Path, text: str) -> bool:
+    return path.exists() and path.read_text(encoding="utf-8", errors="replace") == text
 
 
 def _environment_file(paths: ServicePaths) -> Path:

@@ -24,6 +24,8 @@ class GatewayConfig:
     """Where daemons reach this gateway; empty: `https://<host>:<port>`."""
     internal_url: str = ""
     """A second listener, on which the API opens tunnels. Empty: only an API in this process can open them."""
+    archives: str = ""
+    """The folder with the archives of `bcd` that new machines may download. Empty: only added releases."""
     version: str = "0"
     trust_domain: str = DEFAULT_TRUST_DOMAIN
     streams_max: int = STREAMS_MAX

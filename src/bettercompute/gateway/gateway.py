@@ -19,6 +19,7 @@ import structlog
 from bettercompute.errors import BetterComputeError
 from bettercompute.gateway.admission import GatewayAdmission
 from bettercompute.gateway.config import GatewayConfig
+from bettercompute.gateway.downloads import Downloads
 from bettercompute.gateway.http_entrance import HttpEndpoint
 from bettercompute.gateway.incarnation import GatewayIncarnation
 from bettercompute.gateway.join_relay import JoinRelay
@@ -42,6 +43,7 @@ from bettercompute.store.database import Database
 from bettercompute.store.leases import Health, HeldCertificates
 from bettercompute.store.notifications import NotificationListener
 from bettercompute.store.sessions import server_time_ms
+from bettercompute.transport.http1 import Get
 from bettercompute.transport.streams import Handler, Server, serve
 from bettercompute.transport.tls import ServerSecrets
 from bettercompute.world import World
@@ -140,6 +142,7 @@ class Gateway:
             server_time=self.server_time,
             metrics=self.metrics,
         )
+        self._downloads = Downloads(database, archives=config.archives)
         self.handler: Handler = self._router.handle
         """Serves a call."""
 
@@ -153,6 +156,7 @@ class Gateway:
             database=self._database,
             server_time=self.server_time,
             clock=self._world.clock,
+            downloads=self._downloads,
         )
 
     @property
@@ -183,7 +187,7 @@ class Gateway:
         """
         if self._tls is not None:
             self._server = await self._listen(
-                self.handler, self.config.port, tls=self._tls, config_keys="host and port"
+                self.handler, self.config.port, tls=self._tls, config_keys="host and port", get=self._downloads.get
             )
             self._port = self._server.port
         if self._internal_tls is not None and self.config.internal_url:
@@ -219,11 +223,17 @@ class Gateway:
             self._tasks.append(asyncio.create_task(self._supervise(name, work), name=f"gateway-{name}"))
 
     async def _listen(
-        self, handler: Handler, port: int, *, tls: Callable[[], ssl.SSLContext], config_keys: str
+        self,
+        handler: Handler,
+        port: int,
+        *,
+        tls: Callable[[], ssl.SSLContext],
+        config_keys: str,
+        get: Get | None = None,
     ) -> Server:
         host = self.config.host
         try:
-            return await serve(handler, host=host, port=port, tls=tls, world=self._world)
+            return await serve(handler, host=host, port=port, tls=tls, world=self._world, get=get)
         except OSError as error:
             raise refuse(
                 Reason.INVALID_CONFIG,

@@ -17,6 +17,7 @@ from typing import Any, Final
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from bettercompute.gateway.downloads import Downloads, is_download
 from bettercompute.gateway.router import CallRouter
 from bettercompute.gateway.server_time import ServerTime
 from bettercompute.pki import certificates, keyfiles, websocket_proofs
@@ -56,6 +57,7 @@ class HttpEndpoint:
         database: Database,
         server_time: ServerTime,
         clock: Clock,
+        downloads: Downloads | None = None,
     ) -> None:
         """`host` is the name that nodes dial. `secrets` returns the gateway's certificate and key, and the node CAs."""
         self._router = router
@@ -65,6 +67,7 @@ class HttpEndpoint:
         self._database = database
         self._server_time = server_time
         self._clock = clock
+        self._downloads = downloads
         self._renewals = RenewalLimit(clock)
 
     async def __call__(self, scope: Mapping[str, Any], receive: Receive, send: Send) -> None:
@@ -76,6 +79,8 @@ class HttpEndpoint:
             await call.serve(functools.partial(self._router.handle, admit=lambda _: self._authenticate(call, path)))
         elif path in websocket.POST_PATHS and scope["method"] == "POST":
             await self._post(PostCall(scope, receive, send, path=websocket.POST_PATHS[path], clock=self._clock))
+        elif self._downloads is not None and scope["method"] == "GET" and is_download(path):
+            await self._downloads.get(path, scope["client"][0], send)
         else:
             is_stream_path = path in websocket.STREAM_PATHS
             status = HTTPStatus.UPGRADE_REQUIRED if is_stream_path else HTTPStatus.NOT_FOUND

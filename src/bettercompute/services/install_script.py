@@ -94,9 +94,8 @@ def _choose(added: Sequence[StoredRelease], settings: InstallSettings) -> list[L
     if not trusted:
         raise refuse(
             Reason.NOT_FOUND,
-            "there is no release of bcd for new machines: "
-            + ("name the public key that signed one" if added else "`better-compute releases add` one, and name its key")
-            + " with --release-key or in [install] release_keys, or put an archive into the folder [install] archives",
+            "there is no release of bcd for new machines: put an archive into the folder `[install] archives`, or "
+            "name the public key that signed one of `releases list`, by --release-key or in `[install] release_keys`",
         )
     trusted.sort(key=lambda release: release_order(release.version))
     return list({release.platform: release for release in trusted}.values())

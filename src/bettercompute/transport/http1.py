@@ -1,4 +1,4 @@
-"""Answer one HTTP/1.1 GET on a connection that did not ask for HTTP/2, such as that of curl or wget on a new machine."""
+"""Answer one HTTP/1.1 GET on a connection that did not ask for HTTP/2, such as that of wget on a new machine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Final
 
 __all__ = ["Get", "Http1Clients", "Send"]
 
-Send = Callable[[Mapping[str, Any]], Awaitable[None]]
+Send = Callable[[dict[str, Any]], Awaitable[None]]
 """Takes ASGI's `http.response.start` and `http.response.body`, and waits while the client does not read."""
 Get = Callable[[str, str, Send], Awaitable[None]]
 """Takes the path and the client's address, and sends the response."""

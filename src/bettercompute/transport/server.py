@@ -23,6 +23,7 @@ from bettercompute.transport.calls import Handler, Peer, ServerCall
 from bettercompute.transport.h2_connection import MemoryBudget
 from bettercompute.transport.h2_protocol import bound_stdlib_tls, read_buffer
 from bettercompute.transport.handshake_queue import HandshakeQueue
+from bettercompute.transport.http1 import Get, Http1Clients
 from bettercompute.transport.limits import DEFAULT_LIMITS, SOCKET_BUFFER_BYTES, TransportLimits
 from bettercompute.transport.listeners import bind
 from bettercompute.transport.server_protocol import ServerProtocol, SocketServerCall
@@ -110,6 +111,7 @@ class Server(Listener):
         world: World,
         limits: TransportLimits,
         admit: Callable[[str], bool] | None,
+        get: Get | None = None,
     ) -> None:
         super().__init__(handler, limits=limits)
         self.handshakes_refused = 0
@@ -117,6 +119,7 @@ class Server(Listener):
         self._tls_context = tls_context
         self._world = world
         self._admit = admit
+        self._http1 = None if get is None else Http1Clients(get)
         self._buffer = read_buffer()
         self._anonymous_count = 0
         self._anonymous_budget = MemoryBudget(limits.anonymous_held_bytes_max)
@@ -149,6 +152,12 @@ class Server(Listener):
     def handshake_count(self) -> int:
         """Return the number of running TLS handshakes."""
         return self._handshakes.in_handshake
+
+    async def close(self, *, drain_ms: int | None = None) -> None:
+        """Close the listener as `Listener.close` does, and then cut the downloads."""
+        await super().close(drain_ms=drain_ms)
+        if self._http1 is not None:
+            await self._http1.close()
 
     def _stop_accepting(self) -> None:
         self.accepting = False
@@ -204,6 +213,7 @@ class Server(Listener):
             opened=self._on_link_opened,
             closed=self._on_link_closed,
             start_call=self._start_call,
+            other_protocol=None if self._http1 is None else self._http1.adopt,
         )
         try:
             context = self._tls_context()
@@ -322,10 +332,12 @@ async def serve(
     world: World,
     limits: TransportLimits = DEFAULT_LIMITS,
     admit: Callable[[str], bool] | None = None,
+    get: Get | None = None,
 ) -> Server:
     """Start a listener. `tls` is called for each connection, so that a new certificate needs no restart.
 
-    `admit` may refuse an address before TLS. Raises OSError if the port is not available.
+    `admit` may refuse an address before TLS. `get` answers clients of HTTP/1.1, which are dropped without it. Raises
+    OSError if the port is not available.
     """
     infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     family, kind, protocol, _, address = infos[0]
@@ -343,7 +355,7 @@ async def serve(
     except OSError:
         listener.close()
         raise
-    return Server(handler, listener=listener, tls_context=tls, world=world, limits=limits, admit=admit)
+    return Server(handler, listener=listener, tls_context=tls, world=world, limits=limits, admit=admit, get=get)
 
 
 def tune_garbage_collector() -> None:

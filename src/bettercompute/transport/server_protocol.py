@@ -45,6 +45,7 @@ class ServerProtocol(H2Protocol):
         opened: Callable[[ServerProtocol], None],
         closed: Callable[[ServerProtocol], None],
         start_call: Callable[[SocketServerCall], None],
+        other_protocol: Callable[[asyncio.Transport, str], None] | None = None,
     ) -> None:
         now_ms = world.clock.monotonic_ms()
         super().__init__(
@@ -61,16 +62,20 @@ class ServerProtocol(H2Protocol):
         self._opened = opened
         self._closed = closed
         self._start_call = start_call
+        self._other_protocol = other_protocol
         self._calls: dict[int, SocketServerCall] = {}
         self._idle_since_ms = now_ms
         self._first_call_handle: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Read the client's certificate, if any, and start HTTP/2. Drop a client that asked for another protocol."""
+        """Read the client's certificate, if any, and start HTTP/2. Hand on or drop a client of another protocol."""
         ssl_object = transport.get_extra_info("ssl_object")
         if ssl_object is not None:
             if ssl_object.selected_alpn_protocol() != ALPN:
-                cast("asyncio.Transport", transport).abort()
+                if self._other_protocol is None:
+                    cast("asyncio.Transport", transport).abort()
+                else:
+                    self._other_protocol(cast("asyncio.Transport", transport), self.peer.address)
                 return
             chain = verified_chain(ssl_object)
             self.peer = replace(self.peer, certificate_chain=chain)
