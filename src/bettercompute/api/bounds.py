@@ -25,6 +25,7 @@ from bettercompute.api.auth import Principal
 from bettercompute.api.problems import answer, problem
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol.limits import KIB, MIB
+from bettercompute.protocol.statuses import Reason
 from bettercompute.rollouts.release_file import RELEASE_BYTES_MAX
 from bettercompute.text.quoting import shown
 
@@ -55,6 +56,8 @@ QUERY_BYTES_MAX: Final = 8 * KIB
 # Each client that waits for commands holds one slot. In the worst case, 512 bodies of 2 MiB take 1 GiB of memory, but
 # only authenticated clients can send them.
 REQUESTS_MAX: Final = 512
+# One caller, such as a script that has run away, must leave room for others. A token's sessions count with it.
+CALLER_REQUESTS_MAX: Final = 128
 # Tunnels per process. Each buffers up to 1 MiB while its reader is stalled.
 WEBSOCKETS_MAX: Final = 1_000
 # Of both limits, all customers together get three quarters and one customer an eighth. The rest is the operators'.
@@ -103,6 +106,7 @@ class RequestLimitsMiddleware:
         self._admit = admit
         self._open = {"http": 0, "websocket": 0}
         self._open_by_owner = {kind: Counter[str]() for kind in self._open}
+        self._requests_by_caller = Counter[str]()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the application, or refuse it."""
@@ -127,17 +131,23 @@ class RequestLimitsMiddleware:
         ):
             await _over_share(kind)(scope, exchange.receive, exchange.send)
             return
+        caller = Counter([principal.name] if kind == "http" else ())
+        if caller and self._requests_by_caller[principal.name] >= CALLER_REQUESTS_MAX:
+            await _rate_limited(principal)(scope, exchange.receive, exchange.send)
+            return
         if self._open[kind] >= limit:
             await _overloaded(kind)(scope, exchange.receive, exchange.send)
             return
         scope = {**scope, "state": {**scope.get("state", {}), "principal": principal}}
         self._open[kind] += 1
         by_owner += customer
+        self._requests_by_caller += caller
         try:
             await self._app(scope, exchange.receive, exchange.send)
         finally:
             self._open[kind] -= 1
             by_owner -= customer  # drops an owner at 0
+            self._requests_by_caller -= caller
 
 
 def _authorization(scope: Scope) -> str:
@@ -183,6 +193,16 @@ def _over_share(kind: str) -> Response:
         HTTPStatus.SERVICE_UNAVAILABLE,
         f"too many {'requests are in progress' if kind == 'http' else 'tunnels are open'}: wait until one has ended",
         reason="overloaded" if kind == "http" else "too-many",
+        headers={"retry-after": "1"},
+    )
+
+
+def _rate_limited(caller: Principal) -> Response:
+    return problem(
+        HTTPStatus.TOO_MANY_REQUESTS,
+        f"{caller.name} has {CALLER_REQUESTS_MAX} requests in progress, which is the limit for one caller: wait until "
+        "one has ended, or give each program a token of its own",
+        reason=Reason.RATE_LIMITED,
         headers={"retry-after": "1"},
     )
 

@@ -218,7 +218,7 @@ def explain_answer(answer: HttpResponse, *, address: str) -> BetterComputeError:
         sentence, reason = str(document.get("detail") or document["title"]), str(document.get("reason", "api"))
     except (ValueError, KeyError, AttributeError):
         return _not_the_api(answer, address=address)
-    if answer.status_code >= 500:
+    if answer.status_code >= 500 or reason == Reason.RATE_LIMITED:
         return Unavailable(sentence, reason=reason)
     if answer.status_code == 401:
         sentence += (

@@ -9,6 +9,7 @@ import http.client
 import io
 import json as json_module
 import select
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -82,7 +83,31 @@ class HttpClient:
         file: bytes | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
-        """Send a request and yield the response. Raises `HttpError`, and `ValueError` for values invalid in HTTP."""
+        """Send a request and yield the response. Raises `HttpError`, and `ValueError` for values invalid in HTTP.
+
+        A 429 with `retry-after` means that nothing was done, so the request is repeated for as long as the timeout.
+        """
+        deadline_s = time.monotonic() + self._timeout_s
+        while True:
+            with self._exchange(method, path, params=params, json=json, file=file, headers=headers) as response:
+                asked = response.headers.get("retry-after", "") if response.status == 429 else ""
+                pause_s = max(1, int(asked[:9])) if asked.isdecimal() else None
+                if pause_s is None or time.monotonic() + pause_s > deadline_s:
+                    yield response
+                    return
+            time.sleep(pause_s)
+
+    @contextmanager
+    def _exchange(
+        self,
+        method: str,
+        path: str,
+        *,
+        params: Mapping[str, object] | None,
+        json: object,
+        file: bytes | None,
+        headers: Mapping[str, str] | None,
+    ) -> Iterator[http.client.HTTPResponse]:
         query = "?" + urlencode(_query_pairs(params), doseq=True) if params else ""
         target = self.route.absolute_url_prefix + self.folder + path + query
         request_headers = {**self.headers, **self.route.headers, **(headers or {})}

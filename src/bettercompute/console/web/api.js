@@ -9,6 +9,8 @@ const READ_TIMEOUT_MS = 10_000;
 // A rollout over 20,000 nodes takes a while to begin.
 const WRITE_TIMEOUT_MS = 60_000;
 export const RETRY_MS = 2_000;
+// The API has done nothing about a request that found its caller at the limit, so even an act can be repeated.
+const BUSY_TRIES = 4;
 // What is read less often than this is not meant to be live.
 const FOLLOWED_MS = 5_000;
 
@@ -50,12 +52,12 @@ export async function ask(path, { method = "GET", body, token = session.token, k
   if (key) headers["idempotency-key"] = key;
   /** @type {Response} */ let answer;
   try {
-    answer = await fetch(path, {
-      method,
-      headers,
-      body: body === undefined ? undefined : JSON.stringify(body),
-      signal: AbortSignal.timeout(method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
-    });
+    const signal = AbortSignal.timeout(method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS);
+    for (let tries = 1; ; tries++) {
+      answer = await fetch(path, { method, headers, body: body === undefined ? undefined : JSON.stringify(body), signal });
+      if (answer.status !== 429 || !answer.headers.has("retry-after") || tries === BUSY_TRIES) break;
+      await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+    }
     onAge?.(1_000 * Number(answer.headers.get("age")));
     if (answer.ok) return answer.status === 204 ? null : await answer.json();
   } catch {
