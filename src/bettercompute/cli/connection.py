@@ -1,6 +1,6 @@
 """Connect the CLI to the API: trusted CAs, proxies and the choice of address.
 
-The behaviour follows curl. See docs/install.md, "Proxies and certificates".
+The behaviour follows curl. See docs/proxies.md, "Outbound proxies".
 """
 
 from __future__ import annotations
@@ -159,13 +159,17 @@ class RoutedConnection(http.client.HTTPConnection):
 def explain_failure(error: Exception, *, address: str) -> BetterComputeError:
     """Return the error for a failed request: Refused if the user must change something, else Unavailable."""
     why = https.explain(error, cure=CURE)
-    if _is_gateway(error, address=address):
+    certificate = _served_certificate(error, address=address)
+    # The API may have been given the gateway's certificate.
+    if certificate and _is_gateways(certificate) and urlsplit(address).port != API_PORT:
         host = authority_of(urlsplit(address).hostname or "", API_PORT)
         proxy_hint = f". If an API proxy uses this certificate: {CURE}" if why and CURE in why else ""
         return refuse(
             Reason.INVALID_CONFIG,
             f"{address} is a gateway's port, for nodes: use the API's port, such as http://{host}{proxy_hint}",
         )
+    if certificate and address.startswith("http://") and urlsplit(address).port:
+        return refuse(Reason.INVALID_CONFIG, f"the API at {address} speaks TLS: begin its address with https://")
     if why is not None:
         return refuse(Reason.INVALID_CONFIG, f"the API at {address}: {why}")
     cause = str(error) or type(error).__name__
@@ -175,12 +179,17 @@ def explain_failure(error: Exception, *, address: str) -> BetterComputeError:
     return Unavailable(f"the API at {address} did not answer: {cause}")
 
 
-def _is_gateway(error: Exception, *, address: str) -> bool:
-    """Return whether a server that dropped the connection presents a gateway's certificate."""
+def _is_gateways(certificate_der: bytes) -> bool:
+    from bettercompute.pki.certificates import SERVING_COMMON_NAME
+
+    return SERVING_COMMON_NAME.encode() in certificate_der
+
+
+def _served_certificate(error: Exception, *, address: str) -> bytes | None:
+    """Return the certificate of a server that dropped the connection. None: it does not speak TLS."""
     broken = isinstance(error.__cause__, ssl.SSLError | ConnectionResetError | http.client.HTTPException)
     if not broken or any(name.lower() in _PROXY_VARIABLES for name in environment()):
-        return False
-    from bettercompute.pki.certificates import SERVING_COMMON_NAME
+        return None
     from bettercompute.transport.tls import probe_context
 
     url = urlsplit(address)
@@ -191,6 +200,6 @@ def _is_gateway(error: Exception, *, address: str) -> bool:
         with probe_context().wrap_socket(socket.socket(family), server_hostname=url.hostname) as secure:
             secure.settimeout(PROBE_S)
             secure.connect(peer)
-            return SERVING_COMMON_NAME.encode() in (secure.getpeercert(binary_form=True) or b"")
+            return secure.getpeercert(binary_form=True)
     except (OSError, ValueError):
-        return False
+        return None

@@ -17,6 +17,8 @@ from bettercompute.cli.options import Json
 from bettercompute.errors import Refused
 
 if TYPE_CHECKING:
+    from cryptography import x509
+
     from bettercompute.pki.keyfiles import KeyFolder
 
 app = typer.Typer(no_args_is_help=True, help="The control plane's keys and the gateways' certificates.")
@@ -74,6 +76,7 @@ def issue_gateway(
     from bettercompute.pki.keyfiles import KeyFolder
     from bettercompute.server.advertised_names import refuse_dropping_advertised
     from bettercompute.server.config import load
+    from bettercompute.server.gateway_renewal import issuing_lock
     from bettercompute.server.internal_tls import names_of
     from bettercompute.services import pki_setup
     from bettercompute.system import system_world
@@ -95,7 +98,12 @@ def issue_gateway(
                 load(config), key_folder=keys.folder, current=current_names, wanted=wanted_names
             )
         )
-    leaf = output.run(lambda: pki_setup.issue_gateway(keys, names=wanted_names, world=system_world(), out=bundle))
+
+    def issue() -> x509.Certificate:
+        with issuing_lock(keys):
+            return pki_setup.issue_gateway(keys, names=wanted_names, world=system_world(), out=bundle)
+
+    leaf = output.run(issue)
     names = names_of(leaf)
     facts = {
         "file": str((bundle or keys).path(f"{pki_setup.GATEWAY}.pem")),

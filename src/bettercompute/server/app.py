@@ -19,6 +19,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 import bettercompute
+from bettercompute.controllers.loop import ControllerLoop, ControllerSet
 from bettercompute.controllers.retention import RetentionRule
 from bettercompute.controllers.worker import Worker
 from bettercompute.errors import Unavailable
@@ -32,6 +33,7 @@ from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol.statuses import Reason
 from bettercompute.server.cloud_signers import CloudSignerFiles
 from bettercompute.server.config import ServerConfig
+from bettercompute.server.gateway_renewal import GatewayRenewalController
 from bettercompute.server.health import Check, create_health_app, process_registry
 from bettercompute.server.host_checks import held_authorities, held_certificates
 from bettercompute.server.http import HttpServer, listen
@@ -114,11 +116,16 @@ async def control_plane(
     Raises `Refused` if keys are missing, a port is taken or the schema is not current, and Unavailable if the database
     does not answer.
     """
+    renewal = GatewayRenewalController(KeyFolder(config.pki_path), world=world)
+    await ControllerLoop(renewal, world=world).once()  # the certificate may have expired while the server was off
     _check_files(config, roles=roles, world=world)
     await migrations.require_current(dsn)
     registry = process_registry()
     checks: list[Check] = []
     async with contextlib.AsyncExitStack() as stack:
+        renewing = ControllerSet([renewal], world=world)
+        renewing.start()
+        stack.push_async_callback(renewing.stop)
         joining = None
         if needs_service_keys(roles, config):
             joining = await _open_join_parts(stack, config, dsn=dsn, roles=roles, world=world)

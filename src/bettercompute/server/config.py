@@ -163,8 +163,19 @@ class DatabaseSection(_Section):
     pool_size: Annotated[int, Field(ge=2, le=200)] = 10
 
 
-class ApiSection(_Section):
-    """The HTTP API for operators."""
+class _TlsSection(_Section):
+    certificate: _Path = ""
+    key: _Path = ""
+
+    @model_validator(mode="after")
+    def _has_both_or_neither(self) -> _TlsSection:
+        if bool(self.certificate) != bool(self.key):
+            raise ValueError("certificate and key go together: name both files, or neither")
+        return self
+
+
+class ApiSection(_TlsSection):
+    """The HTTP API for operators. Empty `certificate`: no TLS."""
 
     host: _Host = "127.0.0.1"
     port: Port = 8420
@@ -183,20 +194,12 @@ class GatewaySection(_Section):
     services_url: Annotated[str, AfterValidator(_services_url)] = ""
 
 
-class WebSocketSection(_Section):
+class WebSocketSection(_TlsSection):
     """The gateway's endpoint for nodes behind a proxy that terminates TLS. Empty `host`: off."""
 
     host: _Host = ""
     port: Port = 8445
     url: Annotated[str, AfterValidator(_websocket_url)] = ""
-    certificate: _Path = ""
-    key: _Path = ""
-
-    @model_validator(mode="after")
-    def _has_both_or_neither(self) -> WebSocketSection:
-        if bool(self.certificate) != bool(self.key):
-            raise ValueError("certificate and key go together: name both files, or neither")
-        return self
 
 
 class InternalSection(_Section):

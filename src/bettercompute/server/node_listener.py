@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -18,9 +17,8 @@ from bettercompute.protocol.addresses import authority_of
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server.config import ServerConfig, WebSocketSection
 from bettercompute.server.http import HttpServer, listen
-from bettercompute.server.internal_tls import ALPN, listener_tls
-from bettercompute.transport.calls import TlsIdentity
-from bettercompute.transport.tls import ServerSecrets, load_identity
+from bettercompute.server.web_tls import configured_tls, web_tls
+from bettercompute.transport.tls import ServerSecrets
 
 # How long a client may take to send its request. It is short, because anybody may connect. A real node sends its
 # request at once.
@@ -74,26 +72,13 @@ def start_node_listener(
 
 def _tls(section: WebSocketSection, *, secrets: Callable[[], ServerSecrets]) -> ssl.SSLContext:
     """Return the TLS context: with the certificate under [websocket] if there is one, else the gateway's own."""
-
-    def load_configured() -> ServerSecrets:
-        return ServerSecrets(Path(section.certificate).read_bytes(), Path(section.key).read_bytes(), b"")
-
+    if section.certificate:
+        return configured_tls("websocket", certificate=section.certificate, key=section.key)
     try:
-        return listener_tls(load_configured if section.certificate else secrets, _context)
+        return web_tls(secrets)
     except OSError as error:  # includes ssl.SSLError
-        where = f"{section.certificate} and {section.key}" if section.certificate else "the gateway's certificate"
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"websocket: {where} cannot be used: {error.strerror or error}; name a certificate and its key, both "
-            "in PEM, as certificate and key under [websocket]",
+            f"websocket: the gateway's certificate cannot be used: {error.strerror or error}; name a certificate and "
+            "its key, both in PEM, as certificate and key under [websocket]",
         ) from None
-
-
-def _context(secrets: ServerSecrets) -> ssl.SSLContext:
-    """Return an ordinary web server's TLS context, because many proxies do not support TLS 1.3."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.num_tickets = 0
-    context.set_alpn_protocols([ALPN])
-    load_identity(context, TlsIdentity(secrets.certificate_chain_pem, secrets.private_key_pem))
-    return context

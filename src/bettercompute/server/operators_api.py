@@ -24,6 +24,7 @@ from bettercompute.server.host_checks import make_doctor
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.server.joining import JoinParts, join_endpoint
 from bettercompute.server.service_context import service_context
+from bettercompute.server.web_tls import configured_tls
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.provision import ProvisionService
 from bettercompute.services.rotation import RotationService
@@ -81,9 +82,12 @@ def start_api(
     )
     app = create_app(context)
     app.router.routes.extend(console_routes())
+    section = config.api
+    tls = configured_tls("api", certificate=section.certificate, key=section.key) if section.certificate else None
     server = HttpServer(
         app,
-        listener=listen(config.api.host, config.api.port, purpose="api"),
+        listener=listen(section.host, section.port, purpose="api"),
+        tls=tls,
         websocket_bytes_max=MESSAGE_BYTES_MAX,
     )
     finished.start()
