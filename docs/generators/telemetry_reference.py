@@ -5,10 +5,12 @@ from __future__ import annotations
 from prometheus_client import CollectorRegistry
 
 from bettercompute import telemetry
+from bettercompute.api.request_metrics import RequestMetrics
 from bettercompute.controllers.attestation import verdict_counter
-from bettercompute.controllers.fleet_metrics import fleet_gauges
+from bettercompute.controllers.exported_metrics import GAUGES, FleetMetrics
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.protocol.statuses import STATUS_OF, Reason
+from bettercompute.system import system_world
 from docs.generators.markdown import code, generated, table
 
 EVENT_PREFIX = "EVENT_"
@@ -125,9 +127,13 @@ def metrics_and_events() -> str:
     """Return docs/reference/metrics.md."""
     worker = CollectorRegistry()
     verdict_counter(worker)
-    fleet_gauges(worker)
-    rows = []
-    for role, registry in (("gateway", GatewayMetrics().registry), ("worker", worker)):
+    FleetMetrics(worker, clock=system_world().clock)
+    rows = [(code(name), "leading worker", "gauge", code(label), meaning) for name, (label, meaning) in GAUGES.items()]
+    for role, registry in (
+        ("gateway", GatewayMetrics().registry),
+        ("worker", worker),
+        ("api", RequestMetrics().registry),
+    ):
         for family in registry.collect():
             labels = sorted({name for sample in family.samples for name in sample.labels} - {"le"})
             name = f"{family.name}_total" if family.type == "counter" else family.name
@@ -140,7 +146,7 @@ def metrics_and_events() -> str:
     ]
     return "\n\n".join(
         (
-            generated("src/bettercompute/telemetry.py and the metrics of gateways and workers"),
+            generated("src/bettercompute/telemetry.py and the metrics of each role"),
             "# Metrics and events",
             "## Metrics",
             "`/metrics` shows those of the roles that a process has. Times are in seconds.",
@@ -156,8 +162,8 @@ def _labels(family: str) -> str:
     """A metric with labels has no sample before its first use, so those are named here."""
     known = {
         telemetry.METRIC_ATTESTATIONS: ("what", "verdict"),
-        telemetry.METRIC_NODES: ("state",),
-        telemetry.METRIC_CERTIFICATE_LEFT: ("what",),
+        telemetry.METRIC_API_REQUESTS: ("route", "status"),
+        telemetry.METRIC_API_SECONDS: ("route",),
         telemetry.METRIC_GATEWAY_CLOSES: ("reason",),
         telemetry.METRIC_GATEWAY_HANDED_OVER: ("reason",),
         telemetry.METRIC_GATEWAY_REFUSALS: ("method", "reason"),

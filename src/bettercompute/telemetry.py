@@ -31,6 +31,20 @@ EVENT_REPORT_NOT_ATTESTED = "security.node.report-not-attested"
 METRIC_ATTESTATIONS = "better_compute_attestations"
 METRIC_NODES = "better_compute_nodes"
 METRIC_CERTIFICATE_LEFT = "better_compute_certificate_left_seconds"
+METRIC_COMMANDS_FINISHED = "better_compute_commands_finished"
+METRIC_COMMANDS_OPEN = "better_compute_commands_open"
+METRIC_DOCTOR_LEVEL = "better_compute_doctor_level"
+METRIC_GATEWAYS = "better_compute_gateways"
+METRIC_GPUS = "better_compute_gpus"
+METRIC_INSTANCES = "better_compute_instances"
+METRIC_MACHINES = "better_compute_machines"
+METRIC_ROLLOUTS = "better_compute_rollouts"
+METRIC_SECURITY_EVENTS = "better_compute_security_events"
+METRIC_WORKER_LEADING = "better_compute_worker_leading"
+
+# Metrics of the API (`/metrics`).
+METRIC_API_REQUESTS = "better_compute_api_requests"
+METRIC_API_SECONDS = "better_compute_api_seconds"
 
 # Metrics of a gateway (`/metrics`).
 METRIC_GATEWAY_SESSIONS = "better_compute_gateway_sessions"

@@ -45,6 +45,8 @@ WHOLE = {
     "doctor.hosts_of_instances": "the same",
     "doctor.drains_stuck": "the same",
     "doctor.instances_left_over": "the same",
+    "fleet_metrics.instances": "one worker counts them for the metrics",
+    "fleet_metrics.machines": "the same",
     "machines.half_written": "an operator's check of all machines",
     "bmcs.addresses": "once for a list that changes the address of a BMC",
     "machines.claimants": "once for a plan",

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from fastapi import APIRouter, Depends, FastAPI, Response
+from fastapi import APIRouter, Depends, FastAPI, Request, Response
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+from starlette.routing import BaseRoute
 
 import bettercompute
 from bettercompute.api import (
@@ -60,6 +61,7 @@ from bettercompute.api.doctor import router as doctor_router
 from bettercompute.api.finished import POLL_S
 from bettercompute.api.node_events import router as node_events_router
 from bettercompute.api.refused_attempts import RefusedAttempts
+from bettercompute.api.request_metrics import RequestMetrics, RequestMetricsMiddleware
 from bettercompute.services.script_output import OutputReader
 from bettercompute.store import controller_runs
 
@@ -82,9 +84,10 @@ async def readyz(context: Context) -> dict[str, str]:
 
 
 @router.get("/metrics", tags=["health"], include_in_schema=False)
-async def metrics(context: Context) -> Response:
+async def metrics(context: Context, request: Request) -> Response:
     """Return this process's metrics in Prometheus' text format."""
-    return Response(generate_latest(context.registry), media_type=CONTENT_TYPE_LATEST)
+    text = generate_latest(context.registry) + generate_latest(request.app.state.request_metrics.registry)
+    return Response(text, media_type=CONTENT_TYPE_LATEST)
 
 
 def create_app(context: ApiContext) -> FastAPI:
@@ -103,6 +106,7 @@ def create_app(context: ApiContext) -> FastAPI:
     app.state.digests = run_groups.ResultDigests()
     app.state.fleet = fleet.FleetCopy(context)
     app.state.refused_attempts = RefusedAttempts(context)
+    app.state.request_metrics = RequestMetrics()
     app.state.release_upload = asyncio.Lock()  # one file at a time is in memory
 
     async def admit(authorization: str) -> Principal:
@@ -110,6 +114,7 @@ def create_app(context: ApiContext) -> FastAPI:
 
     app.add_middleware(RequestLimitsMiddleware, admit=admit)
     problems.install(app)
+    routes: list[BaseRoute] = []
     for part in (
         router,
         doctor_router,
@@ -158,4 +163,7 @@ def create_app(context: ApiContext) -> FastAPI:
         machine_rollouts.router,
     ):
         app.include_router(part)
+        routes += part.routes
+    # Added last, so that it is outermost and also sees what the limits refuse.
+    app.add_middleware(RequestMetricsMiddleware, metrics=app.state.request_metrics, routes=routes)
     return app

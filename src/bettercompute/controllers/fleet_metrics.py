@@ -1,68 +1,154 @@
-"""The controller that exports the fleet's metrics: nodes by state, and the time until certificates expire.
+"""The controllers that read the fleet's metrics. Only one worker, the leader, does so.
 
-Every worker exports the same numbers, so a query takes `max` or `min` over workers, not the sum.
+See docs/monitoring.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from cryptography import x509
-from prometheus_client import CollectorRegistry, Gauge
 
 from bettercompute import telemetry
+from bettercompute.capacity import calendar, gpus
+from bettercompute.capacity.room import Host
+from bettercompute.capacity.states import State as InstanceState
+from bettercompute.controllers.exported_metrics import FleetMetrics
+from bettercompute.errors import BetterComputeError
 from bettercompute.pki import certificates
-from bettercompute.store import doctor, nodes
+from bettercompute.rollouts import pace
+from bettercompute.services.capacity import hosts
+from bettercompute.services.doctor.service import DoctorService
+from bettercompute.store import capacity, doctor, leadership, nodes
+from bettercompute.store import fleet_metrics as store
 from bettercompute.store.database import Database
+from bettercompute.store.machines import MachineState
+from bettercompute.world import Clock
 
-__all__ = ["FleetMetricsController", "fleet_gauges"]
+__all__ = ["FleetMetricsController", "SlowMetricsController"]
 
-_STATES = ("joined", "connected", "disconnected", "unreachable")
+_INTERVAL_MS = 10_000
+_LEASE_MS = 3 * _INTERVAL_MS
+_RESIGN_S = 1
+# An event has the time of its statement, but is visible only after the commit. So it is counted this much later.
+_COMMIT_MS = 10_000
+# After a longer time without a leader, as after a restore, older events would show as a burst that did not happen.
+_CATCH_UP_MS_MAX = 600_000
+_SLOW_INTERVAL_MS = 60_000
+_HOSTS_PAGE = 500
 
-
-def fleet_gauges(registry: CollectorRegistry) -> tuple[Gauge, Gauge]:
-    """Register and return the gauges of nodes and of certificates."""
-    return (
-        Gauge(telemetry.METRIC_NODES, "Nodes in each state.", ("state",), registry=registry),
-        Gauge(
-            telemetry.METRIC_CERTIFICATE_LEFT,
-            "Time until a certificate expires: each CA in the worker's key folder, and the first of the live gateways.",
-            ("what",),
-            registry=registry,
-        ),
-    )
+_NODE_STATES = ("joined", "connected", "disconnected", "unreachable")
+_GATEWAY_STATES = ("live", "draining", "expired")
+_COMMAND_STATES = ("pending", "dispatched", "acked", "running")
+_INSTANCE_STATES = tuple(state for state in InstanceState if state is not InstanceState.DELETED)
+_GPU_STATES = ("free", "held", "not-clean", "unavailable")
 
 
 class FleetMetricsController:
-    """Reads the numbers periodically, so that a scrape costs no query."""
+    """Competes for the lead, and as the leader reads what the database can count by itself."""
 
     name = "fleet-metrics"
-    interval_ms = 10_000
+    interval_ms = _INTERVAL_MS
 
     def __init__(
         self,
         database: Database,
+        metrics: FleetMetrics,
         *,
-        registry: CollectorRegistry,
+        clock: Clock,
+        holder: str,
         authorities: Callable[[], Mapping[str, x509.Certificate]],
     ) -> None:
         self._database = database
+        self._metrics = metrics
+        self._clock = clock
+        self._holder = holder
         self._authorities = authorities
-        self._nodes, self._certificate_left = fleet_gauges(registry)
 
     async def reconcile(self) -> bool:
-        """Set the gauges. If the database does not answer they have no value, because an old one would look healthy."""
-        try:
-            counts = await nodes.state_counts(self._database)
-            gateways = await doctor.gateways(self._database)
-            now_ms = (await doctor.server(self._database)).now_ms
-        finally:
-            self._nodes.clear()
-            self._certificate_left.clear()
-        for state in _STATES:
-            self._nodes.labels(state=state).set(counts.get(state, 0))
-        if serving_ms := [one.serving_left_ms for one in gateways if one.live and one.serving_left_ms is not None]:
-            self._certificate_left.labels(what="gateway").set(min(serving_ms) / 1000)
-        for what, certificate in self._authorities().items():
-            self._certificate_left.labels(what=what).set((certificates.not_after_ms(certificate) - now_ms) / 1000)
+        """Renew the lead, count the events since the last renewal by any worker, and set the gauges."""
+        # Read before the renewal, so that the lease ends here before another worker can take it.
+        asked_ms = self._clock.monotonic_ms()
+        renewal = await leadership.renew(self._database, name=self.name, holder=self._holder, lease_ms=_LEASE_MS)
+        if renewal is None:
+            self._metrics.stand_by()
+            return False
+        self._metrics.lead(until_ms=asked_ms + _LEASE_MS)
+        after_ms = max(renewal.previous_ms, renewal.now_ms - _CATCH_UP_MS_MAX)
+        self._metrics.count(
+            await store.events(self._database, after_ms=after_ms - _COMMIT_MS, until_ms=renewal.now_ms - _COMMIT_MS)
+        )
+        for name, states, read in (
+            (telemetry.METRIC_NODES, _NODE_STATES, nodes.state_counts),
+            (telemetry.METRIC_COMMANDS_OPEN, _COMMAND_STATES, store.open_commands),
+            (telemetry.METRIC_ROLLOUTS, sorted(pace.OPEN), store.open_rollouts),
+            (telemetry.METRIC_INSTANCES, _INSTANCE_STATES, store.instances),
+            (telemetry.METRIC_MACHINES, tuple(MachineState), store.machines),
+        ):
+            self._metrics.set(name, _with_zeros(states, await read(self._database)))
+        await self._read_gateways_and_certificates(now_ms=renewal.now_ms)
         return False
+
+    async def resign(self) -> None:
+        """Hand the lead over. If the database does not answer, the lease runs out instead."""
+        if self._metrics.is_leading:
+            self._metrics.stand_by()
+            with contextlib.suppress(BetterComputeError, OSError, TimeoutError):
+                async with asyncio.timeout(_RESIGN_S):
+                    await leadership.resign(self._database, name=self.name, holder=self._holder)
+
+    async def _read_gateways_and_certificates(self, *, now_ms: int) -> None:
+        gateways = await doctor.gateways(self._database)
+        states = Counter("expired" if not one.live else "draining" if one.draining else "live" for one in gateways)
+        self._metrics.set(telemetry.METRIC_GATEWAYS, _with_zeros(_GATEWAY_STATES, states))
+        left_ms = {what: certificates.not_after_ms(held) - now_ms for what, held in self._authorities().items()}
+        if serving_ms := [one.serving_left_ms for one in gateways if one.live and one.serving_left_ms is not None]:
+            left_ms["gateway"] = min(serving_ms)
+        self._metrics.set(telemetry.METRIC_CERTIFICATE_LEFT, {what: ms / 1000 for what, ms in left_ms.items()})
+
+
+class SlowMetricsController:
+    """Counts GPUs and runs `doctor` once a minute. It has its own loop, so that a slow check cannot cost the lead."""
+
+    name = "slow-metrics"
+    interval_ms = _INTERVAL_MS
+
+    def __init__(self, database: Database, metrics: FleetMetrics, *, clock: Clock, doctor: DoctorService) -> None:
+        self._database = database
+        self._metrics = metrics
+        self._clock = clock
+        self._doctor = doctor
+        # The process's other roles are still starting, and `doctor` would report them as missing.
+        self._due_ms = clock.monotonic_ms() + _INTERVAL_MS // 2
+
+    async def reconcile(self) -> bool:
+        """Set the gauges, if this worker leads and they are due."""
+        if not self._metrics.is_leading or self._clock.monotonic_ms() < self._due_ms:
+            return False
+        self._due_ms = self._clock.monotonic_ms() + _SLOW_INTERVAL_MS
+        results = await self._doctor.examine()
+        self._metrics.set(telemetry.METRIC_DOCTOR_LEVEL, {result.name: result.finding.level for result in results})
+        node_ids, _ = await capacity.node_ids(self._database)
+        states = Counter[str]()
+        for start in range(0, len(node_ids), _HOSTS_PAGE):
+            for host in await hosts.read(self._database, node_ids[start : start + _HOSTS_PAGE]):
+                states.update(_gpu_states(host))
+        self._metrics.set(telemetry.METRIC_GPUS, _with_zeros(_GPU_STATES, states))
+        return False
+
+
+def _gpu_states(host: Host) -> Iterator[str]:
+    if not host.devices:
+        return
+    held = gpus.blocked(host.devices, host.holders)
+    otherwise = "unavailable" if calendar.why_closed(host) else "free"
+    for device in host.devices:
+        yield "held" if device.device_id in held else "not-clean" if device.not_clean else otherwise
+
+
+def _with_zeros(states: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
+    """Give every state a series, because Prometheus cannot tell a missing one from a failed scrape."""
+    return {str(state): counts.get(state, 0) for state in states}

@@ -11,7 +11,8 @@ from bettercompute.controllers import attestation, bmcs, instance_workflows, ins
 from bettercompute.controllers.attestation import AttestationController
 from bettercompute.controllers.bmcs import BmcController
 from bettercompute.controllers.expiry import ExpiryController
-from bettercompute.controllers.fleet_metrics import FleetMetricsController
+from bettercompute.controllers.exported_metrics import FleetMetrics
+from bettercompute.controllers.fleet_metrics import FleetMetricsController, SlowMetricsController
 from bettercompute.controllers.instance_workflows import InstanceWorkflowsController
 from bettercompute.controllers.instances import InstancesController
 from bettercompute.controllers.inventory_labels import InventoryLabelsController
@@ -22,6 +23,7 @@ from bettercompute.controllers.outbox import OutboxController
 from bettercompute.controllers.retention import DEFAULT_KEEP, RetentionController, RetentionRule
 from bettercompute.controllers.rollouts import RolloutController
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.doctor.service import DoctorService
 from bettercompute.store import channels
 from bettercompute.store.database import Database
 from bettercompute.store.notifications import NotificationListener
@@ -45,6 +47,7 @@ class Worker:
         allowed_references: tuple[str, ...] = (),
         authorities: Callable[[], Mapping[str, x509.Certificate]] = dict,
         context: ServiceContext | None = None,
+        doctor: DoctorService | None = None,
     ) -> None:
         """`holder` names this process in the database. Rollouts and instances need `context` or `trust_domain`."""
         with_context: list[Controller] = []
@@ -63,9 +66,16 @@ class Worker:
                 InstanceWorkflowsController(context),
                 BmcController(context),
             ]
-        metrics = (
-            [] if registry is None else [FleetMetricsController(database, registry=registry, authorities=authorities)]
-        )
+        metrics: list[Controller] = []
+        self._fleet_metrics = None
+        if registry is not None:
+            exported = FleetMetrics(registry, clock=world.clock)
+            self._fleet_metrics = FleetMetricsController(
+                database, exported, clock=world.clock, holder=holder, authorities=authorities
+            )
+            metrics.append(self._fleet_metrics)
+            if doctor is not None:
+                metrics.append(SlowMetricsController(database, exported, clock=world.clock, doctor=doctor))
         self.controllers = ControllerSet(
             [
                 *with_context,
@@ -102,6 +112,8 @@ class Worker:
         """Stop every controller."""
         await self._listener.stop()
         await self.controllers.stop()
+        if self._fleet_metrics is not None:
+            await self._fleet_metrics.resign()
 
     def _poke_all(self) -> None:
         self._poke_for_events()

@@ -88,5 +88,7 @@ def held_authorities(config: ServerConfig, *, signs: bool) -> Mapping[str, x509.
 
 
 def _disk_space(config: ServerConfig) -> DiskSpace:
-    usage = shutil.disk_usage(config.state_path)
+    # A process that is only a worker may never have made its state folder.
+    folder = config.state_path.absolute()
+    usage = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists()))
     return DiskSpace(path=str(config.state_path), total_bytes=usage.total, free_bytes=usage.free)

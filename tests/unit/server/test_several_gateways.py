@@ -7,6 +7,7 @@ from prometheus_client import CollectorRegistry
 from typer.testing import CliRunner
 
 from bettercompute.cli import application
+from bettercompute.controllers.exported_metrics import FleetMetrics
 from bettercompute.controllers.fleet_metrics import FleetMetricsController
 from bettercompute.controllers.liveness import LivenessController
 from bettercompute.errors import Refused
@@ -131,8 +132,10 @@ async def test_doctor_and_metrics_show_a_fleet_that_is_cut_off(config, database,
         assert (await check("nodes.connected")).level is level
     pki_setup.initialise(KeyFolder(config.pki_path), world=system_world())
     registry = CollectorRegistry()
+    clock = system_world().clock
+    metrics = FleetMetrics(registry, clock=clock)
     await FleetMetricsController(
-        database, registry=registry, authorities=lambda: held_authorities(config, signs=True)
+        database, metrics, clock=clock, holder="w", authorities=lambda: held_authorities(config, signs=True)
     ).reconcile()
     for state, count in (("connected", 1), ("disconnected", 0), ("unreachable", 2)):
         assert registry.get_sample_value("better_compute_nodes", {"state": state}) == count

@@ -1,0 +1,25 @@
+-- What the fleet's metrics count. No statement reads finished commands, ended rollouts or old events.
+
+-- name: fleet_metrics.open_commands
+-- other: read; each half reads one partial index
+SELECT 1::smallint AS state, count(*) AS count FROM commands WHERE state = 1
+ UNION ALL
+SELECT state, count(*) FROM commands WHERE state IN (2, 3, 4) GROUP BY state;
+
+-- name: fleet_metrics.open_rollouts
+-- other: read
+SELECT state, count(*) AS count FROM rollouts WHERE ended_at IS NULL GROUP BY state;
+
+-- name: fleet_metrics.instances
+-- other: read
+SELECT state, count(*) AS count FROM instances WHERE state <> 'deleted' AND part_of IS NULL GROUP BY state;
+
+-- name: fleet_metrics.machines
+-- other: read
+SELECT state, count(*) AS count FROM machines GROUP BY state;
+
+-- name: fleet_metrics.events
+-- other: read
+SELECT type, CASE WHEN type = :command_finished THEN (payload ->> 'state')::integer END AS state, count(*) AS count
+  FROM outbox WHERE created_at > at_ms(:after_ms::bigint) AND created_at <= at_ms(:until_ms::bigint)
+ GROUP BY 1, 2;
