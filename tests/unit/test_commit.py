@@ -19,7 +19,7 @@ def output(*command, cwd=ROOT):
 @pytest.fixture
 def expected():
     if not (ROOT / ".git").exists():
-        pytest.skip("this is no git checkout")
+        pytest.skip("this is not a git checkout")
     return f"{__version__} (commit {output('git', 'rev-parse', 'HEAD')[:8]})\n"
 
 
