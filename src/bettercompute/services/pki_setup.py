@@ -16,6 +16,7 @@ from bettercompute.pki import certificates, keyfiles
 from bettercompute.pki.certificates import CertificateAuthority
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.secrets import sealing
 from bettercompute.world import World
 
 # The base name of the gateway's TLS key and certificate files in the key folder.
@@ -46,6 +47,8 @@ def initialise(folder: KeyFolder, *, world: World) -> tuple[str, ...]:
         **_authority_files(keyfiles.NODE_CA, certificates.make_node_ca(serial=serial(), now_ms=now_ms)),
         **_authority_files(keyfiles.COMMAND_ROOT, command_root),
         **_files(keyfiles.WORKER, worker, _chain_pem(worker_leaf, command_root.certificate)),
+        # Not left to the first secret: by then the folder may have been copied to a second server.
+        sealing.FILE: sealing.new_key_file(),
     }
     for name in (keyfiles.JOIN_SIGNING, keyfiles.JOIN_ENCRYPTION):
         key = certificates.generate_key()

@@ -89,6 +89,7 @@ def test_a_gateways_bundle_is_all_it_needs_and_no_more(installation: KeyFolder, 
         "join-encryption",
         "join-signing",
         "node-ca",
+        "secrets",
         "serving-ca",
         "worker",
     ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import stat
 from pathlib import Path
 
@@ -14,18 +15,19 @@ from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol.statuses import Reason
 from bettercompute.services.keys import load_service_keys
 from bettercompute.services.pki_setup import initialise, issue_gateway
+from bettercompute.services.secrets.sealing import SecretKeyFile
 from bettercompute.system import system_world
 from tests.unit.pki.crash_disk import CrashDisk, PowerLossError
 
 WORLD = system_world()
-NAMES = ("command-root", "join-encryption", "join-signing", "node-ca", "serving-ca", "worker")
+NAMES = ("command-root", "join-encryption", "join-signing", "node-ca", "secrets", "serving-ca", "worker")
 
 
 def test_all_keys_are_made_and_readable_by_their_owner_only(tmp_path):
     folder = KeyFolder(tmp_path / "state" / "pki")
     assert initialise(folder, world=WORLD) == NAMES
     files = sorted(path.name for path in folder.folder.iterdir())
-    assert files == sorted(f"{name}.{ending}" for name in NAMES for ending in ("key", "pem"))
+    assert files == sorted({f"{name}.{ending}" for name in NAMES for ending in ("key", "pem")} - {"secrets.pem"})
     assert all(stat.S_IMODE(path.stat().st_mode) == 0o600 for path in folder.folder.iterdir())
     keys = load_service_keys(folder)
     now_ms = WORLD.clock.now_ms()
@@ -34,6 +36,13 @@ def test_all_keys_are_made_and_readable_by_their_owner_only(tmp_path):
     assert worker.public_key() == folder.key(keyfiles.WORKER).public_key()
     public = keyfiles.public_key_from_pem(folder.pem(keyfiles.JOIN_SIGNING), name="join-signing")
     assert public == keys.join_signing.public_key()
+
+
+def test_a_copy_of_a_new_folder_opens_the_secrets_that_the_original_seals_later(tmp_path):
+    original = KeyFolder(tmp_path / "first")
+    initialise(original, world=WORLD)
+    copy = KeyFolder(shutil.copytree(original.folder, tmp_path / "second"))
+    assert SecretKeyFile(copy).open("name", SecretKeyFile(original).seal("name", b"value")) == b"value"
 
 
 def test_keys_that_are_there_are_not_overwritten(tmp_path):

@@ -37,6 +37,11 @@ class EncryptedSecret:
     key_id: str
 
 
+def new_key_file() -> bytes:
+    """Return the content of a key file with one new key."""
+    return Fernet.generate_key() + b"\n"
+
+
 class SecretKeyFile:
     """Rereads the file when it has changed, so that a key is replaced without a restart."""
 
@@ -60,7 +65,7 @@ class SecretKeyFile:
 
     def create(self) -> None:
         """Write the file with a new key."""
-        self._folder.write_file(FILE, Fernet.generate_key() + b"\n")
+        self._folder.write_file(FILE, new_key_file())
 
     def seal(self, name: str, value: bytes) -> EncryptedSecret:
         """Encrypt a secret together with its name, so that the ciphertext cannot be copied to another secret."""
