@@ -19,6 +19,7 @@ SMALL = {
     "identity_allowance": "ten rows at most",
     "leases": "gateways",
     "controller_runs": "controllers",
+    "dispatch_pauses": "kinds of commands",
     "outbox_publisher": "nothing: one row",
     "trust_bundles": "changes of trust",
     "trust_keys": "keys that were rotated",

@@ -35,6 +35,8 @@ _PHRASES = {
     "capacity.drain": "began to empty {}",
     "capacity.enable": "enabled {} for instances",
     "capacity.lost": "gave up the instances of {}",
+    "dispatch.pause": "paused the dispatch of {} commands",
+    "dispatch.resume": "resumed the dispatch of {} commands",
     "instance.backup": "began a backup of instance {}",
     "instance.backup-cancel": "cancelled the backup of instance {}",
     "instance.move": "began to move instance {}",

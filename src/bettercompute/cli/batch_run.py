@@ -68,6 +68,8 @@ class Run:
     needs_approval: bool = False
     away: set[str] = field(default_factory=set)
     """Nodes that were not connected when their commands were made."""
+    paused: bool = False
+    """A pause of dispatch holds back its kind."""
 
     @property
     def total(self) -> int:

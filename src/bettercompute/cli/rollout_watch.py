@@ -46,6 +46,7 @@ class RolloutWatch:
         """Maps each command that is not known to have finished to its node."""
         self._ended: set[str] = set()
         self._reported_waiting = False
+        self._reported_pause = ""
         self._shows_steps = steps and rollout["type"] in MACHINE_TYPES
         self._steps: dict[str, str] = {}
         """Maps each running machine to the step that was printed last."""
@@ -56,6 +57,7 @@ class RolloutWatch:
         `until` is the time on the monotonic clock at which to stop waiting for running nodes.
         """
         self._show_updates(self._nodes(state="running"), progress)
+        self._report_changes(self.rollout)
         while not self._has_stopped() and time.monotonic() < until:
             before, interval_ms = self.rollout, LIVE_WAIT_MS if self._live and self._running else WAIT_MS
             if self._shows_steps and before["nodes"]["running"]:
@@ -114,6 +116,10 @@ class RolloutWatch:
             output.note("approved: starting the first nodes")
         if rollout["state"] == "paused" != before["state"]:
             output.note(f"{rollout['message']}; {resume_hint(rollout)}")
+        pause = rollout["message"] if rollout["waits_for"] == "dispatch-paused" else ""
+        if pause and pause != self._reported_pause:
+            output.note(output.one_line(f"{pause}: no further node is asked; see `better-compute dispatch show`"))
+        self._reported_pause = pause
         waits = rollout["waits_for"] in {"nodes", "canaries"} and not rollout["nodes"]["running"]
         if waits and rollout["nodes"]["waiting"] and not self._reported_waiting:
             self._reported_waiting = True

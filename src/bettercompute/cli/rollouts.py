@@ -365,6 +365,8 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
     match rollout["waits_for"]:
         case "approval":
             when = f"when approvers have signed: better-compute approve {rollout_id}"
+        case "dispatch-paused":
+            when = f"after `better-compute dispatch resume`, because {rollout['message']}"
         case "changed-nodes":
             when = "when the nodes that disconnected after their change are back, or have failed"
         case "not-before" | "pause":

@@ -32,6 +32,7 @@ from bettercompute.cli.durations import format_age, parse_duration_ms
 from bettercompute.cli.json_arguments import read_object
 from bettercompute.cli.live_output import Live, LiveOutput, RunProgress
 from bettercompute.cli.options import Api, Json
+from bettercompute.cli.pause_notice import PauseNotice
 from bettercompute.cli.results import print_outcome
 from bettercompute.cli.rollout_watch import follow_own_rollout, read_outcome
 from bettercompute.errors import Refused
@@ -227,6 +228,7 @@ def begin(
     if batch["without_session"] and (report_offline or run_options.detach):
         output.note(_waiting_sentence(batch, not_after=run_options.deadline, detach=run_options.detach))
     if run_options.detach:
+        PauseNotice(client, kind=body["kind"]).check()
         _print_batch(batch, json=run_options.json)
         return None
     return StartedRun(client=client, body=body, state=state)
@@ -277,6 +279,7 @@ def _announce_rollout(client: ApiClient, rollout: dict[str, Any], run_options: R
     if not run_options.detach:
         state = Run(kind=rollout["kind"], batch_id=rollout["rollout_id"], size=rollout["nodes"]["total"])
         return StartedRun(client=client, body={}, state=state, rollout=rollout)
+    PauseNotice(client, kind=rollout["kind"]).check()
     if run_options.json:
         output.print_json(rollout)
     else:
@@ -442,6 +445,7 @@ def proceed(
     `on_silence` is called when a wait of `wait_ms` ends with no finished command.
     """
     client, state, rolling = started.client, started.state, started.rolling
+    notice = PauseNotice(client, kind=state.kind)
     while True:
         if rolling is not None:
             take_step(client, started.body, state, rolling)
@@ -470,6 +474,7 @@ def proceed(
                 state.failed += command["state"] != "succeeded"
                 progress(state.waiting.pop(command["id"]), command["state"])
         if not ended:
+            state.paused = notice.poll()
             on_silence()
 
 

@@ -356,6 +356,8 @@ class _RunFollower:
 
     def _on_silence(self) -> None:
         """After a quiet period, skip nodes that have not started. After a longer one, list those still running."""
+        if self._state.paused:  # the silence is not the nodes' fault
+            self._last_result_at = time.monotonic()
         silent_s = time.monotonic() - self._last_result_at
         if silent_s >= BEGINS_WITHIN_S and not self._expects_delay and not self._has_skipped:
             self._has_skipped = True

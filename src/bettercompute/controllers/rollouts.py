@@ -15,8 +15,10 @@ from typing import Final
 import structlog
 
 from bettercompute import telemetry
+from bettercompute.controllers.rollout_clocks import Clocks, keep_clocks
 from bettercompute.controllers.rollout_watch import remember_faults, watched_progress
 from bettercompute.controllers.subjects import SubjectLoop
+from bettercompute.delivery.pauses import Pause
 from bettercompute.delivery.spec_parts import PARTS
 from bettercompute.errors import Refused
 from bettercompute.protocol.kinds import KINDS
@@ -107,24 +109,27 @@ class RolloutController:
         if rollout.step_error:  # rolled back if this step fails too
             await rollouts.set_step_error(transaction, rollout_id=rollout_id, step_error="")
             rollout = replace(rollout, revision=rollout.revision + 1)
+        clocks = await keep_clocks(self._context, transaction, rollout)
+        if clocks.moved:
+            return True, ""
         if rollout.type in ON_MACHINES:
-            return await self._step_machines(transaction, rollout), ""
+            return await self._step_machines(transaction, rollout, clocks.pause), ""
         # No node starts before all results are read: the next page may hold one failure too many.
-        if last := await self._record_results(transaction, rollout, after=after):
+        if last := await self._record_results(transaction, rollout, clocks, after=after):
             return True, last
-        return await self._act(transaction, rollout), ""
+        return await self._act(transaction, rollout, clocks.pause), ""
 
-    async def _step_machines(self, transaction: Transaction, rollout: StoredRollout) -> bool:
-        taken = await machine_steps.take(self._context, transaction, rollout)
+    async def _step_machines(self, transaction: Transaction, rollout: StoredRollout, pause: Pause | None) -> bool:
+        taken = await machine_steps.take(self._context, transaction, rollout, paused=pause is not None)
         if taken.changed or taken.due:
             self._expect_reports()
         # No machine starts while others have a step to take: it may be one failure too many.
-        return taken.changed or await self._act(transaction, rollout)
+        return taken.changed or await self._act(transaction, rollout, pause)
 
     def _expect_reports(self) -> None:
         self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS
 
-    async def _act(self, transaction: Transaction, rollout: StoredRollout) -> bool:
+    async def _act(self, transaction: Transaction, rollout: StoredRollout, pause: Pause | None) -> bool:
         if rollout.state == RolloutState.PAUSED and rollout.type in ON_MACHINES:
             # With no machine left there is nothing to resume, and ending deletes the user data.
             progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
@@ -147,13 +152,15 @@ class RolloutController:
                 message=message,
             )
             return False
-        if rollout.now_ms >= rollout.not_after_ms:
+        if pause is None and rollout.now_ms >= rollout.not_after_ms:
             await self._give_up_on_offline(transaction, rollout)
-        return await self._advance(transaction, rollout)
+        return await self._advance(transaction, rollout, pause)
 
     # Results of the nodes that were started
 
-    async def _record_results(self, transaction: Transaction, rollout: StoredRollout, *, after: str) -> str:
+    async def _record_results(
+        self, transaction: Transaction, rollout: StoredRollout, clocks: Clocks, *, after: str
+    ) -> str:
         """Record a page of the results of running nodes. Return its last node if the page was full."""
         ended: list[EndedNode] = []
         requeued: list[RunningNode] = []
@@ -167,7 +174,7 @@ class RolloutController:
             at_most=_STEP_NODES_MAX,
         )
         for node in page:
-            step = next_step(WorkflowType(rollout.type), WORK[rollout.type].snapshot(rollout, node))
+            step = next_step(WorkflowType(rollout.type), clocks.excusing(WORK[rollout.type].snapshot(rollout, node)))
             if isinstance(step, EndWorkflow):
                 ended.append(
                     EndedNode(workflow_id=node.workflow_id, state=step.state, reason=step.reason, message=step.message)
@@ -214,13 +221,13 @@ class RolloutController:
 
     # The next nodes
 
-    async def _advance(self, transaction: Transaction, rollout: StoredRollout) -> bool:
+    async def _advance(self, transaction: Transaction, rollout: StoredRollout, pause: Pause | None) -> bool:
         approval = await services.approval_of(transaction, rollout)
         if approval not in {"", approvers.WAITING, approvers.APPROVED}:
             message = f"its approval is {approval}"
             await services.cancel_remaining(self._context, transaction, rollout, asked_by=ACTOR, message=message)
             return False
-        progress = await watched_progress(transaction, rollout)
+        progress = replace(await watched_progress(transaction, rollout), dispatch_paused=pause is not None)
         free_slots = min(rollout.at_once - progress.places_taken, _STEP_NODES_MAX)
         # The canaries are chosen from the nodes that are connected when the first one starts.
         ready_limit = max(free_slots, 0 if rollout.canaries_chosen else rollout.canaries) if free_slots > 0 else 0
@@ -249,9 +256,15 @@ class RolloutController:
                 if waits_for in _WAITS_FOR_NODES and await rollouts.end_forgotten(transaction, rollout):
                     await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
                     return True
-                if (rollout.waits_for, rollout.waits_until_ms) != (waits_for, until_ms):
+                message = pause.sentence if pause and waits_for is WaitsFor.DISPATCH else ""
+                if (rollout.waits_for, rollout.waits_until_ms, rollout.message) != (waits_for, until_ms, message):
                     await self._set_state(
-                        transaction, rollout, RolloutState.RUNNING, waits_for=waits_for, waits_until_ms=until_ms
+                        transaction,
+                        rollout,
+                        RolloutState.RUNNING,
+                        waits_for=waits_for,
+                        waits_until_ms=until_ms,
+                        message=message,
                     )
             case Halt(reason, message):
                 await self._halt(transaction, rollout, reason=reason, message=message)

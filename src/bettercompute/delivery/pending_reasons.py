@@ -12,6 +12,7 @@ from enum import StrEnum
 
 from bettercompute.delivery.commands import IN_FLIGHT, TERMINAL, CommandState
 from bettercompute.delivery.lanes import DEFAULT_CREDITS, Lane
+from bettercompute.delivery.pauses import Pause, holding
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.versions import RELEASE_KINDS, UPGRADE_KIND
 from bettercompute.text.quantities import describe_time_left
@@ -40,6 +41,7 @@ class WaitingFor(StrEnum):
     HELD_BACK = "held-back"
     CANCEL = "cancel-requested"
     NODE = "node"
+    DISPATCH_PAUSED = "dispatch-paused"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,6 +112,8 @@ class WaitingFacts:
     """The user who releases the steps of an approved rolling run. Set only while this command waits for its step."""
     journal_rolled_back: bool = False
     """The node's last Hello named an earlier state of its journal."""
+    pauses: tuple[Pause, ...] = ()
+    """The pauses of dispatch that are in force, of any kind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +155,11 @@ def _expired(facts: WaitingFacts) -> str | None:
     return (
         "its deadline has passed: it will be marked expired within 10 s" if facts.not_after_ms <= facts.now_ms else None
     )
+
+
+def _paused(facts: WaitingFacts) -> str | None:
+    pauses = holding(facts.pauses, [facts.kind])
+    return "; ".join(f"{pause.sentence_with_times}: `{pause.resume_command}` lifts it" for pause in pauses) or None
 
 
 def _not_before(facts: WaitingFacts) -> str | None:
@@ -306,6 +315,7 @@ _SESSION_RULES: tuple[tuple[WaitingFor, Rule], ...] = (
 )
 _PENDING: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.EXPIRY, _expired),
+    (WaitingFor.DISPATCH_PAUSED, _paused),
     (WaitingFor.APPROVALS, _approvals),
     (WaitingFor.NODE_REVOKED, _node_revoked),
     (WaitingFor.NODE_LOCKED, _node_locked),
@@ -321,6 +331,7 @@ _IN_FLIGHT: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.JOURNAL_ROLLED_BACK, _journal_rolled_back),
     (WaitingFor.NO_SESSION, _no_session),
     (WaitingFor.CANCEL, _cancel),
+    (WaitingFor.DISPATCH_PAUSED, _while_held_back(_paused)),
     (WaitingFor.HELD_BACK, _with_session(_held_back)),
     *((wait, _while_held_back(rule)) for wait, rule in _SESSION_RULES),
 )

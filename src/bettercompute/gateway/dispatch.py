@@ -37,7 +37,7 @@ from bettercompute.session.gateway.inputs import (
     SpecPublished,
 )
 from bettercompute.session.gateway.state import DispatchDemand
-from bettercompute.store import delivery, sessions
+from bettercompute.store import delivery, dispatch_pauses, sessions
 from bettercompute.store.database import Database
 from bettercompute.store.delivery import BusyCommand
 from bettercompute.store.errors import Conflict, StatementFailed
@@ -88,6 +88,8 @@ class Dispatcher:
         self._to_requeue: list[tuple[LiveSession, BusyCommand]] = []
         self._unconfirmed_until_ms: dict[LiveSession, int] = {}
         """Sessions whose dispatch may or may not have committed, and until when to look for its commands."""
+        self._paused: dict[str, None] = {}
+        """The nodes whose held commands a pause may keep back. The poll's statement finds only pending ones."""
         self._due_timers: dict[str, asyncio.TimerHandle] = {}
         self._woken = asyncio.Event()
         self._check_woken = asyncio.Event()
@@ -230,9 +232,14 @@ class Dispatcher:
 
     async def _dispatch_to(self, node_ids: Sequence[str]) -> None:
         live = {node_id: session for node_id in node_ids if (session := self._registry.get(node_id)) is not None}
+        # The statement leaves out paused pending commands itself. A held one that it left out would count as settled.
+        holding = [node_id for node_id, session in live.items() if session.state.held]
+        paused_kinds = await self._paused_kinds(live) if holding else frozenset[str]()
+        if paused_kinds:
+            self._paused |= dict.fromkeys(holding)
         demands = []
         for session in live.values():
-            demand = state_machine.dispatch_demand(session.state)
+            demand = state_machine.dispatch_demand(session.state, paused_kinds=paused_kinds)
             if demand is not None:
                 demands.append(demand)
             else:  # not queried, so commands may be pending
@@ -251,6 +258,14 @@ class Dispatcher:
         self._metrics.dispatched.inc(sum(map(len, marked.values())))
         for demand in demands:
             self._send(live[demand.node_id], demand, marked.get(demand.node_id, []))
+
+    async def _paused_kinds(self, node_ids: Iterable[str]) -> frozenset[str]:
+        """Read the paused kinds for a dispatch to these nodes, which is tried again if the database is away."""
+        try:
+            return await dispatch_pauses.kinds(self._database)
+        except Unavailable:
+            self._to_dispatch = {**dict.fromkeys(node_ids), **self._to_dispatch}
+            raise
 
     def _send(self, session: LiveSession, demand: DispatchDemand, marked: Sequence[OutgoingCommand]) -> None:
         """Hand a session the commands marked as dispatched. If the session has ended, the next Hello replays them."""
@@ -366,7 +381,8 @@ class Dispatcher:
         node_ids += await sessions.recently_published_specs(
             self._database, gateway_id=gateway_id, window_ms=SPEC_WINDOW_MS
         )
-        self.notified(node_ids)
+        paused, self._paused = self._paused, {}
+        self.notified([*node_ids, *paused])
 
     async def _run_guarded(self, work: Coroutine[Any, Any, None]) -> bool:
         """Await one iteration of a loop, and catch any `BetterComputeError`. False: pause before the next one."""

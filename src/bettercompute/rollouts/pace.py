@@ -48,6 +48,8 @@ class WaitsFor(StrEnum):
     """The pause after a node is not over."""
     CHANGED_NODES = "changed-nodes"
     """Nodes that disconnected after their change keep their places."""
+    DISPATCH = "dispatch-paused"
+    """An operator has paused dispatch."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,6 +107,7 @@ class RolloutProgress:
     """Other nodes that keep their place, until their pause is over."""
     pause_ends_ms: int | None = None
     """When the first of these pauses ends."""
+    dispatch_paused: bool = False
 
     @property
     def places_taken(self) -> int:
@@ -165,6 +168,8 @@ def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
         )
     if progress.unapproved:
         return WaitToStart(WaitsFor.APPROVAL)
+    if progress.dispatch_paused:
+        return WaitToStart(WaitsFor.DISPATCH)
     if now_ms < pace.not_before_ms:
         return WaitToStart(WaitsFor.NOT_BEFORE, pace.not_before_ms)
     if pace.window is not None:

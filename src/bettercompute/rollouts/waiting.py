@@ -30,6 +30,7 @@ class NodeWaitsFor(StrEnum):
     LOCKED = "locked"
     UPGRADE_ONLY = "upgrade-only"
     OTHER_WORKFLOW = "other-workflow"
+    DISPATCH = "dispatch-paused"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +67,7 @@ class NodeSnapshot:
 # Reasons that block every node, whatever its state.
 _BLOCKS_ALL_NODES: Final = {
     WaitsFor.APPROVAL: NodeWaitsFor.APPROVAL,
+    WaitsFor.DISPATCH: NodeWaitsFor.DISPATCH,
     WaitsFor.NOT_BEFORE: NodeWaitsFor.NOT_BEFORE,
     WaitsFor.WINDOW: NodeWaitsFor.WINDOW,
 }
@@ -105,7 +107,7 @@ def _reason(rollout: RolloutSnapshot, node: NodeSnapshot) -> NodeWaitsFor:
 def _sentence(reason: NodeWaitsFor, rollout: RolloutSnapshot, node: NodeSnapshot) -> str:
     until = "" if rollout.waits_until_ms is None else describe_moment(rollout.waits_until_ms)
     match reason:
-        case NodeWaitsFor.PAUSED | NodeWaitsFor.HALTED:
+        case NodeWaitsFor.PAUSED | NodeWaitsFor.HALTED | NodeWaitsFor.DISPATCH:
             return rollout.message
         case NodeWaitsFor.APPROVAL:
             return f"approvers must sign first: better-compute approve {rollout.rollout_id}"

@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 
 from bettercompute.delivery.commands import CommandState, OutgoingCommand
 from bettercompute.delivery.facts import EventRecord
+from bettercompute.delivery.pauses import PASSING_KINDS
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.limits import MAX_OUTPUT_BYTES
@@ -310,6 +311,7 @@ async def dispatch(
             lane_demands, "node_ids", "session_ids", "session_epochs", "lanes", "pending_limits", "kinds", "signed_only"
         ),
         **columns(held, "held_node_ids", "held_ids"),
+        passing_kinds=list(PASSING_KINDS),
         gateway_id=lease.gateway_id,
         lease_token=lease.token,
     )

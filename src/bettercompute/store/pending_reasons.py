@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.pending_reasons import Approvals, Holder, WaitingFacts
 from bettercompute.protocol import messages
-from bettercompute.store import approvers, channels, commands
+from bettercompute.store import approvers, channels, commands, dispatch_pauses
 from bettercompute.store.database import Queries, Transaction
 
 ABANDONED_REASON = "abandoned"
@@ -25,7 +25,7 @@ async def facts(queries: Queries, *, command_id: str) -> WaitingFacts | None:
     )
     if row is None:
         return None
-    decoded = {"state", "capabilities", "allowed_kinds", "holders", "abandoned", "approval"}
+    decoded = {"state", "capabilities", "allowed_kinds", "holders", "abandoned", "approval", "pauses"}
     allowed = row["allowed_kinds"]
     return WaitingFacts(
         **{name: row[name] for name in WaitingFacts.__dataclass_fields__ if name not in decoded},
@@ -35,6 +35,7 @@ async def facts(queries: Queries, *, command_id: str) -> WaitingFacts | None:
         holders=_holders(row["holders"]),
         abandoned=_holders(row["abandoned"]),
         approval=await _approvals(queries, row["approval_batch_id"]),
+        pauses=tuple(await dispatch_pauses.in_force(queries)),
     )
 
 

@@ -12,7 +12,7 @@ import { are } from "./words.js";
 // The largest page of `/v1/batches`.
 const ROWS = 50;
 /** What stands in the place of "running", by what a rollout waits for. @type {Record<string, string>} */
-const HELD = { approval: "waits for approval", "not-before": "scheduled" };
+const HELD = { approval: "waits for approval", "not-before": "scheduled", "dispatch-paused": "dispatch is paused" };
 
 export function runsPage() {
   const after = asked("after"), page = { after, limit: String(ROWS) };

@@ -14,7 +14,18 @@ import structlog
 
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.doctor import backups, bookings, capacity, database, fleet, gateways, host, machines, trust
+from bettercompute.services.doctor import (
+    backups,
+    bookings,
+    capacity,
+    database,
+    dispatch,
+    fleet,
+    gateways,
+    host,
+    machines,
+    trust,
+)
 from bettercompute.services.doctor.finding import Check, DoctorContext, Finding, failed
 
 log = structlog.get_logger("bettercompute.services.doctor")
@@ -45,6 +56,7 @@ CHECKS: tuple[Check, ...] = (
     Check("nodes.unsettled", fleet.check_unsettled),
     Check("nodes.disks", fleet.check_disks),
     Check("nodes.refusals", fleet.check_refusals),
+    Check("dispatch.paused", dispatch.check_paused),
     Check("rollouts.halted", fleet.check_rollouts),
     Check("hosts.connected", capacity.check_away),
     Check("hosts.reported", capacity.check_reported),

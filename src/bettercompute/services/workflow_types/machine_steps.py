@@ -35,7 +35,7 @@ from bettercompute.store.machines import Machine
 from bettercompute.store.rollouts import EndedNode, StoredRollout
 from bettercompute.text.quoting import printable, shown
 
-__all__ = ["StepsTaken", "cancel_machine", "take"]
+__all__ = ["StepsTaken", "cancel_machine", "postpone", "take"]
 
 # A step holds the rollout's lock, and each change may sign a command or read an inventory. The next follows at once.
 _CHANGES_MAX: Final = 10
@@ -51,14 +51,40 @@ class StepsTaken:
     """Something that wakes no controller should come within moments."""
 
 
-async def take(context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> StepsTaken:
-    """Take a step for each running machine of a locked rollout."""
+async def take(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, paused: bool = False
+) -> StepsTaken:
+    """Take a step for each running machine of a locked rollout. While dispatch is `paused`, only cancel."""
     running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)
     # Unlike a node's command, a machine that waits to boot may be hours from its wipe. So both of these stop it.
     cancellation = rollout.message if rollout.state == RolloutState.CANCELLED else ""
     if rollout.operator_token_revoked and not cancellation:
         cancellation = f"the API token of {rollout.leader} was revoked or has expired"
+    if paused:  # a command that is signed now could expire before the pause ends
+        running = [machine for machine in running if cancellation and steps.may_cancel(machine.progress)]
     return await _take(context, transaction, rollout, running, cancellation=cancellation) if running else StepsTaken()
+
+
+async def postpone(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, stopped_at_ms: int
+) -> None:
+    """Give the running machines and their leases back the time that a pause of dispatch has taken until now."""
+
+    def later(moment_ms: int) -> int:
+        return moment_ms + rollout.now_ms - max(moment_ms, stopped_at_ms)
+
+    terms = await Terms.of(transaction, rollout.rollout_id)
+    running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)
+    changes = []
+    for machine in running:
+        progress = machine.progress
+        progress = replace(progress, since_ms=later(progress.since_ms), bmc_ms=later(progress.bmc_ms))
+        deadline_ms = steps.deadline_ms(terms.order(machine.workflow), progress)
+        data = machine_workflows.progress_data(progress, deadline_ms=deadline_ms)
+        changes.append(Change(workflow_id=machine.workflow.workflow_id, data=data, command_id=machine.command_id))
+    await machine_workflows.update(transaction, rollout, changes)
+    for agent_id in sorted({each.workflow.agent_id for each in running if each.progress.step in LEASED_STEPS}):
+        await _publish_leases(context, transaction, agent_id)
 
 
 async def cancel_machine(context: ServiceContext, *, name: str, asked_by: str) -> None:

@@ -145,6 +145,8 @@ class HelloFacts:
     commands: tuple[CommandInFlight, ...] = ()
     inventory_hashes: Mapping[str, bytes] | None = None
     """The hashes of the stored sections. None, or a missing name, means never stored."""
+    paused_kinds: frozenset[str] = frozenset()
+    """The kinds of the pauses of dispatch that are in force."""
 
 
 # --- The plan

@@ -1,8 +1,9 @@
 """Decide which in-flight commands end, move to the new epoch, or are sent again when a node reconnects.
 
 The resume rules settle each command. Then the session's limits decide what is sent now, in seq order. A command is held
-back if its lane has no free credit, if it is unsigned on a WebSocket session, or if an upgrade-only session cannot take
-it. It stays in flight, uses no credit, and is sent before any pending command. See docs/sessions.md, "Resume rules".
+back if its lane has no free credit, if it is unsigned on a WebSocket session, if an upgrade-only session cannot take
+it, or if dispatch is paused. It stays in flight, uses no credit, and is sent before any pending command. See
+docs/sessions.md, "Resume rules".
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections import Counter
 from operator import attrgetter
 
 from bettercompute.delivery.commands import CommandState, OutgoingCommand
+from bettercompute.delivery.pauses import is_paused
 from bettercompute.protocol.versions import RELEASE_KINDS
 from bettercompute.session import resume
 from bettercompute.session.gateway.hello_records import HeldCommand, HelloFacts, Replay
@@ -49,7 +51,7 @@ def replay(
         restricted = (upgrade_only and command.kind not in RELEASE_KINDS) or (
             facts.gateway.signed_only and not command.signature
         )
-        if withheld or restricted or free_credits[command.lane] <= 0:
+        if withheld or restricted or is_paused(command.kind, facts.paused_kinds) or free_credits[command.lane] <= 0:
             held.append(HeldCommand.of(command))
         else:
             free_credits[command.lane] -= 1

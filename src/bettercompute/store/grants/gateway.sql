@@ -6,6 +6,7 @@ GRANT SELECT (command_id, output_offset, data) ON command_output TO better_compu
 GRANT UPDATE (received_at) ON command_output TO better_compute_gateway;
 GRANT SELECT (id, node_id, kind, lane, seq, batch_id, body, signature, batch_approval, batch_proof, payload, state, created_at, created_by, not_before, not_after, timeout_ms, session_epoch, session_id, attempt, busy_count, sent_boot_id, cancel_requested_at, cancel_requested_by, cancel_reason, dispatched_at, acked_at, running_at, started_at, finished_at, progress, reason, message, result, update_signature, unauthenticated, held_back, signed_under, attestation, attestation_reason, asked_not_before) ON commands TO better_compute_gateway;
 GRANT UPDATE (state, not_before, session_epoch, session_id, attempt, busy_count, sent_boot_id, dispatched_at, acked_at, running_at, started_at, finished_at, progress, reason, message, result, update_signature, unauthenticated, held_back) ON commands TO better_compute_gateway;
+GRANT SELECT (kind, ends_at) ON dispatch_pauses TO better_compute_gateway;
 GRANT DELETE ON inventory_hashes TO better_compute_gateway;
 GRANT INSERT (node_id, section, sha256, reported_at) ON inventory_hashes TO better_compute_gateway;
 GRANT SELECT (node_id, section, sha256, reported_at) ON inventory_hashes TO better_compute_gateway;
@@ -13,7 +14,7 @@ GRANT UPDATE (sha256, reported_at) ON inventory_hashes TO better_compute_gateway
 GRANT INSERT (node_id, section, sha256, body, collected_at, received_at) ON inventory_sections TO better_compute_gateway;
 GRANT SELECT (node_id, section, sha256, body, collected_at, received_at) ON inventory_sections TO better_compute_gateway;
 GRANT UPDATE (sha256, body, collected_at, received_at) ON inventory_sections TO better_compute_gateway;
-GRANT INSERT (name, token, expires_at, advertise_url, internal_url, version, stream_limit, draining, drain_requested_at, drain_requested_by) ON leases TO better_compute_gateway;
+GRANT INSERT (name, token, expires_at, advertise_url, internal_url, version, stream_limit, draining, drain_requested_at, drain_requested_by, heeds_pauses) ON leases TO better_compute_gateway;
 GRANT SELECT (name, token, expires_at, advertise_url, internal_url, version, stream_count, stream_limit, draining, started_at, renewed_at, retired_at, drain_requested_at, drain_requested_by, tunnel_count) ON leases TO better_compute_gateway;
 GRANT UPDATE (expires_at, stream_count, draining, renewed_at, retired_at, clock_offset_ms, revocations_age_ms, serving_not_after, serving_ca_sha256, node_cas_sha256, tunnel_count, serving_names) ON leases TO better_compute_gateway;
 GRANT SELECT (serial, node_id, identity_generation, not_after, issued_at, allowed_kinds, first_used_at, superseded_at, revoked_at, revocation_reason, revocation_notice) ON node_certs TO better_compute_gateway;

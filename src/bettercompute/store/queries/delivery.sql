@@ -196,6 +196,10 @@ WITH input AS MATERIALIZED (
   FROM unnest(:node_ids::text[], :session_ids::text[], :session_epochs::bigint[], :lanes::smallint[],
     :pending_limits::int[], :kinds::text[], :signed_only::boolean[])
     AS u (node_id, session_id, session_epoch, lane, pending_limit, kinds, signed_only)
+), paused AS MATERIALIZED (
+  -- The rule of delivery.pauses.is_paused. The caller applies it to held commands.
+  SELECT coalesce(array_agg(p.kind), '{}') AS kinds, coalesce(bool_or(p.kind = ''), false) AS all_kinds
+  FROM dispatch_pauses p WHERE p.ends_at IS NULL OR p.ends_at > (SELECT compute_now())
 ), routed AS MATERIALIZED (
   -- A shared lock: either a Hello that takes over the node waits for this dispatch, or this sees its newer epoch.
   SELECT s.node_id, s.session_id, s.session_epoch, s.boot_id FROM node_sessions s
@@ -211,6 +215,8 @@ WITH input AS MATERIALIZED (
       (SELECT c.id, c.seq FROM commands c
        WHERE c.node_id = routed.node_id AND c.lane = input.lane AND c.state = 1 AND c.not_before IS NULL
          AND c.cancel_requested_at IS NULL AND c.not_after > (SELECT compute_now())
+         AND c.kind <> ALL ((SELECT kinds FROM paused)::text[])
+         AND (NOT (SELECT all_kinds FROM paused) OR c.kind = ANY (:passing_kinds::text[]))
          AND (input.kinds IS NULL OR c.kind = ANY (string_to_array(input.kinds, ',')))
          AND (NOT input.signed_only OR c.signature IS NOT NULL)
        ORDER BY c.seq
@@ -221,6 +227,8 @@ WITH input AS MATERIALIZED (
        WHERE c.node_id = routed.node_id AND c.lane = input.lane AND c.state = 1
          AND c.not_before <= (SELECT compute_now()) AND c.not_before > '-infinity'
          AND c.cancel_requested_at IS NULL AND c.not_after > (SELECT compute_now())
+         AND c.kind <> ALL ((SELECT kinds FROM paused)::text[])
+         AND (NOT (SELECT all_kinds FROM paused) OR c.kind = ANY (:passing_kinds::text[]))
          AND (input.kinds IS NULL OR c.kind = ANY (string_to_array(input.kinds, ',')))
          AND (NOT input.signed_only OR c.signature IS NOT NULL)
        ORDER BY c.seq

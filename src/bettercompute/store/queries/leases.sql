@@ -3,10 +3,10 @@
 -- name: leases.claim
 -- other: a gateway's own row, guarded by its token; can be repeated, because the answer of a claim may be lost
 INSERT INTO leases (name, token, expires_at, advertise_url, internal_url, version, stream_limit, draining,
-                    drain_requested_at, drain_requested_by)
+                    drain_requested_at, drain_requested_by, heeds_pauses)
 VALUES (:name, :token, compute_now() + ms(:lifetime_ms), :advertise_url, :internal_url, :version, :stream_limit,
         :drain_requested_by::text IS NOT NULL,
-        CASE WHEN :drain_requested_by::text IS NOT NULL THEN compute_now() END, :drain_requested_by)
+        CASE WHEN :drain_requested_by::text IS NOT NULL THEN compute_now() END, :drain_requested_by, true)
 ON CONFLICT (name) DO UPDATE SET expires_at = excluded.expires_at, renewed_at = compute_now()
   WHERE leases.token = excluded.token AND leases.retired_at IS NULL
 RETURNING name;

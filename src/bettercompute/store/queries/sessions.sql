@@ -37,6 +37,7 @@ SELECT
     SELECT ROW (r.id, r.kind, r.lane::int, r.seq, r.state::int, r.attempt, r.sent_boot_id,
                 r.cancel_requested_at IS NOT NULL, r.body, r.signature, r.batch_approval, r.batch_proof)
     FROM reported r WHERE r.state IN (2, 3, 4) ORDER BY r.seq) AS commands,
+  ARRAY (SELECT p.kind FROM dispatch_pauses p WHERE p.ends_at IS NULL OR p.ends_at > compute_now()) AS paused_kinds,
   ARRAY (
     SELECT ROW (i.section, i.sha256) FROM inventory_sections i WHERE i.node_id = s.node_id) AS sections
 FROM (SELECT :node_id::text AS node_id) input

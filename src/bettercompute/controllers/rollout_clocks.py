@@ -1,0 +1,74 @@
+"""Stop a rollout's clocks while dispatch is paused, so that no node fails for the wait. See docs/kill-switch.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from bettercompute.delivery.commands import CommandState
+from bettercompute.delivery.pauses import Pause, holding
+from bettercompute.protocol import kinds
+from bettercompute.rollouts.workflows import ON_MACHINES, WorkflowSnapshot, WorkflowType
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.workflow_types import machine_steps
+from bettercompute.services.workflow_types.machine_commands import REBOOT_KIND
+from bettercompute.store import dispatch_pauses
+from bettercompute.store.database import Transaction
+from bettercompute.store.rollouts import StoredRollout
+
+__all__ = ["Clocks", "keep_clocks"]
+
+_BOOTING_KINDS: Final = (
+    kinds.PREPARE_KIND,
+    kinds.BMC_STATUS_KIND,
+    kinds.BMC_POWER_KIND,
+    REBOOT_KIND,
+    kinds.CLEAN_UP_KIND,
+    kinds.LEAVE_KIND,
+)
+# What a rollout on machines may send. Any other sends its own kind, and only a pause of all kinds holds that of a spec.
+_KINDS_SENT: Final[Mapping[str, tuple[str, ...]]] = {
+    WorkflowType.INSPECT: _BOOTING_KINDS,
+    WorkflowType.WIPE: (*_BOOTING_KINDS, kinds.WIPE_KIND),
+    WorkflowType.DEPLOY: (*_BOOTING_KINDS, kinds.WIPE_KIND, kinds.IMAGE_KIND),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Clocks:
+    """What pauses of dispatch mean for one step of a rollout."""
+
+    pause: Pause | None
+    """The pause that holds the rollout now."""
+    paused_until_ms: int
+    """The last moment at which one did. 0: none ever has."""
+    moved: bool = False
+    """A pause has just ended, and the stored times have changed. The next step reads them."""
+
+    def excusing(self, status: WorkflowSnapshot) -> WorkflowSnapshot:
+        """Return the state of a node's work without the delay that a pause may have caused."""
+        if status.started_at_ms > self.paused_until_ms:
+            return status
+        # An unsent command is still taken back in time. Otherwise it could start outside the rollout's window.
+        is_unsent = status.command is not None and status.command.state is CommandState.PENDING
+        started_at_ms = status.started_at_ms if is_unsent else self.paused_until_ms
+        return replace(status, started_at_ms=started_at_ms, last_attempt=False)
+
+
+async def keep_clocks(context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> Clocks:
+    """Stop or start the clocks of a locked rollout, as the pauses in force require."""
+    rollout_id = rollout.rollout_id
+    pauses = holding(await dispatch_pauses.in_force(transaction), _KINDS_SENT.get(rollout.type, (rollout.kind,)))
+    stopped_at_ms, started_at_ms = await dispatch_pauses.rollout_clocks(transaction, rollout_id=rollout_id)
+    if pauses:
+        if stopped_at_ms is None:
+            since_ms = min(pause.paused_at_ms for pause in pauses)
+            await dispatch_pauses.stop_clocks(transaction, rollout_id=rollout_id, since_ms=since_ms)
+        return Clocks(pause=pauses[0], paused_until_ms=rollout.now_ms)
+    if stopped_at_ms is None:
+        return Clocks(pause=None, paused_until_ms=started_at_ms)
+    await dispatch_pauses.start_clocks(transaction, rollout_id=rollout_id)
+    if rollout.type in ON_MACHINES:
+        await machine_steps.postpone(context, transaction, rollout, stopped_at_ms=stopped_at_ms)
+    return Clocks(pause=None, paused_until_ms=rollout.now_ms, moved=True)

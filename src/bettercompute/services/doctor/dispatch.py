@@ -1,0 +1,23 @@
+"""The check of the kill switch. See docs/kill-switch.md."""
+
+from __future__ import annotations
+
+from bettercompute.services.doctor.finding import DoctorContext, Finding, failed, ok, warning
+from bettercompute.store import dispatch_pauses
+
+__all__ = ["check_paused"]
+
+
+async def check_paused(context: DoctorContext) -> Finding:
+    """Whether commands are sent, or else whether all gateways heed the pause."""
+    pauses = await dispatch_pauses.in_force(context.database)
+    if not pauses:
+        return ok("dispatch is not paused")
+    sentence = "; ".join(pause.sentence_with_times for pause in pauses)
+    if heedless := await dispatch_pauses.heedless_gateways(context.database):
+        return failed(
+            f"{sentence}; but gateways of an older release go on sending commands: {', '.join(heedless)}",
+            cure="stop them, or move their nodes with `gateway drain ID`",
+        )
+    commands = " and ".join(f"`{pause.resume_command}`" for pause in pauses)
+    return warning(sentence, cure=f"when the reason is gone, run {commands}")
