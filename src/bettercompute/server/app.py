@@ -397,6 +397,7 @@ async def _start_gateway(
             port=config.gateway.port,
             advertise_url=advertised,
             internal_url=config.gateway.internal_url,
+            archives=config.install.archives,
             version=bettercompute.__version__,
             trust_domain=config.pki.trust_domain,
             streams_max=config.gateway.max_streams,

@@ -128,6 +128,12 @@ def _expand_home(path: str) -> str:
         raise ValueError("there is no such home folder: write ~/NAME, or an absolute path") from None
 
 
+def _machine_path(path: str) -> str:
+    if path and not (path.startswith("/") and path.isprintable()):
+        raise ValueError("write the file's absolute path on the machine")
+    return path
+
+
 def _host(text: str) -> str:
     try:
         text.encode("idna")  # as the resolver does
@@ -297,6 +303,16 @@ class ConsoleSection(_Section):
     node_link: Annotated[str, AfterValidator(_node_link)] = ""
 
 
+class InstallSection(_Section):
+    """The choices for machines that the install script sets up, and the folder with archives of bcd for them."""
+
+    archives: _Path = "/usr/share/better-compute/releases"
+    allow_root: bool = False
+    release_keys: Annotated[list[_Path], Field(max_length=4)] = []
+    websocket_url: Annotated[str, AfterValidator(_websocket_url)] = ""
+    proxy_ca_file: Annotated[str, AfterValidator(_machine_path)] = ""
+
+
 class InstancesSection(_Section):
     """The store for backups and moves. Empty `store_url`: none, and both are refused."""
 
@@ -327,6 +343,7 @@ class ServerConfig(_Section):
     worker: WorkerSection = WorkerSection()
     tunnels: TunnelsSection = TunnelsSection()
     console: ConsoleSection = ConsoleSection()
+    install: InstallSection = InstallSection()
     instances: InstancesSection = InstancesSection()
 
     @property

@@ -19,13 +19,16 @@ from bettercompute.api.tunnels import MESSAGE_BYTES_MAX
 from bettercompute.console.app import console_routes
 from bettercompute.controllers.loop import ControllerSet
 from bettercompute.controllers.store_files import StoreFilesController
-from bettercompute.server.config import ServerConfig
+from bettercompute.pki.keyfiles import public_key_from_pem
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.server.config import InstallSection, ServerConfig
 from bettercompute.server.host_checks import make_doctor
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.server.joining import JoinParts, join_endpoint
 from bettercompute.server.service_context import service_context
 from bettercompute.server.web_tls import configured_tls
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.install_script import InstallSettings
 from bettercompute.services.provision import ProvisionService
 from bettercompute.services.rotation import RotationService
 from bettercompute.services.tunnel_recording import prepare_folder
@@ -79,6 +82,7 @@ def start_api(
         secrets=joining.secrets,
         tokens=joining.tokens,
         node_link=config.console.node_link,
+        install=_install_settings(config.install),
     )
     app = create_app(context)
     app.router.routes.extend(console_routes())
@@ -104,6 +108,15 @@ def start_api(
         controllers.start()
         stack.push_async_callback(controllers.stop)
     return server.url
+
+
+def _install_settings(section: InstallSection) -> InstallSettings:
+    try:
+        keys = tuple(public_key_from_pem(Path(path).read_bytes(), name=path) for path in section.release_keys)
+    except OSError as error:
+        problem = f"install.release_keys: {error.filename} cannot be read: {error.strerror}"
+        raise refuse(Reason.INVALID_CONFIG, f"{problem}; name the .pub file of `releases keygen`") from None
+    return InstallSettings(**section.model_dump() | {"release_keys": keys})
 
 
 def _tunnels(config: ServerConfig, services: ServiceContext, *, relay: TunnelRelay | None) -> TunnelService | None:
