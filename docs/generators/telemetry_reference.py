@@ -93,6 +93,8 @@ EVENTS = {
     telemetry.EVENT_NODE_FORGOTTEN: "an administrator removed a node",
     telemetry.EVENT_NODE_SPEC_OVERTAKEN: "a node was ahead of its spec after a database restore",
     telemetry.EVENT_ROLLOUT_STARTED: "a rollout began, or was resumed: then `resumed` is true",
+    telemetry.EVENT_DISPATCH_PAUSED: "an operator paused the dispatch of all commands, or of one kind",
+    telemetry.EVENT_DISPATCH_RESUMED: "a pause of dispatch was lifted, or its time was over",
     telemetry.EVENT_ROLLOUT_PAUSED: "a rollout was paused, by a person or because its token was revoked",
     telemetry.EVENT_ROLLOUT_HALTED: "a rollout asks no further node until a person resumes it, with the reason",
     telemetry.EVENT_ROLLOUT_ENDED: "a rollout is over",

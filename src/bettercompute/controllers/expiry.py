@@ -10,6 +10,7 @@ from __future__ import annotations
 import structlog
 
 from bettercompute import telemetry
+from bettercompute.services.dispatch_pauses import announce_ended
 from bettercompute.store import commands, delivery
 from bettercompute.store.database import Database, Transaction
 from bettercompute.world import World
@@ -27,7 +28,7 @@ MESSAGE_UNSURE = (
 
 
 class ExpiryController:
-    """Expires commands in batches."""
+    """Expires commands in batches, and announces the end of pauses whose time is over."""
 
     name = NAME
     interval_ms = INTERVAL_MS
@@ -40,6 +41,7 @@ class ExpiryController:
         """Expire one batch. Return whether there may be more."""
 
         async def work(transaction: Transaction) -> int:
+            await announce_ended(self._world, transaction)
             expired = await delivery.expire(
                 transaction,
                 outbox_ids=[self._world.ids.uuid7() for _ in range(BATCH)],

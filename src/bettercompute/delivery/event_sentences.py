@@ -41,6 +41,7 @@ _WARNINGS: Final = {
     telemetry.EVENT_NODE_SPEC_OVERTAKEN,
     telemetry.EVENT_ROLLOUT_HALTED,
     telemetry.EVENT_BOOKING_AT_RISK,
+    telemetry.EVENT_DISPATCH_PAUSED,
 }
 
 
@@ -66,9 +67,17 @@ def _connected(node: str, payload: Payload) -> str:
     return sentence
 
 
+def _for(payload: Payload) -> str:
+    return f" for {format_age(payload['ttlMs'])}" if payload.get("ttlMs") else ""
+
+
 def _locked(node: str, payload: Payload) -> str:
-    duration = f" for {format_age(payload['ttlMs'])}" if payload.get("ttlMs") else ""
-    return f"{node} was locked{_by(payload)}{duration}{_because(payload)}"
+    return f"{node} was locked{_by(payload)}{_for(payload)}{_because(payload)}"
+
+
+def _dispatch(payload: Payload, verb: str) -> str:
+    what = f"dispatch of {payload['kind']}" if payload.get("kind") else "dispatch"
+    return f"{what} was {verb}{_by(payload)}{_for(payload)}{_because(payload)}"
 
 
 def _rollout(payload: Payload) -> str:
@@ -135,6 +144,8 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
     ),
     telemetry.EVENT_ROLLOUT_HALTED: lambda _, payload: f"{_rollout(payload)} has halted: {payload.get('message', '?')}",
     telemetry.EVENT_ROLLOUT_ENDED: lambda _, payload: f"{_rollout(payload)} has ended: {payload.get('state', '?')}",
+    telemetry.EVENT_DISPATCH_PAUSED: lambda _, payload: _dispatch(payload, "paused"),
+    telemetry.EVENT_DISPATCH_RESUMED: lambda _, payload: _dispatch(payload, "resumed"),
     telemetry.EVENT_COMMAND_FINISHED: _command_finished,
     telemetry.EVENT_INSTANCE_CHANGED: _instance_changed,
     telemetry.EVENT_INSTANCE_WORKFLOW_CHANGED: _workflow_changed,

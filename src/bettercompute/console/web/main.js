@@ -22,6 +22,7 @@ import { machinePage } from "./machine_page.js";
 import { hasSiteAgent } from "./machines.js";
 import { machinesPage } from "./machines_page.js";
 import { nodePage } from "./node_page.js";
+import { pauseBar } from "./pause_bar.js";
 import { runPage } from "./run_page.js";
 import { runsPage } from "./runs_page.js";
 import { settingsPage } from "./settings_page.js";
@@ -88,6 +89,7 @@ function paint() {
   const bar = me && links(view.below ?? here),
     over = hasEnded ? h("div", { class: "over" }, signInView(start)) : dialogView();
   if (me && !customer()) fleet.freshness.show();
+  const pauses = me && !customer() && pauseBar();
   // After everything that reads.
   const freshness = takeFreshness();
   document.title = `${view.name || instance?.value?.name || id} · better-compute`;
@@ -102,6 +104,7 @@ function paint() {
       fleet.release !== firstRelease &&
         h("button", { onclick: () => location.reload() }, `Reload for version ${fleet.release}`),
       me && [connection(freshness), ending(me), zoneSwitch(), who(me)],
+      pauses,
     ),
     h(
       "main",

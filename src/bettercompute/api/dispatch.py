@@ -1,0 +1,119 @@
+"""`/v1/dispatch`: the kill switch, which stops the gateways from sending commands.
+
+These requests may be repeated, so they take no idempotency key.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from fastapi import APIRouter, Depends, Query
+from pydantic import BaseModel, Field
+
+from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
+from bettercompute.api.context import ApiContext, Context
+from bettercompute.api.fields import Body, Text
+from bettercompute.api.node_locks import LOCK_TTL_MAX_MS, Why
+from bettercompute.api.schemas import rfc3339
+from bettercompute.delivery.pauses import holding
+from bettercompute.services import dispatch_pauses as services
+from bettercompute.services.commands.enqueue import kind_named
+from bettercompute.store import dispatch_pauses
+
+__all__ = ["router"]
+
+router = APIRouter(prefix="/v1/dispatch", tags=["dispatch"])
+
+
+class PauseDispatch(Body):
+    """What to hold back, why, and for how long."""
+
+    kind: Text | None = None
+    """None: all kinds."""
+    reason: Why
+    ttl_ms: Annotated[int, Field(ge=1, le=LOCK_TTL_MAX_MS)] | None = None
+    """None: until it is resumed."""
+
+
+class ResumeDispatch(Body):
+    """Which pause to lift."""
+
+    kind: Text | None = None
+    """None: the pause of all kinds. Pauses of single kinds stay."""
+
+
+class PauseShape(BaseModel):
+    """A pause that is in force."""
+
+    kind: str | None
+    """None: all kinds."""
+    paused_by: str
+    reason: str
+    paused_at: str | None
+    ends_at: str | None
+    text: str
+    """The pause as a sentence."""
+
+
+class DispatchShape(BaseModel):
+    """The pauses in force."""
+
+    pauses: list[PauseShape]
+    heedless_gateways: list[str]
+    """Gateways of an earlier release, which send commands in spite of a pause. Empty for a token with a label scope."""
+
+
+class ResumedDispatch(DispatchShape):
+    """The pauses that remain."""
+
+    lifted: bool
+    """False: there was no such pause."""
+
+
+@router.get("")
+async def show_dispatch(
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))],
+    kind: Annotated[Text | None, Query(description="Only the pauses that hold back this kind.")] = None,
+) -> DispatchShape:
+    """Return the pauses. A token with a label scope may read them too, because its commands wait like all others."""
+    check_provider(caller, "see whether dispatch is paused")
+    return await _shape(context, caller, kind=kind)
+
+
+@router.post("/pause")
+async def pause_dispatch(
+    request: PauseDispatch, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
+) -> DispatchShape:
+    """Send no more commands, or none of one kind. Running commands go on, and cancels pass."""
+    await services.pause(
+        context, kind=request.kind, reason=request.reason, ttl_ms=request.ttl_ms, paused_by=caller.name
+    )
+    return await _shape(context, caller)
+
+
+@router.post("/resume")
+async def resume_dispatch(
+    request: ResumeDispatch, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
+) -> ResumedDispatch:
+    """Lift one pause."""
+    lifted = await services.resume(context, kind=request.kind, resumed_by=caller.name)
+    return ResumedDispatch(**dict(await _shape(context, caller)), lifted=lifted)
+
+
+async def _shape(context: ApiContext, caller: Principal, *, kind: str | None = None) -> DispatchShape:
+    pauses = await dispatch_pauses.in_force(context.database)
+    return DispatchShape(
+        pauses=[
+            PauseShape(
+                kind=pause.kind or None,
+                paused_by=pause.paused_by,
+                reason=pause.reason,
+                paused_at=rfc3339(pause.paused_at_ms),
+                ends_at=rfc3339(pause.ends_at_ms),
+                text=pause.sentence_with_times,
+            )
+            for pause in (pauses if kind is None else holding(pauses, [kind_named(kind).name]))
+        ],
+        heedless_gateways=await dispatch_pauses.heedless_gateways(context.database) if caller.labels is None else [],
+    )
