@@ -35,7 +35,7 @@ from bettercompute.server.cloud_signers import CloudSignerFiles
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.gateway_renewal import GatewayRenewalController
 from bettercompute.server.health import Check, create_health_app, process_registry
-from bettercompute.server.host_checks import held_authorities, held_certificates
+from bettercompute.server.host_checks import held_authorities, held_certificates, make_doctor
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.server.internal_client import RemoteServices
 from bettercompute.server.internal_server import CONNECTIONS_MAX, CallerProtocol, create_internal_app
@@ -54,6 +54,7 @@ from bettercompute.server.keys import (
 )
 from bettercompute.server.relay import GatewayRelay
 from bettercompute.server.service_context import service_context
+from bettercompute.services.doctor.service import DoctorService
 from bettercompute.services.installation import Installation, publish_trust, signs_commands
 from bettercompute.services.join import JoinService
 from bettercompute.services.join_tokens import discovery_string
@@ -134,7 +135,17 @@ async def control_plane(
                 joining.database if joining is not None else await _open_database(stack, config, dsn, world)
             )
             signing = await _signing(config, database=worker_database, world=world)
-            _start_worker(stack, config, database=worker_database, registry=registry, signing=signing, world=world)
+            doctor = make_doctor(
+                config,
+                database=worker_database,
+                dsn=dsn,
+                signs=signing is not None,
+                world=world,
+                gateway_urls=() if joining is None else joining.installation.gateway_urls,
+            )
+            _start_worker(
+                stack, config, database=worker_database, registry=registry, doctor=doctor, signing=signing, world=world
+            )
             checks.append(lambda: _check_database_ready(worker_database))
         gateway = gateway_url = websocket_url = None
         if ServerRole.GATEWAY in roles:
@@ -346,6 +357,7 @@ def _start_worker(
     *,
     database: Database,
     registry: CollectorRegistry,
+    doctor: DoctorService,
     signing: Signing | None,
     world: World,
 ) -> None:
@@ -359,6 +371,7 @@ def _start_worker(
         keep=RetentionRule(commands_ms=retention_ms, outbox_ms=retention_ms, events_ms=retention_ms),
         signing=signing,
         registry=registry,
+        doctor=doctor,
         trust_domain=config.pki.trust_domain,
         context=service_context(config, database=database, signing=signing, world=world),
     )
