@@ -15,6 +15,8 @@ const LOOPBACK = /\/\/(localhost|127\.[\d.]+|\[::1\])([:/]|$)/;
 const values = { name: "", site: "", labels: "", uses: "1" };
 /** The token with its secret, which the API shows once. @type {any} */
 let made = null;
+/** The answer of /v1/install, or why the page shows the manual's steps. @type {any} */
+let installer = null;
 let isBusy = false, error = "";
 
 export function joinPage() {
@@ -34,12 +36,20 @@ async function onsubmit(event) {
       labels: labels(values.labels),
       uses: Number(values.uses),
     };
+    installer = await askInstaller();
     made = await ask("/v1/tokens", { method: "POST", body });
   } catch (failure) {
     error = /** @type {Error} */ (failure).message;
   }
   isBusy = false;
   reread();
+}
+
+async function askInstaller() {
+  if (location.protocol !== "https:" && !LOOPBACK.test(location.origin)) {
+    return { why: "This page came over plain HTTP, so anybody on the way could change a line that installs bcd." };
+  }
+  return ask("/v1/install").catch(({ message }) => ({ why: `No line can install bcd: ${message}.` }));
 }
 
 const form = () =>
@@ -66,15 +76,31 @@ function waiting() {
   return h(
     "div",
     { class: "part narrow" },
-    h("p", null, "On a machine that has ", h("code", null, "bcd"), " installed, paste this as root:"),
-    // `printf` is part of the shell, so the token is in no process's arguments.
-    copyable(`bcd install-unit && printf %s ${made.token} | bcd join && systemctl enable --now bcd`),
+    installer.command ? oneLine() : manualSteps(),
     quiet(`The token is a secret, good for ${counted(made.uses, "machine")} until `, time(made.expires_at), "."),
     dialling(made.gateway_urls),
     h("h2", { "aria-live": "polite" }, progress(tokens.find(({ token_id }) => token_id === made.token_id) ?? made)),
     h("p", null, h("button", { onclick }, "Add another")),
   );
 }
+
+// In both lines, `printf` is part of the shell, so the token is in no process's arguments.
+const oneLine = () => [
+  h("p", null, "Paste this into a root shell on the machine. It installs ", h("code", null, "bcd"), " and joins:"),
+  copyable(`printf %s ${made.token} | ${installer.command}`),
+  quiet(
+    installer.allow_root ? "Operators may act as root there. " : "Operators cannot act as root there. ",
+    installer.release_keys ? "It takes signed upgrades. " : "It takes no upgrades, because it has no release key. ",
+    withCode("`[install]` in the server's configuration decides both, and afterwards only the machine can."),
+  ),
+];
+
+const manualSteps = () => [
+  h("p", null, withCode("Install the package or the archive of `bcd` on the machine, then paste this as root:")),
+  copyable(`bcd install-unit && printf %s ${made.token} | bcd join && systemctl enable --now bcd`),
+  quiet(withCode("To allow root and upgrades, give `bcd install-unit` `--allow-root` and `--release-key FILE`.")),
+  quiet(withCode(installer.why)),
+];
 
 /** @param {string[]} urls */
 const dialling = (urls) =>
