@@ -26,6 +26,7 @@ from bettercompute.api import (
     gate,
     gateways,
     images,
+    install,
     instance_views,
     instances,
     kinds,
@@ -108,6 +109,7 @@ def create_app(context: ApiContext) -> FastAPI:
     app.state.fleet = fleet.FleetCopy(context)
     app.state.refused_attempts = RefusedAttempts(context)
     app.state.request_metrics = RequestMetrics()
+    app.state.install_script = asyncio.Lock()  # callers without a token share one database connection
     app.state.release_upload = asyncio.Lock()  # one file at a time is in memory
 
     async def admit(authorization: str) -> Principal:
@@ -140,6 +142,7 @@ def create_app(context: ApiContext) -> FastAPI:
         spec_previews.router,
         releases.router,
         tokens.router,
+        install.router,
         api_tokens_router,
         sessions.router,
         secrets.router,

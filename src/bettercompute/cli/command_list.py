@@ -65,6 +65,7 @@ COMMANDS = {
     "bookings": LazyCommand(f"{_CLI}.instances.bookings:app", "GPUs that are booked for a time."),
     "capacity": LazyCommand(f"{_CLI}.instances.capacity:app", "Which nodes host instances, and their free room."),
     "token": LazyCommand(f"{_CLI}.tokens:app", "Join tokens for machines."),
+    "daemon": LazyCommand(f"{_CLI}.install_script:app", "Install bcd on machines."),
     "api-token": LazyCommand(f"{_CLI}.api_tokens:app", "API tokens: who may do what, on which nodes."),
     "gateway": LazyCommand(f"{_CLI}.gateways:app", "The gateways that hold the nodes' sessions."),
     "secrets": LazyCommand(f"{_CLI}.secrets:app", "Secrets that commands refer to."),
