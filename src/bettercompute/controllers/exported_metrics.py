@@ -26,6 +26,7 @@ GAUGES: Final = {
     telemetry.METRIC_NODES: ("state", "Nodes in each state."),
     telemetry.METRIC_GATEWAYS: ("state", "Gateways that are `live`, `draining`, or whose lease has `expired`."),
     telemetry.METRIC_COMMANDS_OPEN: ("state", "Commands that have not ended."),
+    telemetry.METRIC_DISPATCH_PAUSED: ("kind", "1 while dispatch is paused, for one kind of command or for `all`."),
     telemetry.METRIC_ROLLOUTS: ("state", "Rollouts that have not ended."),
     telemetry.METRIC_INSTANCES: ("state", "Instances that are not deleted."),
     telemetry.METRIC_MACHINES: ("state", "Bare-metal machines in each state."),

@@ -8,7 +8,7 @@ from bettercompute.controllers.fleet_metrics import FleetMetricsController, Slow
 from bettercompute.protocol import messages
 from bettercompute.server.config import validate
 from bettercompute.server.host_checks import make_doctor
-from bettercompute.store import capacity
+from bettercompute.store import capacity, dispatch_pauses
 from bettercompute.store.sessions import SessionKey
 from bettercompute.system import system_world
 from tests.contract.gateway import seed
@@ -58,11 +58,14 @@ async def test_only_the_leader_has_gauges_and_it_hands_over_when_it_stops(databa
     key = SessionKey(node_id="a", session_id="s", epoch=1)
     for number, state in enumerate((1, 1, 4, 5)):
         await seed.add_command(database, "a", f"c{number}", state=state, key=key if state > 1 else None)
+    async with database.transaction() as transaction:
+        await dispatch_pauses.put(transaction, kind="node.reboot", paused_by="ops", reason="a drill", ttl_ms=None)
     for worker in (first, second, first, second):
         await worker.controller.reconcile()
     assert [worker.value("worker_leading") for worker in workers] == [1, 0]
     assert [worker.value("gateways", state="live") for worker in workers] == [1, None]
     assert [first.value("commands_open", state=state) for state in ("pending", "acked", "running")] == [2, 0, 1]
+    assert [first.value("dispatch_paused", kind=kind) for kind in ("all", "node.reboot")] == [0, 1]
     await first.controller.resign()
     await second.controller.reconcile()
     assert [worker.value("commands_open", state="pending") for worker in workers] == [None, 2]
