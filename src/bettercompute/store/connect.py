@@ -74,11 +74,12 @@ _SETTINGS = {
     "default_transaction_isolation": "read committed",
     "lock_timeout": "0",
     "idle_session_timeout": "0",
-    # The server must also notice a dead client: a dead listener blocks the notification queue for all others.
-    "tcp_keepalives_idle": "30",
-    "tcp_keepalives_interval": "10",
-    "tcp_keepalives_count": "3",
-    "tcp_user_timeout": "30000",
+    # The server must also notice a dead client: a dead listener blocks the notification queue for all others, and
+    # the open transactions of a dead host keep their locks. 15 s is as long as a gateway's lease.
+    "tcp_keepalives_idle": "5",
+    "tcp_keepalives_interval": "5",
+    "tcp_keepalives_count": "2",
+    "tcp_user_timeout": "15000",
 }
 
 
