@@ -46,6 +46,11 @@ _EMPTY = """DROP SCHEMA public CASCADE;
 CREATE SCHEMA public AUTHORIZATION pg_database_owner;
 GRANT USAGE ON SCHEMA public TO PUBLIC;
 """
+# The gateways in a backup have stopped since. `doctor` would report them as lost, and nodes would be told of them.
+_RETIRE_LEASES = """UPDATE leases SET retired_at = compute_now(), expires_at = least(expires_at, compute_now()),
+                  stream_count = 0, tunnel_count = 0
+ WHERE retired_at IS NULL
+"""
 # PostgreSQL 17 and newer write this line into each dump. Older servers do not know the setting.
 _UNKNOWN_BEFORE_17 = b"SET transaction_timeout = 0;\n"
 _HEAD_LINES = 60
@@ -212,7 +217,7 @@ def load(dsn: str, source: IO[bytes], *, dumped_by: int, into: Facts) -> None:
 
 
 async def finish_restore(dsn: str, *, restored: ServerInfo) -> None:
-    """Migrate a restored database to this release. Grant the gateways' role its privileges, as no dump has them.
+    """Migrate a restored database, retire its leases, and grant the gateways' role the privileges that no dump has.
 
     Raises Unavailable if another server became the primary after the restore began.
     """
@@ -226,6 +231,7 @@ async def finish_restore(dsn: str, *, restored: ServerInfo) -> None:
             )
         await migrations.migrate(dsn)
         await roles.refresh(connection)
+        await connection.script(_RETIRE_LEASES)
     finally:
         await connection.close()
 
