@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query
 from pydantic import BaseModel, Field
 
+import bettercompute
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.fields import Text
 from bettercompute.api.schemas import rfc3339
+from bettercompute.errors import BetterComputeError
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.doctor.service import CheckResult
+from bettercompute.services.doctor.service import CHECK_S, CheckResult
+from bettercompute.store import doctor
+from bettercompute.store.doctor import Process
 
 LEVELS = ("ok", "warning", "failed")
 # The exit code of `better-compute doctor` for each of `LEVELS`. The worst level among the checks decides.
@@ -50,6 +56,12 @@ class Examination(BaseModel):
     level: str
     exit_code: int
     checks: list[CheckShape]
+    release: str = ""
+    """The release of the api process that answers."""
+    schema_version: int | None = Field(default=None, serialization_alias="schema")
+    """The newest applied migration. Like the next two, it is null if the database did not answer."""
+    postgresql: str | None = None
+    processes: list[Process] | None = None
 
 
 @router.get("")
@@ -63,9 +75,18 @@ async def examine(
         raise refuse(Reason.UNAVAILABLE, "this process cannot run health checks: ask one that runs the api role")
     checks = [_shape(result) for result in await context.doctor.examine(check or ())]
     worst = max((LEVELS.index(result.level) for result in checks), default=0)
-    return Examination(
-        at=rfc3339(context.world.clock.now_ms()), level=LEVELS[worst], exit_code=EXIT_CODES[worst], checks=checks
+    report = Examination(
+        at=rfc3339(context.world.clock.now_ms()),
+        level=LEVELS[worst],
+        exit_code=EXIT_CODES[worst],
+        checks=checks,
+        release=bettercompute.__version__,
     )
+    with suppress(BetterComputeError, TimeoutError):  # the checks have reported it, and their answer matters most now
+        async with asyncio.timeout(CHECK_S):
+            report.schema_version, report.postgresql = await doctor.versions(context.database)
+            report.processes = await doctor.processes(context.database)
+    return report
 
 
 def _shape(result: CheckResult) -> CheckShape:

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Callable
 from functools import partial
 
+import bettercompute
 from bettercompute.store import channels
 from bettercompute.store.notifications import NotificationListener
 from bettercompute.system import system_world
@@ -28,7 +29,7 @@ class FinishedFeed:
         """The number of event stream subscribers. Each subscriber updates the count itself."""
         self._listener = NotificationListener(
             dsn,
-            application_name="better-compute api listen",
+            application_name=f"better-compute api listen {bettercompute.__version__}",  # `doctor` lists processes by it
             channels={channel: partial(self._wake, channel) for channel in self._wakeups},
             connected=self._wake_all,
             world=world or system_world(),

@@ -64,6 +64,30 @@ class Presence:
     unreachable: Sequence[AffectedNode]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Process:
+    """A role of a running process of the control plane."""
+
+    role: str
+    name: str
+    release: str | None
+    """None: an api or a worker of a release before 0.2.0."""
+    address: str | None
+    """What a gateway advertises, or where an api or a worker connects from. None: the database's own host."""
+
+
+async def versions(queries: Queries) -> tuple[int, str]:
+    """Return the number of the newest applied migration, and PostgreSQL's version."""
+    [row] = await queries.fetch("doctor.versions")
+    return row["schema"], row["postgresql"]
+
+
+async def processes(queries: Queries) -> list[Process]:
+    """Return the running processes, ordered by role and name. One with several roles has an entry for each."""
+    rows = await queries.fetch("doctor.processes", named_max=NAMED_MAX)
+    return [Process(**{name: row[name] for name in Process.__dataclass_fields__}) for row in rows]
+
+
 async def server(queries: Queries) -> DatabaseHealth:
     """Return the server's clock offset and notification queue."""
     [row] = await queries.fetch("doctor.server")

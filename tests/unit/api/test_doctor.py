@@ -11,11 +11,13 @@ import httpx
 import pytest
 from typer.testing import CliRunner
 
+import bettercompute
 from bettercompute.api.app import create_app
 from bettercompute.api.context import ApiContext
 from bettercompute.cli.application import app
 from bettercompute.cli.client import ApiClient
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.store import migrations
 
 
 @dataclass(frozen=True)
@@ -134,3 +136,16 @@ def test_the_command_ends_with_the_code_of_the_worst(
     assert "n9" in done.stderr
     assert "and 2 more" in done.stderr
     assert "it is well" not in done.stderr
+
+
+async def test_the_report_names_release_schema_postgresql_and_processes(ask: Any, context: ApiContext) -> None:
+    worker = await context.database.dedicated(application_name="worker-1a controllers 0.3.0")
+    old_api = await context.database.dedicated(application_name="better-compute api listen")
+    try:
+        found = (await ask(Doctor([]))).json()
+    finally:
+        await worker.close()
+        await old_api.close()
+    assert (found["release"], found["schema"]) == (bettercompute.__version__, migrations.read()[-1].version)
+    assert int(found["postgresql"].partition(".")[0]) >= 15
+    assert {(one["role"], one["release"]) for one in found["processes"]} >= {("worker", "0.3.0"), ("api", None)}

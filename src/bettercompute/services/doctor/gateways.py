@@ -98,7 +98,8 @@ def evaluate_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
         f"the serving certificate of {first.name}",
         left_ms=first.serving_left_ms or 0,
         life_ms=SERVING_LIFE_MS,
-        cure="`better-compute pki issue-gateway --san NAME --out DIR`, then copy DIR there: no restart is needed",
+        cure="a gateway renews it only if its key folder is writable and has serving-ca.key. Where that key is, run "
+        "`better-compute pki issue-gateway --san NAME --out DIR`, then copy DIR there: no restart is needed",
     )
 
 

@@ -5,6 +5,24 @@
 SELECT to_ms(compute_now()) AS now_ms, to_ms(database_now()) - to_ms(compute_now()) AS clock_ahead_ms,
        pg_notification_queue_usage() AS notify_queue_share;
 
+-- name: doctor.versions
+-- other: read
+SELECT (SELECT max(version) FROM schema_migrations) AS schema,
+       split_part(current_setting('server_version'), ' ', 1) AS postgresql;
+
+-- name: doctor.processes
+-- other: read; a gateway has a lease, and an api or a worker has one connection that listens for notifications
+SELECT 'gateway' AS role, name, version AS release, advertise_url AS address
+  FROM leases WHERE retired_at IS NULL AND expires_at > compute_now()
+UNION ALL
+SELECT CASE WHEN application_name LIKE 'worker-%' THEN 'worker' ELSE 'api' END,
+       CASE WHEN application_name LIKE 'worker-%' THEN split_part(application_name, ' ', 1) ELSE 'api-' || pid END,
+       substring(application_name FROM ' ([0-9][^ ]*)$'), host(client_addr)
+  FROM pg_stat_activity
+ WHERE datname = current_database()
+   AND (application_name LIKE 'better-compute api listen%' OR application_name LIKE 'worker-% controllers%')
+ ORDER BY 1, 2 LIMIT :named_max;
+
 -- name: doctor.gateways
 -- other: read; a handful of rows
 SELECT name, to_ms(compute_now()) - to_ms(expires_at) AS expired_for_ms, draining OR drain_requested_at IS NOT NULL AS draining,
