@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from bettercompute.api import spec_json
 from bettercompute.capacity import addresses, entries, rules
 from bettercompute.capacity.image_header import read_header
-from bettercompute.cli import profile, times
+from bettercompute.cli import profile, service_environment, times
 from bettercompute.cli.instances import guest_files
 from bettercompute.daemon import config as daemon_config
 from bettercompute.daemon.devices import rules as device_rules
@@ -253,6 +253,11 @@ def profile_file(data: bytes) -> None:
         path.parent.mkdir()
         path.write_bytes(data)
         profile.find({"XDG_CONFIG_HOME": folder}, api=None)
+
+
+def environment_file(data: bytes) -> None:
+    found = service_environment.database_variables(data.decode(errors="replace"))
+    assert all(name.startswith("PG") and "\0" not in value for name, value in found.items())
 
 
 def spec_file(data: bytes) -> None:
@@ -682,6 +687,7 @@ TARGETS = {
     "signature": Target(signature, lambda: [signatures.sign_raw(KEY, b"what was signed")]),
     "identity_record": Target(identity_record, _records),
     "toml": Target(toml, lambda: [b'gateway_url = ["https://gw:443"]\n[log]\nlevel = "info"\n']),
+    "environment_file": Target(environment_file, lambda: [b"# x\nPGPASSWORD='a b'\nPGUSER=\"c\"\nPGHOST=d\n"]),
     "server_toml": Target(server_toml, lambda: [b'[gateway]\nname = "gw"\n']),
     "profile_file": Target(
         profile_file, lambda: [b'api = "http://a:1"\ntoken = "bct1_0"\nca_file = "~/ca.pem"\n'], slow=True

@@ -15,6 +15,7 @@ from bettercompute.cli.config_file import ConfigFile
 from bettercompute.cli.hardware import describe_bytes
 from bettercompute.cli.key_folder import serve_command
 from bettercompute.cli.options import Json
+from bettercompute.cli.service_environment import adopt_database_variables
 from bettercompute.cli.signals import interrupt_by_signals
 
 app = typer.Typer(no_args_is_help=True, help="The database: its schema and roles, backup and restore.")
@@ -97,17 +98,32 @@ def roles(
 
 @app.command()
 def backup(
-    file: Annotated[Path, typer.Argument(help="The file to create.")], config: ConfigFile = None, json: Json = False
+    file: Annotated[Path, typer.Argument(help="The file to create. With --keep, the folder for it.")],
+    config: ConfigFile = None,
+    json: Json = False,
+    keep: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="N", help="Name the file by its time, then keep only the newest N such files."),
+    ] = None,
 ) -> None:
     """Save a consistent snapshot of database, keys and configuration to one file. The control plane may be running.
 
     The file holds every key of the control plane: anybody who reads it can command the fleet. Its mode is 0600.
     """
+    from bettercompute.server import backup_series
     from bettercompute.server.backup import save
     from bettercompute.server.config import load
 
     interrupt_by_signals()
-    saved = output.run(lambda: save(load(config), file, config_path=config, now_ms=time.time_ns() // 1_000_000))
+    adopt_database_variables(config)
+    now_ms = time.time_ns() // 1_000_000
+    if keep is not None:
+        file = backup_series.next_file(file, now_ms=now_ms)
+    saved = output.run(lambda: save(load(config), file, config_path=config, now_ms=now_ms))
+    # Only after a success, so that a series of failures never removes the last good backups.
+    removed = [] if keep is None else output.run(lambda: backup_series.prune(file, keep=keep))
+    for path in removed:
+        output.note(f"removed {path}")
     if json:
         output.print_json(
             {
@@ -136,6 +152,7 @@ def restore(
     from bettercompute.server.config import load
 
     interrupt_by_signals()
+    adopt_database_variables(config)
     restored = output.run(
         lambda: restore_backup(load(config), file, replace=replace, now_ms=time.time_ns() // 1_000_000)
     )
@@ -169,6 +186,7 @@ def _with_dsn(config_path: Path | None, work: Callable[[str], Awaitable[T]], *, 
     from bettercompute.store import dumps
 
     config = load(config_path)
+    adopt_database_variables(config_path)
 
     async def run_and_describe(dsn: str) -> tuple[str, T]:
         result = await work(dsn)

@@ -13,6 +13,7 @@ from bettercompute.cli import output
 from bettercompute.errors import Refused
 
 NAME = "better-compute"
+PACKAGED_UNIT = Path(f"/usr/lib/systemd/system/{NAME}.service")
 ROLES = ("api", "gateway", "worker")
 
 
@@ -25,16 +26,22 @@ def install_units(
         list[str] | None, typer.Option("--role", help="A separate unit for api, gateway or worker; may be repeated.")
     ] = None,
     user: Annotated[bool, typer.Option("--user", help="Install a user service, for `systemctl --user`.")] = False,
+    backups: Annotated[
+        Path | None,
+        typer.Option(
+            "--backups", metavar="DIR", help="Add a timer that backs up to DIR nightly and keeps the newest 14."
+        ),
+    ] = None,
 ) -> None:
     """Write systemd units for this installation, and the files they need. An existing configuration is kept."""
     if unknown := sorted(set(role or ()) - set(ROLES)):
         output.fail(f"--role {unknown[0]}: one of {', '.join(ROLES)}", code=output.EXIT_USAGE)
-    output.run(lambda: _install(config, role or [], per_user=user))
+    output.run(lambda: _install(config, role or [], per_user=user, backups=backups and backups.absolute()))
 
 
-def _install(config: Path | None, roles: list[str], *, per_user: bool) -> None:
+def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: Path | None) -> None:
     """Write the units and print the next steps. `per_user` installs a user service instead of a system service."""
-    from bettercompute.cli import units
+    from bettercompute.cli import backup_timer, units
     from bettercompute.system import environment
 
     paths = units.service_paths(NAME, per_user=per_user, config=config, variables=environment())
@@ -44,20 +51,39 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool) -> None:
         name: units.unit(NAME, paths, command=[module, *words], unit_name=name) for name, words in commands.items()
     }
     existing = units.installed(NAME, paths)
-    for path in units.install(NAME, paths, texts, user="" if per_user else NAME):
+    account = "" if per_user else NAME
+    has_units = bool(existing) or (not per_user and PACKAGED_UNIT.exists())
+    if backups is not None:
+        backup_timer.check_folder(backups, user=account)
+        if has_units and not roles and NAME not in existing:
+            texts = {}  # the units of single roles, or that of the package, stay as they are
+    written = units.install(NAME, paths, texts, user=account)
+    if backups is not None:
+        written += backup_timer.install(NAME, paths, module=module, folder=backups, user=account)
+    for path in written:
         output.console.print(str(path), markup=False)
     units.compile_byte_code()
     program = f"{'' if per_user else f'runuser -u {NAME} -- '}{shlex.quote(str(Path(sys.executable).with_name(NAME)))}"
     option = f"--config {shlex.quote(str(paths.config))}"
-    setup = ["db migrate"] if _has_external_database(paths.config) else []
-    if existing:
+    setup = ["db migrate"] if texts and _has_external_database(paths.config) else []
+    if existing and texts:
         output.note(f"if this is an upgrade, back up first: {program} db backup FILE {option}")
-    else:
+    elif not has_units:
         setup += ["pki init", "pki issue-gateway --san NAME_THAT_NODES_DIAL"]
     steps = [f"{program} {words} {option}" for words in setup] + units.start_steps(paths, texts, existing=existing)
+    if backups is not None:
+        reload = f"{paths.systemctl} daemon-reload"
+        steps += [reload] * (reload not in steps)
+        steps.append(f"{paths.systemctl} enable --now {backup_timer.SERVICE}.timer")
     output.note("\n  ".join(["next:", *steps]))
-    if "db migrate" not in setup and not existing:
+    if "db migrate" not in setup and not has_units:
         output.note(f"if you set database.dsn in {paths.config}, run `{NAME} db migrate` first")
+    if backups is not None:
+        output.note(
+            f"each backup holds the database, the key folder and {paths.config.name}, so encrypt the copies that you "
+            f"take off this host. A restore also needs {paths.config.with_name('environment')}, the files that the "
+            "configuration names, such as the API's certificate, and CA keys that you keep offline: save those yourself"
+        )
 
 
 def _has_external_database(config: Path) -> bool:

@@ -7,7 +7,7 @@ The file is `better-compute/profile.toml` under the XDG configuration folder, wi
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -47,8 +47,8 @@ class Access:
 def find(variables: Mapping[str, str], *, api: str | None) -> Access:
     """Take the address from `api`, the environment or the file, and the token from the environment or the file.
 
-    Raises `Refused` if there is no address. An unknown key in the file is an error only if the address or the token is
-    missing.
+    Without an address, a user who can read the administrator's token of this machine's server gets that server. Else
+    this raises `Refused`. An unknown key in the file is an error only if the address or the token is missing.
     """
     path = file_path(variables)
     values, problem = _read(path)
@@ -57,6 +57,8 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
     token = tokens.clean(variables.get("BETTER_COMPUTE_TOKEN") or values.get("token", ""))
     if problem and not (address and token):
         raise _refuse(f"profile file {path}: {problem}")
+    if not address and (local := _local_server(variables)) is not None:
+        return replace(local, token=token or local.token)
     if not address:
         raise _refuse(
             f'no API address: give --api URL, set BETTER_COMPUTE_API, or write api = "..." into the profile file {path}'
@@ -76,6 +78,16 @@ def file_path(variables: Mapping[str, str]) -> Path:
     """Return the path of the profile file, which need not exist."""
     folder = variables.get("XDG_CONFIG_HOME") or str(Path(variables.get("HOME", "/")) / ".config")
     return Path(folder) / "better-compute" / "profile.toml"
+
+
+def _local_server(variables: Mapping[str, str]) -> Access | None:
+    """Return the access to the service that is installed on this machine, or by this user."""
+    from bettercompute.cli import local_server
+
+    for config in (Path("/etc/better-compute/config.toml"), file_path(variables).with_name("config.toml")):
+        if found := local_server.find(config):
+            return Access(*found)
+    return None
 
 
 def _read(path: Path) -> tuple[dict[str, str], str]:

@@ -125,7 +125,7 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
             shutil.chown(paths.state, user, group)
     for path, text, mode in (
         (paths.config, _initial_configuration(name, paths), 0o640 if user else 0o644),
-        (_environment_file(paths), _INITIAL_ENVIRONMENT, 0o600),
+        (_environment_file(paths), _INITIAL_ENVIRONMENT, 0o640 if user else 0o600),
     ):
         if not path.exists():
             path.write_text(text, encoding="utf-8")
@@ -144,7 +144,8 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
 
 def installed(name: str, paths: ServicePaths) -> dict[str, Path]:
     """Return the unit files of a program by service name, including per-role units such as `better-compute-api`."""
-    return {path.stem: path for path in sorted(paths.units.glob(f"{name}*.service"))}
+    services = sorted(paths.units.glob(f"{name}*.service"))
+    return {path.stem: path for path in services if not path.with_suffix(".timer").exists()}
 
 
 def start_steps(paths: ServicePaths, services: Collection[str], *, existing: Collection[str]) -> list[str]:

@@ -146,6 +146,8 @@ def _json_cause(text: str, error: json.JSONDecodeError) -> str:
             return f"there is a comma before the closing {following[:1]}: remove it"
     if rest.startswith("```"):
         return _FENCE
+    if not text.lstrip().startswith(("{", "[")) and _YAML.search(text):
+        return "this looks like YAML: convert it, for example with `yq -o json`"
     if first in ("/", "#"):
         return "JSON has no comments: remove it"
     if first == "'":
@@ -161,6 +163,7 @@ def _json_cause(text: str, error: json.JSONDecodeError) -> str:
     return _JSON_CAUSES.get(error.msg.removesuffix(" at").removesuffix(" starting"), error.msg)
 
 
+_YAML: Final = re.compile(r"^(---\s*$|(- )?[\w.-]+:(\s|$))", re.MULTILINE)
 _JSON_CAUSES: Final = {
     "Expecting value": "a value is needed here; strings need double quotes",
     "Expecting property name enclosed in double quotes": 'names need double quotes, as in {"name": 1}',

@@ -1,0 +1,44 @@
+"""On the server itself, the command line finds the API and the administrator's token without being told."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from bettercompute.cli.connection import API_PORT
+from bettercompute.protocol.addresses import authority_of
+from bettercompute.text import files
+
+__all__ = ["find"]
+
+_LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - compared, not bound
+
+
+def find(config: Path) -> tuple[str, str, Path | None] | None:
+    """Return the address, the token and the certificate to trust. None: this user cannot read the token of `config`.
+
+    The file is read without the server's validation, which takes longer to import than most commands take to run.
+    """
+    with suppress(OSError, ValueError, TypeError, AttributeError, RuntimeError):
+        values = files.parse_toml(files.read(config))
+        state = Path(values.get("state_dir", "/var/lib/better-compute")).expanduser()
+        token = files.read(state / "operator-token").strip()
+        api = values.get("api", {})
+        host, port = api.get("host", "127.0.0.1"), int(api.get("port", API_PORT))
+        host = _LOOPBACK.get(host, host)
+        if not api.get("certificate"):
+            return f"http://{authority_of(host, port)}", token, None
+        # Only the server's own certificate is trusted, so the token goes to nobody else, wherever its name leads.
+        certificate = Path(api["certificate"]).expanduser()
+        return f"https://{authority_of(_name_in(certificate, host=host), port)}", token, certificate
+    return None
+
+
+def _name_in(certificate: Path, *, host: str) -> str:
+    """Return a name that the certificate is valid for: `host`, or else the first one that can be dialed."""
+    from cryptography import x509
+
+    from bettercompute.server.internal_tls import names_of
+
+    names = names_of(x509.load_pem_x509_certificate(certificate.read_bytes()))
+    return host if host in names else next((name for name in names if not name.startswith("*")), host)

@@ -1,0 +1,117 @@
+"""What an administrator relies on at the server: nightly backups, the service's password, the local token."""
+
+import os
+import random
+import re
+
+import pytest
+from typer.testing import CliRunner
+
+from bettercompute.cli import backup_timer, profile, units
+from bettercompute.cli.application import app
+from bettercompute.cli.service_environment import adopt_database_variables, database_variables
+from bettercompute.errors import Refused
+from bettercompute.pki.keyfiles import KeyFolder
+from bettercompute.server import backup_series
+from bettercompute.services import pki_setup
+from bettercompute.system import system_world
+from bettercompute.text import files
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path)})
+    monkeypatch.setattr(units, "compile_byte_code", lambda: None)
+    (tmp_path / ".config/better-compute").mkdir(parents=True)
+    return tmp_path
+
+
+def install_units(*options):
+    result = CliRunner().invoke(app, ["install-units", "--user", *options])
+    assert result.exit_code == 0, result.output
+    return " ".join(result.output.split())
+
+
+def test_the_timer_is_added_to_the_units_of_roles_and_is_no_server(home):
+    install_units("--role", "api")
+    said = install_units("--backups", str(home / "my backups"))
+    assert "enable --now better-compute-backup.timer" in said
+    assert "A restore also needs" in said
+    assert "pki init" not in said
+    folder = home / ".config/systemd/user"
+    assert not (folder / "better-compute.service").exists()
+    service = (folder / "better-compute-backup.service").read_text()
+    assert f'db backup --keep 14 "{home}/my backups" --config ' in service
+    assert re.findall(r"^(?:Type|Restart|WantedBy)=.*", service, re.MULTILINE) == ["Type=oneshot"]
+    assert (home / "my backups").stat().st_mode & 0o777 == 0o700
+    assert units.start_command("better-compute", None).endswith("enable --now better-compute-api")
+
+
+def test_a_folder_that_the_service_could_not_write_to_is_refused(tmp_path):
+    (tmp_path / "file").touch()
+    for folder, cause in {
+        tmp_path: "name a new folder",
+        tmp_path / "file": "it is a file",
+        tmp_path / "a\nb": "control character",
+        tmp_path / "/home/backups": "below /home",
+    }.items():
+        with pytest.raises(Refused, match=cause):
+            backup_timer.check_folder(folder, user="nobody")
+
+
+def test_only_the_oldest_backups_of_the_series_are_removed(tmp_path):
+    series = [backup_series.next_file(tmp_path, now_ms=day * 86_400_000) for day in range(17)]
+    own = tmp_path / "before-the-upgrade.backup"
+    for path in (*series, own):
+        path.touch()
+    backup_series.prune(series[-1], keep=14)
+    assert set(tmp_path.iterdir()) == {*series[3:], own}
+    backup_series.prune(series[3], keep=2)  # the clock was set back
+    assert set(tmp_path.iterdir()) == {series[3], series[-1], own}
+
+
+def test_db_commands_take_the_service_s_password_unless_one_is_set(home):
+    (home / "environment").write_text("#PGHOST=no\nPATH=/no\r\nPGUSER=service\n PGPASSWORD = a#b c \r\n")
+    os.environ["PGUSER"] = "mine"
+    adopt_database_variables(home / "config.toml")
+    assert [os.environ.get(name) for name in ("PGUSER", "PGPASSWORD", "PGHOST", "PATH")] == [
+        "mine",
+        "a#b c",
+        None,
+        None,
+    ]
+
+
+def test_any_password_survives_each_way_of_quoting():
+    dice = random.Random(1)
+    for _ in range(300):
+        password = "".join(dice.choices("a\\\"'$` #=é", k=dice.randrange(8))) + "z"
+        forms = ['"' + re.sub(r'["\\]', r"\\\g<0>", password) + '"', re.sub(r"\W", r"\\\g<0>", password)]
+        for form in forms + [f"'{password}'"] * ("'" not in password):
+            assert database_variables(f"PGPASSWORD={form}\n") == {"PGPASSWORD": password}
+
+
+def test_on_the_server_the_token_is_found_and_goes_to_no_other_address(home):
+    config = home / ".config/better-compute/config.toml"
+    config.write_text(f'state_dir = "{home}"\n[api]\nhost = "::"\nport = 9000\n')
+    with pytest.raises(Refused, match="no API address"):
+        profile.find(os.environ, api=None)
+    (home / "operator-token").write_text("bct1_first\n")
+    assert profile.find(os.environ, api=None) == profile.Access("http://[::1]:9000", "bct1_first")
+    assert profile.find({**os.environ, "BETTER_COMPUTE_TOKEN": "bct1_mine"}, api=None).token == "bct1_mine"
+    assert profile.find(os.environ, api="https://other.example.com").token == ""
+
+    web = KeyFolder(home / "web")
+    pki_setup.initialise(web, world=system_world())
+    pki_setup.issue_gateway(web, names=["*.example.com", "api.example.com"], world=system_world())
+    certificate = web.path("gateway.pem")
+    config.write_text(f'{config.read_text()}certificate = "{certificate}"\n')
+    assert profile.find(os.environ, api=None) == profile.Access(
+        "https://api.example.com:9000", "bct1_first", certificate
+    )
+
+
+@pytest.mark.parametrize("text", ["host:\n  huge_pages: []\n", "# a spec\n---\nhost: {}\n", "- name: a\n"])
+def test_yaml_in_place_of_json_is_named(text):
+    with pytest.raises(ValueError, match="this looks like YAML"):
+        files.parse_json(text)
