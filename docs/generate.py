@@ -11,6 +11,7 @@ from pathlib import Path
 
 from docs.generators import (
     command_line,
+    doctor_checks,
     module_map,
     openapi,
     powers,
@@ -30,6 +31,7 @@ PAGES: Mapping[str, Callable[[], str]] = {
     "reference/map.md": lambda: module_map.page(ROOT),
     "reference/states.md": states.page,
     "reference/cli.md": command_line.page,
+    "reference/doctor.md": doctor_checks.page,
     "reference/openapi.json": openapi.page,
     "reference/protocol.md": lambda: protocol_reference.page(ROOT / "proto"),
     "reference/reasons.md": telemetry_reference.reasons,

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
+import bettercompute
 from bettercompute.controllers import attestation, bmcs, instance_workflows, instances, node_spec, outbox, rollouts
 from bettercompute.controllers.attestation import AttestationController
 from bettercompute.controllers.bmcs import BmcController
@@ -92,7 +93,7 @@ class Worker:
         )
         self._listener = NotificationListener(
             database,
-            application_name=f"{holder} controllers",
+            application_name=f"{holder} controllers {bettercompute.__version__}",  # `doctor` lists processes by it
             channels={
                 channels.OUTBOX: lambda _: self._poke_for_events(),
                 channels.NODES: lambda _: self._poke_specs(),

@@ -62,8 +62,8 @@ def restore(config, path, *, replace=False):
 def test_a_restore_retires_the_gateways_of_the_backup(tmp_path, installation, empty_dsn):
     with ThreadConnection(installation.database.dsn, application_name="tests") as connection:
         connection.script(
-            "INSERT INTO leases (name, token, expires_at, advertise_url, internal_url, version, stream_limit, stream_count)"
-            " VALUES ('gw-1', 't', compute_now() + interval '1 hour', 'https://gw:1', '', '1', 5000, 2)"
+            "INSERT INTO leases (name, token, expires_at, advertise_url, internal_url, version, stream_limit,"
+            " stream_count) VALUES ('gw-1', 't', compute_now() + interval '1 hour', 'https://gw:1', '', '1', 5000, 2)"
         )
     save(installation, tmp_path / "backup")
     restore(configured(tmp_path / "to", empty_dsn), tmp_path / "backup")
