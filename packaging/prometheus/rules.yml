@@ -1,0 +1,131 @@
+# Alerts for better-compute. docs/monitoring.md has the scrape configuration that they expect.
+#
+# Give each installation a job of its own whose name begins with `better-compute`.
+#
+# The fleet's gauges come from the worker that leads, and are missing for up to two minutes after it has failed.
+# `max_over_time` bridges that gap and `by (job)` hides the change of instance, so an alert does not resolve and fire again.
+groups:
+  - name: better-compute-control-plane
+    rules:
+      - alert: BetterComputeProcessDown
+        expr: up{job=~"better-compute.*"} == 0
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus cannot scrape {{ $labels.instance }}.
+          description: Run `systemctl status better-compute` on that server and read its log. If it runs, check the way from Prometheus to its port.
+
+      - alert: BetterComputeNoWorker
+        expr: |
+          max by (job) (up{job=~"better-compute.*"}) == 1
+            unless max by (job) (better_compute_worker_leading) == 1
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: No worker leads, so the alerts about the fleet are blind.
+          description: Check that PostgreSQL accepts writes, that a process with the role `worker` runs, and that Prometheus scrapes it.
+
+      - alert: BetterComputeGatewayOverloaded
+        expr: avg_over_time(better_compute_gateway_loop_lag_seconds[5m]) > 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The gateway at {{ $labels.instance }} lags by {{ $value | humanizeDuration }}. At 2 s it refuses new sessions.
+          description: Find out what else uses that server's processor, or add a gateway. `better-compute gateway list` shows the sessions of each.
+
+      - alert: BetterComputeApiErrors
+        # Health checks and scrapes are left out, because there are enough of them to hide the failures of a quiet API.
+        expr: |
+          (sum by (job, instance) (increase(better_compute_api_requests_total{route=~"/v1/.*", status=~"5.."}[10m])) >= 10)
+            / sum by (job, instance) (increase(better_compute_api_requests_total{route=~"/v1/.*"}[10m])) > 0.05
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The API at {{ $labels.instance }} fails {{ $value | humanizePercentage }} of its requests.
+          description: Status 503 means that the database does not answer or the API is full, so run `better-compute doctor`. Status 500 is a bug; report it with the process's log.
+
+      - alert: BetterComputeCertificateExpiring
+        expr: min by (job, what) (min_over_time(better_compute_certificate_left_seconds[3m])) < 14 * 86400
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The certificate `{{ $labels.what }}` expires in {{ $value | humanizeDuration }}.
+          description: Renew a gateway's with `better-compute pki issue-gateway`. For any other, follow docs/rotation.md.
+
+      - alert: BetterComputeCheckFailed
+        expr: max by (job, check) (max_over_time(better_compute_doctor_level[3m])) == 2
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The check `{{ $labels.check }}` fails.
+          description: Run `better-compute doctor`. It says what is wrong, which nodes are affected and what to do.
+
+      - alert: BetterComputeCheckWarning
+        # The checks that are left out have alerts of their own.
+        expr: |
+          max by (job, check) (
+            max_over_time(better_compute_doctor_level{check!~"nodes.connected|rollouts.halted|dispatch.paused"}[3m])
+          ) == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: The check `{{ $labels.check }}` has warned for an hour.
+          description: Run `better-compute doctor`. It says what is wrong, which nodes are affected and what to do.
+
+  - name: better-compute-fleet
+    rules:
+      - alert: BetterComputeNodesUnreachable
+        # The check passes if all of these nodes are locked or revoked.
+        expr: |
+          max by (job) (max_over_time(better_compute_nodes{state="unreachable"}[3m])) > 0
+            and max by (job) (max_over_time(better_compute_doctor_level{check="nodes.connected"}[3m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Unreachable nodes: {{ $value }}."
+          description: List them with `better-compute nodes list --state unreachable`, and run `bcd status` on one. Lock a node that is in maintenance, and forget one that is gone.
+
+      - alert: BetterComputeCommandsFailing
+        expr: |
+          (sum by (job) (increase(better_compute_commands_finished_total{outcome="failed"}[15m])) >= 10)
+            / sum by (job) (increase(better_compute_commands_finished_total{outcome=~"succeeded|failed"}[15m])) > 0.25
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the commands of the last 15 minutes have failed."
+          description: Read the reasons with `better-compute commands list --state failed`. If the commands do harm, stop them with `better-compute dispatch pause`.
+
+      - alert: BetterComputeRolloutHalted
+        expr: max by (job) (max_over_time(better_compute_rollouts{state="halted"}[3m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A rollout has halted and waits for a decision.
+          description: Find it with `better-compute rollouts list`, read the failures with `rollouts nodes ID --state failed`, and then resume or cancel it.
+
+      - alert: BetterComputeDispatchPaused
+        expr: max by (job, kind) (max_over_time(better_compute_dispatch_paused[3m])) == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Dispatch of {{ $labels.kind }} commands has been paused for half an hour.
+          description: See who paused it and why with `better-compute dispatch show`. When the cause is gone, run `better-compute dispatch resume`.
+
+      - alert: BetterComputeSecurityEvent
+        expr: sum by (job, type) (increase(better_compute_security_events_total{type!="security.node.revoked"}[30m])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: The event `{{ $labels.type }}` was published.
+          description: Find the node with `better-compute events --since 1h`. A machine may have been copied, or a gateway may forge results; docs/security.md has the steps for both.
