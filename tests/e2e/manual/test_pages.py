@@ -81,6 +81,12 @@ def test_access(page):
     page.play()
 
 
+@plays("kill-switch.md", commands=7)
+def test_kill_switch(page):
+    page.start_stack()
+    page.play()
+
+
 @plays("instances.md", commands=12)
 def test_instances(page):
     page.start_stack("--nodes", "3", "--runtime", "files", "--instances", "2")
