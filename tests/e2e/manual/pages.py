@@ -24,6 +24,8 @@ SECTIONS_LEFT_OUT = {
     ("gpu-nodes.md", "Kubernetes"): "changes the host",
     ("moves.md", "Repair an instance"): _NEEDS_AN_OUTAGE,
     ("moves.md", "Declare a host lost"): _NEEDS_AN_OUTAGE,
+    ("operations.md", "A restore drill"): "starts a server on a fixed port",
+    ("operations.md", "Every night"): "changes the host",
     ("metal.md", "From an empty rack to a node"): "needs machines that boot from the network; tests/rack has them",
     ("site-agent.md", "Set it up"): "changes the host",
     ("site-agent.md", "Build the ramdisk"): "needs root; `make rack-setup` builds one",

@@ -18,6 +18,7 @@ from bench import (
     bcd_idle,
     bmc_status,
     booking_room,
+    caller_limit,
     commands,
     deploy_image,
     events,
@@ -39,6 +40,7 @@ ROWS = {
     "session_open": {"gateway_cpu_ms", "ratio_to_bare_h2"},
     "gateway_streams": {"streams", "cpu_percent", "ratio_to_bare_h2", "rss_kb_per_stream"},
     "commands": {"per_s", "cpu_us", "paced_cpu_us", "p50_ms", "p99_ms"},
+    "caller_limit": {"p50_ms", "alone_p50_ms", "refused"},
     "events": {"per_s", "cpu_us"},
     "journal": {"accept_p50_ms", "per_s"},
     "rollout_step": {"step_ms", "half_way_step_ms", "begin_ms"},
@@ -100,6 +102,12 @@ def test_gateway_streams(running: BenchStack, printed: Printed) -> None:
 def test_commands(running: BenchStack, printed: Printed) -> None:
     uvloop.run(commands.measure(running, commands.QUICK))
     assert printed()["commands"]["streams_lost"] >= 0  # a full machine loses some: what counts is that it is told
+
+
+@pytest.mark.long
+def test_caller_limit(running: BenchStack, printed: Printed) -> None:
+    uvloop.run(caller_limit.measure(running, caller_limit.QUICK))
+    assert printed()["caller_limit"]["refused"] >= 72
 
 
 def test_events(running: BenchStack, printed: Printed) -> None:
