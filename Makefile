@@ -22,7 +22,7 @@ PYTEST := $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo terminal wheel test test-system test-long test-tpm rack-setup test-rack sim check format golden proto fuzz mutation bench docs pictures lock clean
+.PHONY: help setup demo terminal wheel release test test-system test-long test-tpm rack-setup test-rack sim check format golden proto fuzz mutation bench docs pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -57,6 +57,12 @@ terminal: $(VENV)/.runtime  ## fetch xterm.js, the terminal of the web console, 
 
 wheel: terminal  ## a wheel in dist/, with that terminal
 	$(BIN)/python -m hatchling build --target wheel
+
+release: terminal  ## a new dist/: that wheel, the archive of bcd, .deb and .rpm packages, and SHA256SUMS
+	rm -rf dist
+	$(BIN)/python -m hatchling build --target wheel
+	$(BIN)/python packaging/build-packages
+	cd dist && sha256sum -- * > SHA256SUMS
 
 test: $(VENV)/.dev $(VENV)/.terminal  ## the tests that run in process, and a smoke test of each capability: 5 minutes on 2 cores
 	$(PYTEST) --suite quick

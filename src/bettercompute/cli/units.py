@@ -33,7 +33,7 @@ import importlib, pkgutil, bettercompute
 for module in pkgutil.walk_packages(bettercompute.__path__, "bettercompute."):
     importlib.import_module(module.name)
 """
-_INITIAL_ENVIRONMENT: Final = "# Environment variables for the service.\n#HTTPS_PROXY=http://proxy.example:3128\n"
+INITIAL_ENVIRONMENT: Final = "# Environment variables for the service.\n#HTTPS_PROXY=http://proxy.example:3128\n"
 _NEEDS_NO_QUOTES: Final = re.compile(r"[\w@:+,./-]+", re.ASCII)
 
 
@@ -124,8 +124,8 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
         if user:
             shutil.chown(paths.state, user, group)
     for path, text, mode in (
-        (paths.config, _initial_configuration(name, paths), 0o640 if user else 0o644),
-        (_environment_file(paths), _INITIAL_ENVIRONMENT, 0o640 if user else 0o600),
+        (paths.config, initial_configuration(name, paths), 0o640 if user else 0o644),
+        (_environment_file(paths), INITIAL_ENVIRONMENT, 0o640 if user else 0o600),
     ):
         if not path.exists():
             path.write_text(text, encoding="utf-8")
@@ -134,6 +134,8 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
             written.append(path)
     for unit_name, text in units.items():
         path = paths.units / f"{unit_name}.service"
+        if unit_name == name and _package_has_unit(name, paths) and not path.exists():
+            continue
         if not _has_text(path, text):
             if path.exists():
                 path.replace(path.with_suffix(".service.before"))
@@ -171,6 +173,8 @@ def start_command(name: str, config: Path | None) -> str | None:
             option = os.fsencode(f"--config {_quoted(str(paths.config))}\n")
             if services := [service for service, path in installed(name, paths).items() if option in path.read_bytes()]:
                 return f"{paths.systemctl} enable --now {' '.join(services)}"
+            if _package_has_unit(name, paths):
+                return f"{paths.systemctl} enable --now {name}"
     return None
 
 
@@ -213,11 +217,17 @@ def _has_text(path: Path, text: str) -> bool:
     return path.exists() and path.read_text(encoding="utf-8", errors="replace") == text
 
 
+def _package_has_unit(name: str, paths: ServicePaths) -> bool:
+    """Return whether this runs from the .deb or .rpm of `name`, and the unit of that package has these paths."""
+    usual = service_paths(name, per_user=False, config=None, variables={})
+    return Path(sys.prefix) == Path("/usr/lib", name, "python") and paths == usual
+
+
 def _environment_file(paths: ServicePaths) -> Path:
     return paths.config.with_name("environment")
 
 
-def _initial_configuration(name: str, paths: ServicePaths) -> str:
+def initial_configuration(name: str, paths: ServicePaths) -> str:
     """Return the example with every key commented out, so that later changes to the defaults take effect."""
     example = read_template(f"{name}.toml")
     text = re.sub(r"^(?=[a-z_]+ = )", "#", example[example.index("\n\n") :], flags=re.MULTILINE)

@@ -1,0 +1,61 @@
+# The steps of the package `better-compute`.
+
+as_service() { (cd / && runuser -u better-compute -- /usr/bin/better-compute "$@" --config "$config"); }
+
+# Prints this machine's addresses and names. Nodes dial the first, so that is the address of the default route.
+gateway_names() {
+  {
+    device=$(ip -o route show default | sed -n 's/.* dev \([^ ]*\).*/\1/p;q')
+    [ -z "$device" ] || ip -o address show dev "$device" scope global | sed -En 's/.* inet6? ([^/ ]*).*/\1/p;q'
+    hostname -I | cut -d ' ' -f 1
+    { hostname -f; uname -n; } | tr '[:upper:]' '[:lower:]' | grep -Ex '[a-z0-9]([a-z0-9.-]*[a-z0-9])?'
+  } 2>/dev/null | grep . || echo localhost
+}
+
+start_first_time() {
+  set --
+  for san in $(gateway_names); do
+    case " $* " in *" $san "*) ;; *) set -- "$@" --san "$san" ;; esac
+  done
+  if ! output=$(as_service pki init 2>&1 && as_service pki issue-gateway "$@" 2>&1); then
+    say "nothing is started, because the keys could not be made: $output"
+    return
+  fi
+  systemctl --quiet enable better-compute
+  manage start better-compute
+  systemctl --quiet is-active better-compute || return 0
+  cat >&2 <<END
+better-compute: the control plane runs, and nodes will dial $2 on port 8443.
+To give them another name, do this before the first one joins:
+  runuser -u better-compute -- better-compute pki issue-gateway --san NAME $*
+  systemctl restart better-compute
+To add a machine:
+  better-compute token create --install
+END
+}
+
+after_installation() {
+  # A server that joins others gets its configuration first, and must not make authorities of its own.
+  is_new=$([ -e "$config" ] || [ -n "$(ls -A "$state" 2>/dev/null)" ] || echo yes)
+  systemd-sysusers better-compute.conf
+  write_configuration 640 better-compute
+  [ -d "$state" ] || install -d -m 700 -o better-compute -g better-compute "$state"
+  # The `db` commands read the database's password there.
+  chgrp better-compute "/etc/$name/environment" && chmod g+r "/etc/$name/environment"
+  take_over
+  manage daemon-reload
+  if ! systemd_runs; then
+    restart_units
+  elif [ -n "$is_new" ]; then
+    start_first_time
+  elif ! [ -e "$removed_units" ] && ! all_units | xargs systemctl --quiet is-active; then
+    say "it is not started, because it was not running and $config or $state exists already"
+  # The embedded database migrates itself.
+  elif grep -Eq "^\s*(database\.)?dsn\s*=\s*[\"'][^\"']" "$config" && ! as_service db migrate; then
+    say "it is not restarted: run \`better-compute db migrate\`, then restart its units"
+  else
+    restart_units
+  fi
+}
+
+purge() { purge_files /var/cache/better-compute; }

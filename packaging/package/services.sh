@@ -1,0 +1,90 @@
+# What both packages do with systemd. `build-packages` sets $name, and joins this file, NAME.sh and one call into each
+# script of the .deb and the .rpm. No step fails the package manager because a service does not start: it says so.
+units=/etc/systemd/system
+config=/etc/$name/config.toml
+state=/var/lib/$name
+# Lists the units that were enabled when the package was removed.
+removed_units=/etc/$name/removed-units
+
+say() { echo "$name: $*" >&2; }
+
+# False while an image is built.
+systemd_runs() { [ -d /run/systemd/system ]; }
+
+manage() {
+  ! systemd_runs || systemctl "$@" || say "\`systemctl $*\` failed: \`journalctl -u '$name*'\` says why"
+}
+
+# Prints the units in /etc that run this package's program, such as those of single roles, and their timers.
+local_units() {
+  for file in "$units/$name"*.service; do
+    grep -Eqs "^ExecStart=/usr(/lib/$name)?/bin/$name " "$file" || continue
+    basename "$file"
+    [ ! -f "${file%.service}.timer" ] || basename "${file%.service}.timer"
+  done
+}
+
+all_units() { { echo "$name.service"; local_units; } | sort -u; }
+
+write_configuration() {
+  mkdir -p "/etc/$name"
+  [ -e "$config" ] || install -m "$1" -g "$2" "/usr/share/$name/config.toml" "$config"
+  [ -e "/etc/$name/environment" ] || install -m 640 -g "$2" "/usr/share/$name/environment" "/etc/$name/environment"
+}
+
+# The units and the link of an installation below /opt would hide those of the package.
+take_over() {
+  module=bettercompute.cli.$(echo "$name" | tr - _)
+  start="^ExecStart=(.* -m $module|/opt/$name/bin/$name|/usr/lib/$name/bin/$name|/usr/bin/env $name) "
+  for file in "$units/$name"*.service; do
+    if [ -L "$file" ] || ! grep -Eqs "$start" "$file"; then continue; fi
+    sed -Ei.before "s#$start#ExecStart=/usr/bin/$name #" "$file"
+    say "${file##*/} now runs /usr/bin/$name; its former text is in $file.before"
+  done
+  file=$units/$name.service
+  # A unit that the program wrote for the usual configuration gives way, so that each upgrade brings its own.
+  if grep -qs '^# Written for ' "$file" && grep -qxF "$(grep ^ExecStart= "/usr/lib/systemd/system/$name.service")" "$file"; then
+    was_enabled=$(systemctl is-enabled "$name" || true)
+    rm "$file"
+    [ "$was_enabled" != enabled ] || systemctl --quiet reenable "$name"
+  fi
+  case $(readlink "/usr/local/bin/$name") in
+    /opt/*) ln -sf "/usr/bin/$name" "/usr/local/bin/$name" ;;
+  esac
+}
+
+# Restarts what runs, and starts what ran before the package was removed.
+restart_units() {
+  if [ -e "$removed_units" ]; then
+    while read -r unit; do
+      if systemctl --quiet enable "$unit"; then manage start "$unit"; fi
+    done <"$removed_units"
+    rm "$removed_units"
+  else
+    # Gateways are last: a new one may need a new api process.
+    for unit in $(all_units | grep -v gateway) $(all_units | grep gateway); do manage try-restart "$unit"; done
+  fi
+}
+
+before_removal() {
+  for unit in $(all_units); do
+    if [ "$(systemctl is-enabled "$unit")" = enabled ]; then
+      [ ! -d "/etc/$name" ] || echo "$unit" >>"$removed_units"
+      systemctl --quiet disable "$unit"
+    fi
+    manage stop "$unit"
+  done
+}
+
+after_removal() {
+  [ "$(readlink "/usr/local/bin/$name")" != "/usr/bin/$name" ] || rm "/usr/local/bin/$name"
+  manage daemon-reload
+}
+
+# Accounts stay, as is usual: files elsewhere may belong to them.
+purge_files() {
+  for unit in $(all_units); do rm -rf "${units:?}/$unit" "$units/$unit.before" "$units/$unit.d"; done
+  rm -rf --one-file-system "/etc/${name:?}" "/etc/sysusers.d/$name.conf" "$state" "$@" ||
+    say "some files stay: remove them by hand"
+  manage daemon-reload
+}
