@@ -80,6 +80,9 @@ class GatewayState(Enum):
     FENCED = "fenced"
 
 
+_WITHOUT_LEASE = frozenset({GatewayState.STARTING, GatewayState.NO_LEASE, GatewayState.FENCED})
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatewayCondition:
     """The load of the gateway when a stream arrives."""
@@ -110,6 +113,8 @@ class AdmissionState:
     """Tokens for Joins while sessions queue."""
     sources: Mapping[str, tuple[float, int]] = field(default_factory=dict)
     """The rate limit on Joins from each source network: tokens left, and when they were counted."""
+    outage_queue_until_ms: float = 0.0
+    """The end of the queue of daemons that were refused for lack of a lease."""
 
 
 def open_admission(*, now_ms: int, rate_per_s: float = RATE_PER_S) -> AdmissionState:
@@ -140,6 +145,8 @@ def admit_session(
     """
     refused = _refused_by_condition(condition, drawn=drawn)
     if refused is not None:
+        if condition.state in _WITHOUT_LEASE:
+            return _ask_to_return(state, refused, now_ms=now_ms, drawn=drawn)
         return state, refused
     if revocation is not None:
         return state, refuse(Reason.REVOKED, notice_text(revocation))
@@ -339,6 +346,20 @@ def _refused_by_condition(condition: GatewayCondition, *, drawn: float) -> Refus
             pushback_ms=wait_ms,
         )
     return None
+
+
+def _ask_to_return(
+    state: AdmissionState, refused: Refused, *, now_ms: int, drawn: float
+) -> tuple[AdmissionState, Refused]:
+    """Add a pushback to a refusal for lack of a lease.
+
+    Left to its own back-off, a daemon would stay away for up to a minute after the database has failed over. The queue
+    keeps a large fleet from dialing faster than the handshake rate for as long as the outage lasts.
+    """
+    queue_ms = min(HORIZON_MS, max(0.0, state.outage_queue_until_ms - now_ms) + 1000 / state.rate_per_s)
+    wait_ms = max(_random_between(DATABASE_MS, drawn), int(queue_ms))
+    refused = refuse(Reason(refused.reason), refused.message, pushback_ms=wait_ms)
+    return replace(state, outage_queue_until_ms=now_ms + queue_ms), refused
 
 
 def _refuse_with_appointment(state: AdmissionState, *, now_ms: int, drawn: float) -> tuple[AdmissionState, Refused]:

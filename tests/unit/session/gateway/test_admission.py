@@ -39,9 +39,9 @@ def drained(rate_per_s=200):
 @pytest.mark.parametrize(
     ("condition", "status", "reason", "pushback"),
     [
-        (GatewayCondition(state=GatewayState.STARTING), Status.UNAVAILABLE, Reason.STARTING, None),
-        (GatewayCondition(state=GatewayState.NO_LEASE), Status.UNAVAILABLE, Reason.NO_LEASE, None),
-        (GatewayCondition(state=GatewayState.FENCED), Status.UNAVAILABLE, Reason.FENCED, None),
+        (GatewayCondition(state=GatewayState.STARTING), Status.UNAVAILABLE, Reason.STARTING, (1_000, 5_000)),
+        (GatewayCondition(state=GatewayState.NO_LEASE), Status.UNAVAILABLE, Reason.NO_LEASE, (1_000, 5_000)),
+        (GatewayCondition(state=GatewayState.FENCED), Status.UNAVAILABLE, Reason.FENCED, (1_000, 5_000)),
         (GatewayCondition(state=GatewayState.DRAINING), Status.UNAVAILABLE, Reason.DRAINING, (1_000, 5_000)),
         (replace(SERVING, loop_lag_ms=2_001), Status.UNAVAILABLE, Reason.OVERLOADED, None),
         (
@@ -57,7 +57,7 @@ def drained(rate_per_s=200):
 def test_a_gateway_that_cannot_serve_refuses_and_spends_no_token(condition, status, reason, pushback, drawn):
     before = admission.open_admission(now_ms=0)
     after, refused = admit(before, condition, drawn=drawn, revoked=True)
-    assert after == before
+    assert replace(after, outage_queue_until_ms=0) == before
     assert refused is not None
     assert (refused.status, refused.reason) == (status, reason)
     if pushback is None:
@@ -66,6 +66,20 @@ def test_a_gateway_that_cannot_serve_refuses_and_spends_no_token(condition, stat
         assert refused.pushback_ms is not None
         assert pushback[0] <= refused.pushback_ms <= pushback[1]
     assert len(refused.message.split()) > 4, "said in words"
+
+
+@pytest.mark.parametrize(("nodes", "longest_ms"), [(50, 5_000), (5_000, 25_000)])
+def test_without_a_lease_nodes_keep_returning_soon_but_not_faster_than_the_handshake_rate(nodes, longest_ms):
+    state, dice = admission.open_admission(now_ms=0), random.Random(1)
+    outage = GatewayCondition(state=GatewayState.NO_LEASE)
+    due, dials = [0] * nodes, 0
+    while (now_ms := heapq.heappop(due)) < 120_000:
+        state, refused = admit(state, outage, now_ms=now_ms, drawn=dice.random())
+        assert refused.pushback_ms <= longest_ms * 1.25
+        heapq.heappush(due, now_ms + refused.pushback_ms)
+        dials += now_ms >= 60_000
+    assert dials <= 60 * admission.RATE_PER_S * 1.01
+    assert admit(state, now_ms=now_ms)[1] is None, "this queue holds nobody back once the lease is there"
 
 
 def test_a_lag_and_a_stream_at_the_limit_are_allowed():
