@@ -172,3 +172,13 @@ async def test_the_first_release_still_leads_its_runs(site, tmp_path):
     assert (code, results(printed)) == (0, dict.fromkeys(site.nodes, "succeeded")), told
     assert [node.resets.runs for node in site.nodes.values()] == [1, 1, 1]
     assert (await site.ask("get", "/v1/rollouts"))["items"] == [], "the control plane led none of it"
+
+
+async def test_a_follower_returns_at_once_and_reaches_a_node_that_joins_later(in_process_site):
+    site = in_process_site
+    follow = ("rollouts", "spec", "--section", "daemon.status_interval_ms", "120000", "--all", "--follow")
+    assert "next node: when one comes to match" in await run(site, *follow)
+    await site.join("n1")
+    await until_api(site, f"/v1/rollouts/{await newest(site)}", lambda rollout: rollout["nodes"]["succeeded"] == 1)
+    assert "following all nodes" in await run(site, "rollouts", "list", "--following", "--wide")
+    assert "cancelled" in await run(site, "rollouts", "cancel", await newest(site))

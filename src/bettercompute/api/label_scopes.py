@@ -12,6 +12,7 @@ from collections.abc import Collection, Sequence
 from bettercompute.api.auth import Principal, refuse_customer
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.following import stays_within
 from bettercompute.rollouts.workflows import ON_MACHINES
 from bettercompute.store import commands, nodes, rollouts, tunnels
 from bettercompute.store.database import Queries
@@ -59,7 +60,17 @@ async def check_batch(queries: Queries, caller: Principal, batch_id: str) -> Non
 async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) -> None:
     """Refuse a rollout that includes a node outside the caller's scope. Machines are outside every scope."""
     if caller.labels is not None:
-        if any(rollout.type in ON_MACHINES for rollout in await rollouts.get(queries, rollout_ids=[rollout_id])):
+        found = await rollouts.get(queries, rollout_ids=[rollout_id])
+        if found and found[0].follows is not None and caller.owner is None:
+            # Its present nodes say nothing of those that it will reach.
+            if not stays_within(found[0].follows, requirements(caller)):
+                raise refuse(
+                    Reason.ACCESS_DENIED,
+                    f"the token of {caller.name} is for nodes with {caller.scope_text} only, and this rollout follows "
+                    "other nodes too: an administrator can create another with `better-compute api-token create`",
+                )
+            return
+        if any(rollout.type in ON_MACHINES for rollout in found):
             raise refuse(Reason.ACCESS_DENIED, f"the token of {caller.name} is limited to labels, and sees no machines")
         node_ids = await rollouts.subjects(queries, rollout_id=rollout_id)
         # The id may still be a plain batch's: a run begun by an older CLI becomes a rollout only when it is resumed.

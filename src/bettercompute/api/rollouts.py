@@ -25,13 +25,13 @@ from bettercompute.protocol.limits import MAX_BIGINT, MAX_NOT_AFTER_MS, MAX_TIME
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import OPEN, RolloutState
 from bettercompute.rollouts.waiting import NodeSnapshot, NodeWaitsFor, RolloutSnapshot, why_waits
-from bettercompute.rollouts.workflows import INSTALLS_RELEASE, WorkflowState
+from bettercompute.rollouts.workflows import INSTALLS_RELEASE, WorkflowState, WorkflowType
 from bettercompute.services import rollouts as services
 from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
 from bettercompute.services.specs import with_sections
 from bettercompute.services.workflow_types.work import RolloutRequest
-from bettercompute.store import approvers, channels, machine_workflows, rollout_watch, rollouts, run_groups
+from bettercompute.store import approvers, channels, followers, machine_workflows, rollout_watch, rollouts, run_groups
 from bettercompute.store.rollouts import NEWEST, NodeOfRollout, StoredRollout
 
 Share = Annotated[Text, BeforeValidator(lambda value: str(value) if type(value) is int else value)]
@@ -78,6 +78,8 @@ class NewRollout(Body):
     unbatched: bool = False
     """For a destructive kind: skip approval. This counts against each node's hourly allowance of such commands."""
     why: Text = ""
+    follow: bool = False
+    """With `sections`: do not end, and give a turn to each node that matches `selector` or `all` later."""
 
 
 class ResumeRollout(Body):
@@ -163,6 +165,8 @@ class RolloutShape(BaseModel):
     """The first line of its script, if the caller may see it. Only in lists."""
     first_nodes: list[str] = Field(default_factory=list)
     """Up to 50 of its nodes. Only in lists."""
+    follows: str | None = None
+    """The selector that it follows, which is empty for all nodes. Null: its nodes were chosen once."""
 
 
 class RolloutNode(BaseModel):
@@ -235,6 +239,7 @@ async def begin(
             unbatched=request.unbatched,
             why=request.why,
             idempotency_key=idempotency_key,
+            follow=request.follow,
         ),
     )
     return await read(context, rollout_id)
@@ -256,11 +261,17 @@ async def list_rollouts(
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
+    following: Annotated[bool, Query(description="Only the open rollouts that follow a selector.")] = False,
 ) -> Page[RolloutShape]:
     """List rollouts, newest first. Rollouts with a node outside the caller's scope are omitted."""
     if caller.owner is not None:
         return Page(items=[], next=None)  # even `next` would be the id of a rollout
-    page = await rollouts.page(context.database, before=after or NEWEST, page_size=limit)
+    if following:
+        page = [one for one in await followers.list_open(context.database) if one.rollout_id < (after or NEWEST)][
+            :limit
+        ]
+    else:
+        page = await rollouts.page(context.database, before=after or NEWEST, page_size=limit)
     visible = [
         rollout for rollout in page if caller.labels is None or await _is_in_scope(context, caller, rollout.rollout_id)
     ]
@@ -403,7 +414,8 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
     total = sum(count for state, count in counts.items() if state != "away")
     return RolloutShape(
         rollout_id=rollout.rollout_id,
-        type=rollout.type,
+        type=rollout.type if rollout.follows is None else WorkflowType.SPEC,
+        follows=rollout.follows,
         kind=rollout.kind,
         sections=list(rollout.sections),
         version=rollout.version,
@@ -425,7 +437,7 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         window=rollout.hours,
         timeout_ms=rollout.timeout_ms,
         not_before=rfc3339(rollout.not_before_ms),
-        not_after=rfc3339(rollout.not_after_ms),
+        not_after=rfc3339(snapshot_of(rollout).not_after_ms),
         approvals_required=await _approvals_required(context, rollout),
         why=rollout.why,
         created_by=rollout.created_by,
@@ -455,7 +467,7 @@ def snapshot_of(rollout: StoredRollout) -> RolloutSnapshot:
         waits_until_ms=rollout.waits_until_ms,
         message=rollout.message,
         at_once=rollout.at_once,
-        not_after_ms=rollout.not_after_ms,
+        not_after_ms=rollout.not_after_ms if rollout.follows is None else None,
         now_ms=rollout.now_ms,
     )
 

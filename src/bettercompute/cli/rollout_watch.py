@@ -71,7 +71,8 @@ class RolloutWatch:
 
     def _has_stopped(self) -> bool:
         state = self.rollout["state"]
-        return state in FINAL_STATES | {"halted"} and not self.rollout["nodes"]["running"]
+        stopped = state in FINAL_STATES | {"halted"} and not self.rollout["nodes"]["running"]
+        return stopped or has_caught_up(self.rollout)
 
     def _get(self, path: str, **query: Any) -> Any:
         return retry_unavailable(lambda: self._client.get(path, **query), until=time.monotonic() + RESTART_S)
@@ -121,7 +122,7 @@ class RolloutWatch:
             output.note(output.one_line(f"{pause}: no further node is asked; see `better-compute dispatch show`"))
         self._reported_pause = pause
         waits = rollout["waits_for"] in {"nodes", "canaries"} and not rollout["nodes"]["running"]
-        if waits and rollout["nodes"]["waiting"] and not self._reported_waiting:
+        if waits and rollout["nodes"]["waiting"] and not self._reported_waiting and not has_caught_up(rollout):
             self._reported_waiting = True
             output.note(
                 f"waiting for {output.pluralize(rollout['nodes']['waiting'], 'node')}; `better-compute rollouts nodes "
@@ -162,6 +163,17 @@ class RolloutOutcome:
             output.note(f"the rollout has halted: {resume_hint(self.rollout)}")
         elif self.rollout["state"] == "cancelled":
             output.note(f"the rollout was cancelled: {self.rollout['message']}")
+
+
+def has_caught_up(rollout: dict[str, Any]) -> bool:
+    """Return whether a rollout that follows a selector has given a turn to each of its connected nodes."""
+    nodes = rollout["nodes"]
+    return (
+        rollout.get("follows") is not None
+        and rollout["waits_for"] not in {"", "changed-nodes"}
+        and not nodes["running"]
+        and nodes["waiting"] == nodes["away"]
+    )
 
 
 def follow_own_rollout(client: ApiClient, rollout: dict[str, Any], *, quiet: bool) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from bettercompute.cli import options, output, spec_preview
+from bettercompute.cli import options, output, selector_hints, spec_preview
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.json_arguments import read_spec_part
 from bettercompute.cli.live_output import RunProgress
@@ -20,6 +20,7 @@ from bettercompute.cli.rollout_watch import (
     RolloutWatch,
     describe_step,
     follow_own_rollout,
+    has_caught_up,
     resume_hint,
 )
 from bettercompute.cli.run import RunOptions, begin_rollout, request_body
@@ -44,10 +45,11 @@ def list_rollouts(
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
+    following: Annotated[bool, typer.Option("--following", help="Only open rollouts that follow a selector.")] = False,
 ) -> None:
     """List rollouts, the newest first."""
     client = output.run(lambda: ApiClient.from_environment(api))
-    found = output.each(islice(client.pages("/v1/rollouts"), limit))
+    found = output.each(islice(client.pages("/v1/rollouts", following=following or None), limit))
     if json:
         for rollout in found:
             output.print_json(rollout)
@@ -78,7 +80,9 @@ def list_rollouts(
         ),
         order=("rollout", "state", "what", "done", "failed", "begun", "message", "by"),
         wide=wide,
-        empty="no rollouts: `better-compute run inventory.refresh --all --max-concurrency 1` begins one",
+        empty="no rollout follows a selector: `better-compute rollouts spec --follow` begins one"
+        if following
+        else "no rollouts: `better-compute run inventory.refresh --all --max-concurrency 1` begins one",
     )
 
 
@@ -203,6 +207,9 @@ def spec(
     ] = False,
     pause: options.Pause = None,
     watch: options.Watch = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="Do not end: nodes that match later get their turn too.")
+    ] = False,
 ) -> None:
     """Set sections of the spec on many nodes. Nodes that have them already are skipped; other sections stay."""
     content = read_spec_part(value, section=section, limit_bytes=SPEC_BYTES_MAX)
@@ -220,6 +227,8 @@ def spec(
         not_after=not_after,
     )
     change = {"sections": content if section is None else {section: content}, "why": why}
+    if follow:  # an older control plane refuses the field
+        change["follow"] = True
     body = request_body(run_options) | change
     client = output.run(lambda: ApiClient.from_environment(api))
     if dry_run:
@@ -275,6 +284,9 @@ def _begin(change: dict[str, Any], run_options: RunOptions, *, detach: bool, api
     body = request_body(run_options) | change
     client = output.run(lambda: ApiClient.from_environment(api))
     rollout = output.run(lambda: begin_rollout(client, body, run_options))
+    if rollout.get("follows") and not rollout["nodes"]["total"]:
+        hint = output.run(lambda: selector_hints.likely_label(client, rollout["follows"]))
+        output.note("; ".join(filter(None, ("no node matches the selector yet", hint))))
     if rollout["approvals_required"]:
         version = rollout["version"]
         why = f"{version} is a downgrade for some of these nodes" if version else "this value acts as root on the nodes"
@@ -312,7 +324,7 @@ def finish(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
         _print_differences(machines)
         _print_reasons(client, rollout, state="skipped", style="yellow")
         _print_reasons(client, rollout, state="failed", style="red")
-    if rollout["state"] != "succeeded":
+    if rollout["state"] != "succeeded" and (rollout["nodes"]["failed"] or not has_caught_up(rollout)):
         raise typer.Exit(output.EXIT_FAILED)
     if rollout["version"] and rollout["nodes"]["skipped"]:
         skipped = output.each(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes", state="skipped"))
@@ -361,6 +373,11 @@ def _describe_next(client: ApiClient, rollout: dict[str, Any]) -> str:
     rollout_id = rollout["rollout_id"]
     if rollout["state"] != "running":
         return f"{rollout['message']}; {resume_hint(rollout)}"
+    if has_caught_up(rollout):
+        return (
+            f"next node: when one {'connects or ' if rollout['nodes']['waiting'] else ''}comes to match; "
+            f"{_describe_halt(rollout)}; `better-compute rollouts cancel {rollout_id}` ends it"
+        )
     moment = f"{local(rollout['waits_until'])} ({relative(rollout['waits_until'])})" if rollout["waits_until"] else ""
     match rollout["waits_for"]:
         case "approval":
@@ -413,7 +430,8 @@ def _describe_change(rollout: dict[str, Any]) -> str:
         return f"{rollout['type']} {rollout['image']}".rstrip()
     if rollout["version"]:
         return f"upgrade to {rollout['version']}"
-    return str(rollout["kind"]) or f"spec {', '.join(rollout['sections'])}"
+    following = "" if rollout.get("follows") is None else f" following {rollout['follows'] or 'all nodes'}"
+    return str(rollout["kind"]) or f"spec {', '.join(rollout['sections'])}{following}"
 
 
 def _done(rollout: dict[str, Any]) -> int:

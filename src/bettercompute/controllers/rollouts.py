@@ -15,6 +15,7 @@ from typing import Final
 import structlog
 
 from bettercompute import telemetry
+from bettercompute.controllers.follower_sweep import FollowerSweep
 from bettercompute.controllers.rollout_clocks import Clocks, keep_clocks
 from bettercompute.controllers.rollout_watch import remember_faults, watched_progress
 from bettercompute.controllers.subjects import SubjectLoop
@@ -25,6 +26,7 @@ from bettercompute.protocol.kinds import KINDS
 from bettercompute.rollouts import pace as pacing
 from bettercompute.rollouts import workflows
 from bettercompute.rollouts.pace import (
+    EndCanaries,
     FinishRollout,
     Halt,
     Pace,
@@ -50,7 +52,7 @@ from bettercompute.services import rollouts as services
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types import WORK, machine_steps
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
-from bettercompute.store import approvers, rollouts
+from bettercompute.store import approvers, followers, rollouts
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import EndedNode, ReadyNode, RunningNode, StoredRollout
 
@@ -78,6 +80,7 @@ class RolloutController:
         self._context = context
         self._reports_due_until_ms = 0
         self._loop = SubjectLoop(NAME, step=self._take_step, report=self._report, world=context.world)
+        self._sweep = FollowerSweep(context, controller=NAME, report=self._report)
         self._read_up_to: dict[str, str] = {}
         """For each rollout with more results than one step reads: the last node that was read."""
 
@@ -89,6 +92,7 @@ class RolloutController:
 
     async def reconcile(self) -> bool:
         """Take a step in each open rollout. Return whether any of them can take another step at once."""
+        await self._sweep.run()
         return await self._loop.run(await rollouts.open_ids(self._context.database, paused_max_ms=pacing.PAUSED_MAX_MS))
 
     async def _take_step(self, rollout_id: str) -> bool:
@@ -152,7 +156,7 @@ class RolloutController:
                 message=message,
             )
             return False
-        if pause is None and rollout.now_ms >= rollout.not_after_ms:
+        if pause is None and rollout.follows is None and rollout.now_ms >= rollout.not_after_ms:
             await self._give_up_on_offline(transaction, rollout)
         return await self._advance(transaction, rollout, pause)
 
@@ -250,6 +254,9 @@ class RolloutController:
                 return await self._start_nodes(transaction, rollout, nodes)
             case ReplaceCanaries():
                 await rollouts.reopen_canaries(transaction, rollout_id=rollout.rollout_id)
+                return True
+            case EndCanaries():
+                await followers.end_canaries(transaction, rollout_id=rollout.rollout_id)
                 return True
             case WaitToStart(waits_for, until_ms):
                 # Stop waiting for nodes that an operator has removed (`nodes forget`).
@@ -353,6 +360,7 @@ def pace_of(rollout: StoredRollout) -> Pace:
         not_before_ms=rollout.not_before_ms or 0,
         window=parse_window(rollout.hours) if rollout.hours else None,
         timeout_ms=rollout.timeout_ms,
+        follows=rollout.follows is not None,
     )
 
 

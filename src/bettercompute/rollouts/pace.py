@@ -50,6 +50,8 @@ class WaitsFor(StrEnum):
     """Nodes that disconnected after their change keep their places."""
     DISPATCH = "dispatch-paused"
     """An operator has paused dispatch."""
+    MATCHES = "matches"
+    """A follower has given a turn to every node that matches."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,6 +71,8 @@ class Pace:
     window: Window | None = None
     timeout_ms: int = 0
     """How long the work on a node takes at most. It must fit into the maintenance window."""
+    follows: bool = False
+    """More nodes may come, so the rollout does not end."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,6 +133,11 @@ class ReplaceCanaries:
 
 
 @dataclass(frozen=True, slots=True)
+class EndCanaries:
+    """A follower's canaries have done their job. What becomes of them later must not stop it."""
+
+
+@dataclass(frozen=True, slots=True)
 class WaitToStart:
     """Start no node now. `until_ms` is when the wait ends by itself."""
 
@@ -151,12 +160,13 @@ class FinishRollout:
     state: RolloutState
 
 
-Decision: TypeAlias = StartNodes | ReplaceCanaries | WaitToStart | Halt | FinishRollout
+Decision: TypeAlias = StartNodes | ReplaceCanaries | EndCanaries | WaitToStart | Halt | FinishRollout
 
 
 def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
     """Return the next step of a running rollout."""
-    if not progress.waiting and not progress.running:
+    is_idle = not progress.waiting and not progress.running
+    if is_idle and not pace.follows:
         if progress.offline:
             return WaitToStart(WaitsFor.CHANGED_NODES)
         return FinishRollout(RolloutState.FAILED if progress.ever_failed else RolloutState.SUCCEEDED)
@@ -166,6 +176,8 @@ def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
         return Halt(
             "failures", f"{_count_noun(progress.failed, 'node', 'nodes')} failed, the limit is {pace.failures_max}"
         )
+    if is_idle:
+        return _decide_idle_follower(pace, progress, now_ms=now_ms)
     if progress.unapproved:
         return WaitToStart(WaitsFor.APPROVAL)
     if progress.dispatch_paused:
@@ -182,6 +194,8 @@ def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
         and (canary_step := _decide_canary_phase(pace, progress, free_slots=free_slots, now_ms=now_ms)) is not None
     ):
         return canary_step
+    if pace.canaries and pace.follows:
+        return EndCanaries()
     if free_slots <= 0:
         return _wait_for_place(progress)
     return StartNodes(min(free_slots, progress.ready)) if progress.ready else WaitToStart(WaitsFor.NODES)
@@ -190,6 +204,14 @@ def decide(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
 def return_within_ms(watch_ms: int) -> int:
     """Return how long a node that disconnected after its change may stay offline before it has failed."""
     return max(CANARY_RETURN_MS, watch_ms)
+
+
+def _decide_idle_follower(pace: Pace, progress: RolloutProgress, *, now_ms: int) -> Decision:
+    if progress.offline:
+        return WaitToStart(WaitsFor.CHANGED_NODES)
+    if pace.canaries and (progress.canaries_good or progress.canaries_forgiven):
+        return _decide_canary_phase(pace, progress, free_slots=pace.at_once, now_ms=now_ms) or EndCanaries()
+    return WaitToStart(WaitsFor.MATCHES)
 
 
 def _wait_for_place(progress: RolloutProgress) -> WaitToStart:
@@ -213,6 +235,8 @@ def _decide_canary_phase(pace: Pace, progress: RolloutProgress, *, free_slots: i
             return WaitToStart(WaitsFor.CANARIES)
         if progress.canaries_declined and not pace.canaries_named:
             return ReplaceCanaries()
+        if pace.follows and not progress.canaries_declined:
+            return ReplaceCanaries()  # they have stopped matching, or were forgotten
         return Halt("no-canary", "no canary has applied the change")
     soak_ends_ms = progress.last_canary_ended_at_ms + pace.soak_ms
     # A canary's end time can be slightly after `now_ms`. That must not cause a wait if `soak_ms` is 0.

@@ -44,8 +44,8 @@ class RolloutSnapshot:
     waits_until_ms: int | None
     message: str
     at_once: int
-    not_after_ms: int
-    """The rollout waits for disconnected nodes until this time."""
+    not_after_ms: int | None
+    """The rollout waits for disconnected nodes until this time. None: without a limit."""
     now_ms: int
 
 
@@ -128,6 +128,8 @@ def _sentence(reason: NodeWaitsFor, rollout: RolloutSnapshot, node: NodeSnapshot
         case NodeWaitsFor.OTHER_WORKFLOW:
             return "another rollout is running on it"
         case NodeWaitsFor.AWAY:
+            if rollout.not_after_ms is None:
+                return f"{_absence(rollout, node)}; its turn comes when it connects"
             deadline = describe_moment(rollout.not_after_ms)
             return f"{_absence(rollout, node)}; its turn comes if it connects before {deadline}"
 

@@ -46,6 +46,8 @@ class WorkflowType(StrEnum):
 
     COMMAND = "command"
     SPEC = "spec"
+    FOLLOW = "follow"
+    """A spec, also for the nodes that match later."""
     UPGRADE = "upgrade"
     INSPECT = "inspect"
     DEPLOY = "deploy"
@@ -260,6 +262,7 @@ RULES: Final[Mapping[str, Rules]] = MappingProxyType(
     {
         WorkflowType.COMMAND: Rules(next_step=_after_command),
         WorkflowType.SPEC: Rules(next_step=_after_section, reads_report=True),
+        WorkflowType.FOLLOW: Rules(next_step=_after_section, reads_report=True),
         WorkflowType.UPGRADE: Rules(next_step=_after_upgrade, installs_release=True),
     }
 )

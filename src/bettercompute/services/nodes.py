@@ -15,7 +15,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.unknown_node import no_node
 from bettercompute.session import node_locks as rules
 from bettercompute.session.node_locks import Revocation
-from bettercompute.store import node_locks, nodes, outbox, rollouts
+from bettercompute.store import followers, node_locks, nodes, outbox, rollouts
 from bettercompute.store.database import Transaction
 from bettercompute.store.node_locks import RevokedWork
 from bettercompute.store.nodes import Node
@@ -109,6 +109,7 @@ async def forget_in(
         draw_id=context.world.ids.uuid7,
         event_type=telemetry.EVENT_COMMAND_FINISHED,
     )
+    await followers.forget_node(transaction, node_id=node_id)
     await rollouts.forget_node(transaction, node_id=node_id)
     event = {"by": forgotten_by, "reason": reason}
     await _publish(context, transaction, telemetry.EVENT_NODE_FORGOTTEN, node_id, event)

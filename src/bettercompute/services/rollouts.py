@@ -18,7 +18,9 @@ from bettercompute.delivery.commands import TERMINAL, CommandState
 from bettercompute.protocol.kinds import ALLOW_KIND, KINDS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_NOT_AFTER_MS
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.following import selector_of, stays_within
 from bettercompute.rollouts.pace import OPEN, WATCH_MS, RolloutState
+from bettercompute.rollouts.superseding import parts_left
 from bettercompute.rollouts.windows import earliest_start, parse_window
 from bettercompute.rollouts.workflows import (
     EXCLUDED,
@@ -34,7 +36,7 @@ from bettercompute.services.commands.targets import Targets
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types import WORK
 from bettercompute.services.workflow_types.work import Operator, Plan, RolloutRequest, cancel_commands
-from bettercompute.store import approvers, commands, controller_runs, idempotency, outbox, rollouts
+from bettercompute.store import approvers, commands, controller_runs, followers, idempotency, outbox, rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.rollouts import EndedNode, NewWorkflow, RolloutInsert, StartedNode, StoredRollout
@@ -42,6 +44,7 @@ from bettercompute.text.quantities import format_duration
 from bettercompute.text.quoting import shown
 
 RUNNING_MAX: Final = 100
+FOLLOWERS_MAX: Final = 50
 
 _NO_CANARY: Final = frozenset({"", "0", "0%"})
 _COUNT_OR_PERCENT = re.compile(r"(\d{1,6})\s*(%?)", re.ASCII)
@@ -121,7 +124,7 @@ async def resume(
                 f"approvers have signed the commands of {rollout_id}, and a node runs each once: begin a new run for "
                 "the nodes that failed",
             )
-        if rollout.state != RolloutState.RUNNING:
+        if rollout.state != RolloutState.RUNNING and rollout.follows is None:
             await _check_running_limit(transaction)
         # Approvers of a stepwise batch were told that its creator sets the pace.
         binding = await approved_pace.is_binding(transaction, rollout) and not (
@@ -258,8 +261,27 @@ async def _check_running_limit(transaction: Transaction) -> None:
         )
 
 
+async def _replace_followers(
+    context: ServiceContext, transaction: Transaction, request: RolloutRequest, plan: Plan, *, message: str
+) -> None:
+    """Cancel the locked followers that a new one leaves nothing to do, and refuse it if too many remain."""
+    remaining = 0
+    for older in await followers.list_open(transaction):
+        if stays_within(older.follows, request.targets.requirements) and not parts_left(older.sections, plan.parts):
+            await cancel_remaining(context, transaction, older, asked_by=request.asked_by, message=message)
+        else:
+            remaining += 1
+    if remaining >= FOLLOWERS_MAX:
+        raise refuse(
+            Reason.CONFLICT,
+            f"{FOLLOWERS_MAX} rollouts follow a selector, which is the limit: `better-compute rollouts list "
+            "--following` shows them; cancel one",
+        )
+
+
 async def _begin(context: ServiceContext, transaction: Transaction, request: RolloutRequest) -> str:
-    await _check_running_limit(transaction)
+    if not request.follow:
+        await _check_running_limit(transaction)
     if request.soak_ms and request.canary.strip() in _NO_CANARY:
         raise refuse(Reason.BAD_REQUEST, "soak_ms needs canaries: set canary, for example to 1 or 10%")
     rollout_id = context.world.ids.uuid7()
@@ -270,9 +292,10 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     not_after_in_ms = _offline_wait_ms(request)
     _check_window(request, timeout_ms=plan.timeout_ms, now_ms=now_ms)
     canaries, canary_ids = await _canaries(transaction, request, plan)
-    await work.supersede(
-        context, transaction, request, plan, older=older, message=f"superseded by rollout {rollout_id}"
-    )
+    superseded = f"superseded by rollout {rollout_id}"
+    await work.supersede(context, transaction, request, plan, older=older, message=superseded)
+    if request.follow:
+        await _replace_followers(context, transaction, request, plan, message=superseded)
     held_commands = await _hold_commands(context, transaction, request, plan, rollout_id=rollout_id)
     total = len(plan.nodes)
     rollout = RolloutInsert(
@@ -317,6 +340,8 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     details = {"type": request.type.value, "kind": plan.kind, "sections": list(rollout.sections), "nodes": total}
     if request.version:
         details["version"] = request.version
+    if request.follow:
+        details["follows"] = selector_of(request.targets.requirements)
     await _audit(context, transaction, "rollout.begin", rollout_id, request.asked_by, details, why=request.why)
     event = {"rolloutId": rollout_id, "by": request.asked_by, "kind": plan.kind or request.type.value, "nodes": total}
     await _publish_event(context, transaction, telemetry.EVENT_ROLLOUT_STARTED, event)
@@ -575,5 +600,6 @@ def _request_sha256(request: RolloutRequest) -> bytes:
         # Only where given, so that a request that an older release has stored keeps its hash.
         *([request.watch_ms, request.pause_ms] if request.watch_ms is not None or request.pause_ms else []),
         *([repr(request.machines), request.machines.user_data.hex()] if request.machines is not None else []),
+        *(["follow"] if request.follow else []),
     ]
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).digest()

@@ -9,11 +9,11 @@ from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.rollouts.superseding import inner_parts, parts_left
 from bettercompute.rollouts.workflows import SUPERSEDED, WorkflowState
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import commands, rollouts, superseding
+from bettercompute.store import commands, followers, rollouts, superseding
 from bettercompute.store.database import Transaction
 from bettercompute.store.rollouts import EndedNode, StoredRollout
 
-__all__ = ["supersede_parts", "supersede_upgrades"]
+__all__ = ["apply_overrides", "supersede_parts", "supersede_upgrades"]
 
 # A failed node is included, so that `--retry-failed` cannot bring a withdrawn value back.
 _UNFINISHED = (WorkflowState.WAITING, WorkflowState.RUNNING, WorkflowState.FAILED)
@@ -28,8 +28,12 @@ async def supersede_parts(
     parts: Sequence[str],
     asked_by: str,
     message: str,
+    follower_id: str = "",
 ) -> None:
-    """Take these parts of the spec, on these nodes, out of the locked spec rollouts `older`."""
+    """Take these parts of the spec, on these nodes, out of the locked spec rollouts `older`.
+
+    `follower_id` names the newer decision if it is a follower.
+    """
     command_ids: list[str] = []
     for rollout in older:
         left = parts_left(rollout.sections, parts)
@@ -37,7 +41,25 @@ async def supersede_parts(
             command_ids += await _supersede(
                 transaction, rollout, node_ids, _UNFINISHED, parts=parts, left=left, message=message
             )
+            if rollout.follows is not None:
+                await followers.override(
+                    transaction,
+                    rollout_id=rollout.rollout_id,
+                    node_ids=node_ids,
+                    parts=parts,
+                    follower_id=follower_id,
+                    message=message,
+                )
     await _cancel(context, transaction, command_ids, asked_by=asked_by, message=message)
+
+
+async def apply_overrides(transaction: Transaction, follower: StoredRollout, *, node_ids: Sequence[str]) -> None:
+    """Take out of a locked follower what newer decisions had set on these nodes before they matched it."""
+    for newer in await followers.overrides(transaction, rollout_id=follower.rollout_id, node_ids=node_ids):
+        left = parts_left(follower.sections, [newer.part])
+        await _supersede(
+            transaction, follower, newer.node_ids, _UNFINISHED, parts=[newer.part], left=left, message=newer.message
+        )
 
 
 async def supersede_upgrades(

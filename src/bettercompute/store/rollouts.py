@@ -100,6 +100,8 @@ class StoredRollout(RolloutTerms):
     """Why the controller's step keeps failing."""
     image: str = ""
     """The name of the image that it deploys."""
+    follows: str | None = None
+    """The selector of a follower, which is empty for all nodes. None: it is no follower."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -240,7 +242,7 @@ async def insert(transaction: Transaction, rollout: RolloutInsert, workflows: Se
 
 
 async def count_running(queries: Queries) -> int:
-    """Return the number of running rollouts."""
+    """Return the number of running rollouts, without followers."""
     [row] = await queries.fetch("rollouts.count_running")
     return int(row["rollouts"])
 

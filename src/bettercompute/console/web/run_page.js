@@ -60,7 +60,7 @@ function rolloutView(rollout) {
       "offline after the change": rollout.offline_after_change?.length > 0 && nodeLinks(rollout.offline_after_change),
       "next step keeps failing": rollout.step_error,
       why: rollout.why,
-      "away nodes": isOpen && !rollout.approvals_required && run.counts.away &&
+      "away nodes": isOpen && !rollout.approvals_required && run.counts.away && rollout.not_after &&
         ["are waited for until ", time(rollout.not_after)],
       id: h("code", null, run.id),
     }),
@@ -143,6 +143,7 @@ function nextStep({ waits_for, waits_until, approvals_required, nodes }, reasons
   }
   if (["not-before", "window", "soak", "pause"].includes(waits_for) && waits_until) return ["at ", time(waits_until)];
   if (waits_for === "dispatch-paused") return "when dispatch is resumed";
+  if (waits_for === "matches") return "when another node matches";
   if (waits_for === "changed-nodes") return "when the nodes that disconnected after their change are back";
   if (waits_for === "canaries") return "when the canaries have succeeded";
   if (nodes.running > 2) return `when one of ${counted(nodes.running, "running node")} has ended`;

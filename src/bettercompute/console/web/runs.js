@@ -45,12 +45,13 @@ export function ofRollout(
     waits_for,
     program,
     first_nodes,
+    follows,
   },
 ) {
   const title = type === "upgrade"
     ? `upgrade to ${version}`
     : type === "spec"
-    ? `spec of ${sections.join(", ")}`
+    ? `spec of ${sections.join(", ")}${typeof follows === "string" ? ` following ${follows || "all nodes"}` : ""}`
     : type === "command"
     ? kind
     : `${type} ${image || "machines"}`;
@@ -97,7 +98,7 @@ export const total = ({ counts }) => Object.keys(STATES).reduce((sum, state) => 
 export const what = (run) => [
   run.program ? h("code", null, run.program) : run.title,
   run.program && run.title === "script.root" && " as root",
-  run.first_nodes && ` on ${where(run.first_nodes, total(run), run.noun)}`,
+  !!run.first_nodes?.length && ` on ${where(run.first_nodes, total(run), run.noun)}`,
 ];
 
 /** @param {Run} run */

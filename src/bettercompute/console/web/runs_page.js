@@ -12,17 +12,24 @@ import { are } from "./words.js";
 // The largest page of `/v1/batches`.
 const ROWS = 50;
 /** What stands in the place of "running", by what a rollout waits for. @type {Record<string, string>} */
-const HELD = { approval: "waits for approval", "not-before": "scheduled", "dispatch-paused": "dispatch is paused" };
+const HELD = {
+  approval: "waits for approval",
+  "not-before": "scheduled",
+  "dispatch-paused": "dispatch is paused",
+  matches: "following",
+};
 
 export function runsPage() {
   const after = asked("after"), page = { after, limit: String(ROWS) };
   const rollouts = read(query("/v1/rollouts", page));
+  // A follower stays open for longer than it stays among the newest runs.
+  const followers = after ? [] : read(query("/v1/rollouts", { following: "true" })).value?.items ?? [];
   // Batches are closed to a token with a label scope.
   const batches = frame.me?.labels ? null : read(query("/v1/batches", page));
   for (const reading of [rollouts, batches]) if (reading && !reading.value) return [top("Runs"), missing(reading)];
   /** @type {Run[]} */ const both = [
     ...(batches?.value.items ?? []).map(ofBatch),
-    ...rollouts.value.items.map(ofRollout),
+    ...[...followers, ...rollouts.value.items].map(ofRollout),
   ];
   // Ids sort by time, and a rollout replaces the batch of its id. The page ends where the first of the two lists does.
   const next = [rollouts.value.next ?? "", batches?.value.next ?? ""].sort()[1];

@@ -29,6 +29,7 @@ from bettercompute.services.workflow_types.work import ACTOR, Operator, Plan, Ro
 from bettercompute.session.tunnels import TunnelReason
 from bettercompute.store import approvers, rollouts, superseding
 from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.nodes import SelectedNode
 from bettercompute.store.rollouts import (
     ReadyNode,
     RunningNode,
@@ -56,7 +57,7 @@ class SpecWork(Work):
         if spec is None or not spec.ListFields():
             raise refuse(Reason.BAD_REQUEST, "a spec rollout needs at least one section")
         check_written_by_hand(spec, (*HOSTED_SECTIONS, "site"))
-        nodes = await choose_by_role(transaction, request.targets, roles=set(SPEC_ROLES), work="a spec")
+        nodes = await self.choose(transaction, request)
         node_ids = [node.node_id for node in nodes]
         caller = Operator(name=request.asked_by, login=request.login)
         await check_host_units(
@@ -75,6 +76,10 @@ class SpecWork(Work):
             allow=allow,
             parts=parts,
         )
+
+    async def choose(self, queries: Queries, request: RolloutRequest) -> list[SelectedNode]:
+        """Return the nodes that the rollout begins with."""
+        return await choose_by_role(queries, request.targets, roles=set(SPEC_ROLES), work="a spec")
 
     async def supersede(
         self,

@@ -87,12 +87,16 @@ class RolloutRequest:
     """It names its machines itself, so `targets` is not read."""
     secret_store: SecretStore | None = None
     """Where the user data of `machines` is kept."""
+    follow: bool = False
+    """Also give `spec` to the nodes that match `targets` later."""
 
     @property
     def type(self) -> WorkflowType:
         """Return what is done on each node."""
         if self.machines is not None:
             return WorkflowType(self.machines.action)
+        if self.follow:
+            return WorkflowType.FOLLOW
         if self.version:
             return WorkflowType.UPGRADE
         return WorkflowType.COMMAND if self.spec is None else WorkflowType.SPEC

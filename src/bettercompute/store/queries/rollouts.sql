@@ -19,13 +19,15 @@ SELECT input.workflow_id, :type, input.subject, :rollout_id, input.canary, input
 
 -- name: rollouts.count_running
 -- other: read; at most 100
-SELECT count(*) AS rollouts FROM rollouts WHERE ended_at IS NULL AND state = 'running';
+SELECT count(*) AS rollouts FROM rollouts WHERE ended_at IS NULL AND state = 'running' AND type <> 'follow';
 
 -- name: rollouts.open_ids
 -- other: read by the controller; includes paused and halted ones only while nodes are running, or at their deadline,
--- or if a paused one has no machine left
+-- or if a paused one has no machine left; leaves out followers that have nothing to do
 SELECT r.rollout_id FROM rollouts r
  WHERE r.ended_at IS NULL
+   AND (r.waits_for <> 'matches' OR r.step_error <> ''
+        OR NOT still_allowed(coalesce(nullif(r.changed_by, ''), r.created_by), NULL))
    AND (r.state IN ('running', 'cancelled') OR r.changed_at < compute_now() - ms(:paused_max_ms)
         OR EXISTS (SELECT FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.state = 'running')
         OR r.state = 'paused' AND r.type IN ('inspect', 'deploy', 'wipe')
@@ -49,7 +51,8 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.at_once, r.failures_max, r.ca
        to_ms(r.ended_at) AS ended_at_ms, r.revision, to_ms(compute_now()) AS now_ms, r.version, r.canaries_named,
        to_ms(coalesce(r.first_not_after, r.not_after)) AS first_not_after_ms, r.watch_ms, r.pause_ms, r.step_error,
        NOT still_allowed(l.leader, NULL) AS operator_token_revoked,
-       CASE WHEN r.type = 'deploy' THEN r.payload ->> 'image' ELSE '' END AS image
+       CASE WHEN r.type = 'deploy' THEN r.payload ->> 'image' ELSE '' END AS image,
+       CASE WHEN r.type = 'follow' THEN r.payload ->> 'selector' END AS follows
   FROM rollouts r CROSS JOIN LATERAL (SELECT coalesce(nullif(r.changed_by, ''), r.created_by) AS leader) l
  WHERE r.rollout_id = ANY (:rollout_ids::text[]) ORDER BY r.rollout_id DESC;
 

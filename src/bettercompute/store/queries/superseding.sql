@@ -4,7 +4,7 @@
 -- other: waits for the controller's steps; without `node_id`, locks every such rollout that can still start a node
 SELECT r.rollout_id FROM rollouts r
  WHERE (r.ended_at IS NULL OR r.state = 'failed') AND r.kind = ANY (:kinds::text[])
-   AND (:node_id::text IS NULL
+   AND (:node_id::text IS NULL OR r.type = 'follow'
         OR EXISTS (SELECT FROM workflows w WHERE w.rollout_id = r.rollout_id AND w.subject = :node_id))
  ORDER BY r.rollout_id FOR NO KEY UPDATE OF r;
 

@@ -1,0 +1,57 @@
+"""Find the nodes that have come to match a follower, or have stopped matching.
+
+Joins, deployments, operators and inventories all change what a selector matches. A sweep depends on none of them to
+announce it. It reads one page of the fleet at a time, so a larger fleet makes it take longer but not cost more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final
+
+from bettercompute.controllers.subjects import SubjectLoop
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.followers import compare, is_active, update_nodes
+from bettercompute.store import followers
+from bettercompute.store.rollouts import StoredRollout
+
+__all__ = ["FollowerSweep"]
+
+PAGE_NODES: Final = 2_000
+# Less than the controller's interval, so that each of its regular runs reads a page.
+PAGE_EVERY_MS: Final = 4_000
+
+
+class FollowerSweep:
+    """Compares the fleet with the selectors of all running followers, a page at a time."""
+
+    def __init__(
+        self, context: ServiceContext, *, controller: str, report: Callable[[str, str], Awaitable[None]]
+    ) -> None:
+        self._context = context
+        self._loop = SubjectLoop(controller, step=self._update, report=report, world=context.world)
+        self._due_ms: int | None = None
+        self._page: Sequence[str] = ()
+        self._active: dict[str, StoredRollout] = {}
+
+    async def run(self) -> None:
+        """Compare the next page, if it is due."""
+        now_ms, database = self._context.world.clock.monotonic_ms(), self._context.database
+        if self._due_ms is not None and now_ms < self._due_ms:
+            return
+        self._due_ms = now_ms + PAGE_EVERY_MS
+        self._active = {one.rollout_id: one for one in await followers.list_open(database) if is_active(one)}
+        if self._active:
+            after = self._page[-1] if len(self._page) == PAGE_NODES else ""
+            self._page = await followers.fleet_page(database, after=after, page_size=PAGE_NODES)
+            await self._loop.run(sorted(self._active))
+
+    async def _update(self, rollout_id: str) -> bool:
+        # Nothing is locked unless something has changed.
+        found = await compare(self._context.database, self._active[rollout_id], self._page)
+        if node_ids := [*found.arriving, *found.leaving]:
+            await self._context.database.retrying(
+                partial(update_nodes, self._context, rollout_id=rollout_id, node_ids=node_ids)
+            )
+        return False
