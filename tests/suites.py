@@ -12,6 +12,7 @@ SYSTEM = {
     TESTS / name
     for name in (
         "e2e",
+        "high_availability",
         "hosts",
         "instances",
         "kills",

@@ -22,6 +22,17 @@ SECTIONS_LEFT_OUT = {
     ("bookings.md", "When a node is offline or lost"): _NEEDS_AN_OUTAGE,
     ("gpu-nodes.md", "Prepare a node"): "changes the host",
     ("gpu-nodes.md", "Kubernetes"): "changes the host",
+    **{
+        ("high-availability.md", heading): "needs four machines; tests/high_availability makes them"
+        for heading in (
+            "Prepare the files",
+            "Start etcd",
+            "Start PostgreSQL",
+            "Start the servers",
+            "Start the balancers",
+            "Check it",
+        )
+    },
     ("moves.md", "Repair an instance"): _NEEDS_AN_OUTAGE,
     ("moves.md", "Declare a host lost"): _NEEDS_AN_OUTAGE,
     ("operations.md", "A restore drill"): "starts a server on a fixed port",
