@@ -1,7 +1,7 @@
 """An empty machine for the install script: namespaces in which the system's folders are copies in memory."""
 
 import asyncio
-from dataclasses import dataclass
+import subprocess
 from pathlib import Path
 
 WAIT_S = 120
@@ -36,39 +36,35 @@ esac
 PATH = "/run/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-@dataclass
 class NewMachine:
-    holder: asyncio.subprocess.Process
-
-    @classmethod
-    async def start(cls, folder: Path):
+    def __init__(self, folder: Path):
         systemctl = folder / "systemctl"
         systemctl.write_text(SYSTEMCTL)
         systemctl.chmod(0o755)
-        holder = await asyncio.create_subprocess_exec(
-            *("unshare", "--mount", "--pid", "--mount-proc", "--kill-child", "sh", "-c", PREPARE, "sh", systemctl),
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-        )
-        assert await holder.stdout.readline() == b"ready\n"
-        return cls(holder)
+        command = ["unshare", "--mount", "--pid", "--mount-proc", "--kill-child", "sh", "-c", PREPARE, "sh", systemctl]
+        self._holder = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert self._holder.stdout.readline() == b"ready\n"
 
-    async def stop(self):
-        await self.holder.communicate(b"")
+    def stop(self):
+        """End the machine's first process, and with it all others."""
+        self._holder.communicate(b"")
 
     async def run(self, *command, typed="", **variables):
         """Return the exit code and all output of a command on the machine."""
-        spaces = f"/proc/{self.holder.pid}/ns"
-        process = await asyncio.create_subprocess_exec(
-            *("nsenter", f"--mount={spaces}/mnt", f"--pid={spaces}/pid_for_children", *map(str, command)),
+        spaces = f"/proc/{self._holder.pid}/ns"
+        # Not the event loop's subprocess: uvloop leaves copies of its pipes open in the daemon.
+        done = await asyncio.to_thread(
+            subprocess.run,
+            ["nsenter", f"--mount={spaces}/mnt", f"--pid={spaces}/pid_for_children", *map(str, command)],
             env={"PATH": PATH, **variables},
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT,
+            input=typed,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             start_new_session=True,
+            timeout=WAIT_S,
         )
-        said, _ = await asyncio.wait_for(process.communicate(typed.encode()), WAIT_S)
-        return process.returncode, said.decode()
+        return done.returncode, done.stdout
 
     async def must(self, *command, **options):
         code, said = await self.run(*command, **options)

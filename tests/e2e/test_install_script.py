@@ -41,11 +41,11 @@ async def site(in_process_site, tmp_path):
 
 
 @pytest.fixture
-async def machine(tmp_path):
+def machine(tmp_path):
     skip_unless_it_runs("unshare", "--mount", "--pid", "--fork", "true")
-    made = await NewMachine.start(tmp_path)
+    made = NewMachine(tmp_path)
     yield made
-    await made.stop()
+    made.stop()
 
 
 async def configure(site, **sections):
@@ -106,17 +106,19 @@ async def test_the_line_makes_a_node_once_and_the_script_removes_it(site, machin
     assert not [path for path in await machine.files() if re.search(r"/bcd\b(?!-run)", path)]
 
 
-@pytest.mark.parametrize("shell", ["dash", "bash"])
+@pytest.mark.parametrize("shell", SHELLS)
 async def test_a_part_of_the_script_does_nothing(site, machine, shell):
     script = await saved_script(site)
     text = script.read_bytes()
     last_line = text.rindex(b"{ main")
     ends = [*(found.end() for found in re.finditer(b"\n", text[:last_line])), *range(last_line, len(text) - 1, 7)]
-    parts = (
-        'for end; do head -c $end $SCRIPT >/run/part; echo token | $0 /run/part; done 2>&1 | grep -vi "syntax\\|EOF"'
-    )
-    _, said = await machine.run(shell, "-c", parts, shell, *ends, len(text) - 2, SCRIPT=str(script))
-    assert not [line for line in said.splitlines() if not line.startswith("/run/part")]
+    (site.folder / "parts").mkdir()
+    for end in (*ends, len(text) - 2):
+        (site.folder / "parts" / str(end)).write_bytes(text[:end])
+    # Even a run without a token would say so, in a line without the file's name.
+    _, said = await machine.run(shell, "-c", 'for part in "$1"/*; do $0 "$part"; done', shell, site.folder / "parts")
+    assert "yntax error" in said
+    assert not [line for line in said.splitlines() if not line.startswith(str(site.folder))]
     assert await machine.files() == {}
 
 

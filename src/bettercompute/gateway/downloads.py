@@ -91,10 +91,8 @@ class Downloads:
         for archive in await asyncio.to_thread(local_archives, self._archives):
             if archive.sha256 == sha256:
                 return archive.size_bytes, _file_pieces(archive.path)
-        for release in await releases.list_all(self._database):
-            if release.sha256 == sha256:
-                return release.size_bytes, self._stored_pieces(sha256)
-        return None
+        size_bytes = await releases.size_bytes(self._database, sha256=sha256)
+        return None if size_bytes is None else (size_bytes, self._stored_pieces(sha256))
 
     async def _stored_pieces(self, sha256: bytes) -> AsyncGenerator[bytes]:
         for number in itertools.count():

@@ -94,6 +94,12 @@ async def list_all(queries: Queries) -> list[StoredRelease]:
     return [StoredRelease(**dict(row)) for row in await queries.fetch("releases.list_all")]
 
 
+async def size_bytes(queries: Queries, *, sha256: bytes) -> int | None:
+    """Return the size of a release's file, or None if there is no such release."""
+    row = await queries.fetch_one("releases.size", sha256=sha256)
+    return None if row is None else int(row["size_bytes"])
+
+
 async def delete(transaction: Transaction, *, hashes: Sequence[bytes]) -> None:
     """Delete these releases with their files."""
     await transaction.execute("releases.delete", hashes=list(hashes))

@@ -14,9 +14,13 @@ FROM_A_CHECKOUT = ("From a checkout", "A server", "A node")
 FROM_A_RELEASE = "The archive for nodes"
 
 _NEEDS_A_GUEST = "needs a guest with an SSH server; tests/hosts boots one"
+_NEEDS_A_MACHINE = "needs an empty machine; test_install_script.py has one"
 _NEEDS_AN_OUTAGE = "needs a node that is offline; tests/instances has such nodes"
 # Whole sections, by page and heading.
 SECTIONS_LEFT_OUT = {
+    ("adding-a-machine.md", "Add a machine"): _NEEDS_A_MACHINE,
+    ("adding-a-machine.md", "A script for many machines"): _NEEDS_A_MACHINE,
+    ("adding-a-machine.md", "Remove bcd"): _NEEDS_A_MACHINE,
     ("backups.md", "Set up a store"): "changes the host",
     ("bmc.md", "Add a BMC"): "needs a machine of your own",
     ("bookings.md", "When a node is offline or lost"): _NEEDS_AN_OUTAGE,

@@ -40,6 +40,7 @@ GRANT SELECT (node_id, state, state_changed_at, identity_generation, spec_genera
 GRANT UPDATE (state, state_reason, state_changed_at, observed_generation, applied_generation, quarantined_at, quarantine_reason) ON nodes TO better_compute_gateway;
 GRANT INSERT (id, type, node_id, payload) ON outbox TO better_compute_gateway;
 GRANT SELECT (sha256, number, data) ON release_pieces TO better_compute_gateway;
+GRANT SELECT (sha256, size_bytes) ON releases TO better_compute_gateway;
 GRANT INSERT (purpose, jti, expires_at) ON replay_cache TO better_compute_gateway;
 GRANT SELECT (purpose, jti) ON replay_cache TO better_compute_gateway;
 GRANT SELECT (version, name, phase, checksum) ON schema_migrations TO better_compute_gateway;

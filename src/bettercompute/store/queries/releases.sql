@@ -20,6 +20,10 @@ INSERT INTO release_pieces (sha256, number, data) VALUES (:sha256, :number, :dat
 SELECT sha256, version, platform, size_bytes, signature, added_by, to_ms(added_at) AS added_at_ms
   FROM releases ORDER BY version, platform;
 
+-- name: releases.size
+-- other: read by a gateway
+SELECT size_bytes FROM releases WHERE sha256 = :sha256;
+
 -- name: releases.delete
 -- other: under the table's lock; also deletes the pieces of their files
 DELETE FROM releases WHERE sha256 = ANY (:hashes::bytea[]);
