@@ -63,6 +63,9 @@ read_token() {
     elif [ ! -t 0 ]; then
         token=$(cat)
     fi
+}
+
+require_token_or_identity() {
     if [ -z "$token" ] && ! { [ -x "$bcd" ] && "$bcd" check >/dev/null 2>&1; }; then
         # With `curl ... | sh`, standard input was the script.
         if [ -z "$token_file" ] && (: </dev/tty) 2>/dev/null; then
@@ -152,8 +155,11 @@ wait_until_connected() {
 }
 
 install_bcd() {
+    # After --uninstall there may be an identity, which only bcd can check.
+    [ -e /etc/bcd/config.toml ] || require_token_or_identity
     # A bcd that is there stays, because `rollouts upgrade` can undo an upgrade and this script cannot.
     [ -x "$bcd" ] || install_release
+    require_token_or_identity
     if ! has bcd; then
         mkdir -p /usr/local/bin
         ln -sf "$bcd" /usr/local/bin/bcd
