@@ -9,8 +9,10 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGES = {path.name: path for path in (ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/*.md")))}
 HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^\2```$", re.MULTILINE | re.DOTALL)
 
-# test_install_page.py and test_build_release.py run these sections of install.md, as root on machines of their own.
-FROM_A_CHECKOUT = ("From a checkout", "A server", "A node")
+# test_packages.py, test_install_page.py and test_build_release.py run these sections of install.md, as root on machines
+# of their own.
+FROM_PACKAGES = ("A server", "A node", "Check it")
+FROM_A_CHECKOUT = ("From a checkout", "A server by hand", "A node by hand")
 FROM_A_RELEASE = "The archive for nodes"
 
 _NEEDS_A_GUEST = "needs a guest with an SSH server; tests/hosts boots one"
@@ -116,6 +118,6 @@ def steps(page):
 
 def steps_to_play(page):
     parts = [part for name, part in EXCEPTIONS if name == page]
-    elsewhere = (*FROM_A_CHECKOUT, FROM_A_RELEASE) if page == "install.md" else ()
+    elsewhere = (*FROM_PACKAGES, *FROM_A_CHECKOUT, FROM_A_RELEASE) if page == "install.md" else ()
     elsewhere += tuple(heading for name, heading in SECTIONS_LEFT_OUT if name == page)
     return [step for step in steps(page) if step.heading not in elsewhere and not any(map(step.has, parts))]
