@@ -46,12 +46,14 @@ from bettercompute.api import (
     script_output,
     secrets,
     sessions,
+    single_sign_on,
     spec_previews,
     specs,
     timeline,
     tokens,
     trust_keys,
     tunnels,
+    users,
     workload_tokens,
 )
 from bettercompute.api.api_tokens import router as api_tokens_router
@@ -145,6 +147,8 @@ def create_app(context: ApiContext) -> FastAPI:
         install.router,
         api_tokens_router,
         sessions.router,
+        single_sign_on.router,
+        users.router,
         secrets.router,
         workload_tokens.router,
         gateways.router,

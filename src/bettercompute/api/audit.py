@@ -51,6 +51,7 @@ _PHRASES = {
     "machine.take-back": "took machine {} back from the tenant {tenant}",
     "machine.write-off": "wrote off unerased disks of machine {}",
     "machine.console": "opened the serial console of machine {}",
+    "user.restore": "allowed user/{} to sign in",
     "machine.rotate": "began to change the BMC password of machine {}",
 }
 _POWER_PHRASES = {

@@ -11,7 +11,7 @@ from bettercompute.delivery.selectors import OWNER_LABEL
 from bettercompute.errors import Bug, Refused
 from bettercompute.protocol import tokens
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.store import api_sessions, api_tokens
+from bettercompute.store import api_sessions, api_tokens, users
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries
 
@@ -133,10 +133,14 @@ class Access:
             raise refuse_customer(caller)
         if caller.role < self.role:
             needed = self.role.name.lower()
+            cure = (
+                "add you to a group with this role; then sign in again"
+                if caller.name.startswith(users.PREFIX)
+                else f"create a token with `better-compute api-token create NAME --role {needed}`"
+            )
             raise refuse(
                 Reason.ACCESS_DENIED,
-                f"{caller.name} is {caller.role.name.lower()}; this needs {needed}: an administrator can create a "
-                f"token with `better-compute api-token create NAME --role {needed}`",
+                f"{caller.name} is {caller.role.name.lower()}; this needs {needed}: an administrator can {cure}",
             )
         if caller.labels is not None and self.scope is LabelScope.REFUSED:
             raise refuse(

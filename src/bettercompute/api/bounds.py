@@ -58,6 +58,11 @@ QUERY_BYTES_MAX: Final = 8 * KIB
 REQUESTS_MAX: Final = 512
 # One caller, such as a script that has run away, must leave room for others. A token's sessions count with it.
 CALLER_REQUESTS_MAX: Final = 128
+# Anybody may ask these, so they have a limit of their own and take none of the slots above.
+SIGN_IN_ROUTES: Final = frozenset(
+    {("GET", "/v1/sessions/oidc"), ("POST", "/v1/sessions/oidc"), ("POST", "/v1/sessions/oidc/device")}
+)
+SIGN_INS_MAX: Final = 32
 # Tunnels per process. Each buffers up to 1 MiB while its reader is stalled.
 WEBSOCKETS_MAX: Final = 1_000
 # Of both limits, all customers together get three quarters and one customer an eighth. The rest is the operators'.
@@ -74,9 +79,9 @@ Admit = Callable[[str], Awaitable[Principal]]
 """Takes the `authorization` header ("" without one) and returns the caller, or raises a `BetterComputeError`."""
 
 
-def needs_principal(path: str) -> bool:
-    """Return whether a path requires a token."""
-    return path == "/v1" or path.startswith("/v1/")
+def needs_principal(path: str, method: str = "") -> bool:
+    """Return whether a request requires a token."""
+    return (path == "/v1" or path.startswith("/v1/")) and (method, path) not in SIGN_IN_ROUTES
 
 
 def body_bytes_max(method: str, path: str) -> int:
@@ -104,6 +109,7 @@ class RequestLimitsMiddleware:
     def __init__(self, app: ASGIApp, *, admit: Admit) -> None:
         self._app = app
         self._admit = admit
+        self._sign_ins = asyncio.Semaphore(SIGN_INS_MAX)
         self._open = {"http": 0, "websocket": 0}
         self._open_by_owner = {kind: Counter[str]() for kind in self._open}
         self._requests_by_caller = Counter[str]()
@@ -116,6 +122,9 @@ class RequestLimitsMiddleware:
             return
         exchange = _Exchange(scope, receive, send) if kind == "http" else _Upgrade(scope, receive, send)
         refusal = _refuse_oversized(scope, body_bytes=exchange.declared_bytes)
+        if refusal is None and (scope.get("method"), scope["path"]) in SIGN_IN_ROUTES:
+            await self._sign_in(scope, exchange.receive, exchange.send)
+            return
         if refusal is not None or not needs_principal(scope["path"]):
             await (refusal or self._app)(scope, exchange.receive, exchange.send)
             return
@@ -148,6 +157,15 @@ class RequestLimitsMiddleware:
             self._open[kind] -= 1
             by_owner -= customer  # drops an owner at 0
             self._requests_by_caller -= caller
+
+    async def _sign_in(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if self._sign_ins.locked():
+            detail = f"{SIGN_INS_MAX} sign-ins are in progress, which is the limit: try again in a second"
+            busy = problem(HTTPStatus.TOO_MANY_REQUESTS, detail, reason="rate-limited", headers={"retry-after": "1"})
+            await busy(scope, receive, send)
+            return
+        async with self._sign_ins:
+            await self._app(scope, receive, send)
 
 
 def _authorization(scope: Scope) -> str:

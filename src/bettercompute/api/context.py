@@ -13,6 +13,7 @@ from bettercompute.api.finished import FinishedFeed
 from bettercompute.services.context import JoinEndpoint, ServiceContext
 from bettercompute.services.doctor.service import DoctorService
 from bettercompute.services.install_script import InstallSettings
+from bettercompute.services.oidc.flows import SingleSignOn
 from bettercompute.services.provision import ProvisionService
 from bettercompute.services.rotation import RotationService
 from bettercompute.services.secrets.stored import SecretStore
@@ -43,6 +44,8 @@ class ApiContext(ServiceContext):
     """None: this process reaches no gateway."""
     node_link: str = ""
     """The URL of a node's external dashboard, with `{node}` for its id. Empty: there is none."""
+    single_sign_on: SingleSignOn | None = None
+    """None: only API tokens sign in."""
     install: InstallSettings = field(default_factory=InstallSettings)
     """The default choices for new machines."""
 

@@ -22,7 +22,7 @@ async def check_request(request: HTTPConnection) -> None:
     This runs before the route's other dependencies, so they tell nothing to a caller who is refused.
     """
     route = request.scope["route"]
-    if not needs_principal(route.path):
+    if not needs_principal(route.path, request.scope.get("method", "")):
         return  # monitors add parameters of their own to `/healthz`, to get past caches
     declared = declared_access(route.dependant)
     if not declared:

@@ -1,7 +1,7 @@
 """`/v1/sessions` and `/v1/me`: who is signed in to the console.
 
 A session is a bearer token that expires. The browser keeps it in place of the API token. Its rights are those of the
-API token at each request, so revoking that token ends its sessions.
+API token at each request, so revoking that token ends its sessions. `single_sign_on` begins the sessions of users.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class ApiSessionShape(BaseModel):
 
     session_id: str
     name: str
-    """The name of the API token that created the session."""
+    """The name of the API token that created the session, or `user/NAME`."""
     created_at: str | None
     expires_at: str | None
 

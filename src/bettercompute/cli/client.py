@@ -222,7 +222,8 @@ def explain_answer(answer: HttpResponse, *, address: str) -> BetterComputeError:
         return Unavailable(sentence, reason=reason)
     if answer.status_code == 401:
         sentence += (
-            f" (set BETTER_COMPUTE_TOKEN, or `token` in {profile.file_path(environment())}; "
+            " (with a company account, run `better-compute login`; otherwise "
+            f"set BETTER_COMPUTE_TOKEN, or `token` in {profile.file_path(environment())}; "
             "the administrator's is in the file operator-token in the server's state_dir)"
         )
     return Refused(sentence, status=_HTTP_STATUS.get(answer.status_code, Status.UNKNOWN), reason=reason)

@@ -1,11 +1,13 @@
 """Find the API's address and token in the options, the environment and the profile file.
 
 The file is `better-compute/profile.toml` under the XDG configuration folder, with the keys `api`, `token` and
-`ca_file`.
+`ca_file`. `better-compute login` adds `session`.
 """
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,7 +18,7 @@ from bettercompute.protocol import tokens
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text import files, spelling
 
-KEYS: Final = ("api", "token", "ca_file")
+KEYS: Final = ("api", "token", "ca_file", "session")
 _SPACES_AND_QUOTES: Final = " \t\r\n'\""
 # Common wrong names for the keys, too different for fuzzy matching.
 _MISNAMED_KEYS: Final[Mapping[str, str]] = {
@@ -54,7 +56,8 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
     values, problem = _read(path)
     # `docker run --env-file` keeps the quotes around a value.
     address = (api or variables.get("BETTER_COMPUTE_API") or values.get("api", "")).strip(_SPACES_AND_QUOTES)
-    token = tokens.clean(variables.get("BETTER_COMPUTE_TOKEN") or values.get("token", ""))
+    session = values.get("session") if is_for(values, address) else None
+    token = tokens.clean(variables.get("BETTER_COMPUTE_TOKEN") or session or values.get("token", ""))
     if problem and not (address and token):
         raise _refuse(f"profile file {path}: {problem}")
     if not address and (local := _local_server(variables)) is not None:
@@ -88,6 +91,33 @@ def _local_server(variables: Mapping[str, str]) -> Access | None:
         if found := local_server.find(config):
             return Access(*found)
     return None
+
+
+def saved(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the values in the profile file."""
+    return _read(file_path(variables))[0]
+
+
+def is_for(values: Mapping[str, str], address: str) -> bool:
+    """Return whether a profile's values name the API at this address."""
+    return values.get("api", "").strip(_SPACES_AND_QUOTES).rstrip("/") == address.rstrip("/")
+
+
+def save(variables: Mapping[str, str], changes: Mapping[str, str]) -> None:
+    """Set keys of the profile file, or remove those with an empty value. Other lines stay. The mode becomes 0600."""
+    path = file_path(variables).resolve()  # it may be a link into a folder of dotfiles
+    old = _read(path)[0]
+    changes = {key: value for key, value in changes.items() if old.get(key, "") != value}
+    lines = files.read(path).splitlines() if path.exists() else []
+    kept = [line for line in lines if re.split(r"\s*=", line)[0].strip(_SPACES_AND_QUOTES).casefold() not in changes]
+    added = [f"{key} = {files.toml_string(value)}" for key, value in changes.items() if value]
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    partial = path.with_name(f".{path.name}.{os.getpid()}")
+    with open(partial, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        file.writelines(f"{line}\n" for line in (*added, *kept))
+        file.flush()
+        os.fsync(file.fileno())
+    partial.replace(path)
 
 
 def _read(path: Path) -> tuple[dict[str, str], str]:

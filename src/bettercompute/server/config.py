@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 from pydantic import (
     AfterValidator,
@@ -23,9 +23,11 @@ from pydantic import (
 
 from bettercompute.capacity import images
 from bettercompute.capacity.backup_store import Store
+from bettercompute.delivery.selectors import OWNER_LABEL, SYSTEM_PREFIX, check_label
 from bettercompute.errors import Refused
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, Status
+from bettercompute.services.oidc.urls import is_safe_url
 from bettercompute.services.secrets.references import parse_reference
 from bettercompute.store import dsn as address
 from bettercompute.text import files, quantities, spelling
@@ -75,6 +77,24 @@ def _web_address(url: str) -> str:
     if url and not re.fullmatch(r"https?://[^\s/?#][^\s?#]*", url):
         raise ValueError("write an address that begins with https:// or http://")
     return url
+
+
+def _issuer(url: str) -> str:
+    if url and (not is_safe_url(url) or re.search(r"[?#]|/\.well-known/", url)):
+        raise ValueError("write https://HOST/PATH without /.well-known/...; http:// works on a loopback address only")
+    return url
+
+
+def _label_scope(labels: dict[str, str]) -> dict[str, str]:
+    if OWNER_LABEL in labels:
+        raise ValueError("customers have API tokens: see `better-compute api-token create --owner`")
+    try:
+        for key, value in labels.items():
+            if not key.startswith(SYSTEM_PREFIX):
+                check_label(key, value)
+    except Refused as error:
+        raise ValueError(error.message) from None
+    return labels
 
 
 def _node_link(url: str) -> str:
@@ -253,6 +273,46 @@ class IdentitySection(_Section):
         return self
 
 
+class OidcRole(_Section):
+    """The rights of a group's members. Without `login`, they have the default of the role."""
+
+    group: Annotated[str, Field(min_length=1)]
+    role: Literal["viewer", "operator", "admin"]
+    labels: Annotated[dict[str, str], Field(max_length=16), AfterValidator(_label_scope)] = {}
+    login: Literal["none", "user", "root"] | None = None
+
+    @model_validator(mode="after")
+    def _is_possible(self) -> OidcRole:
+        if self.role == "admin" and self.labels:
+            raise ValueError("an admin covers the whole installation and cannot have labels: use role operator")
+        if self.role == "viewer" and self.login in {"user", "root"}:
+            raise ValueError("a viewer runs no programs and cannot have a login: use role operator")
+        return self
+
+
+class OidcSection(_Section):
+    """Signing in with company accounts. Empty `issuer`: off."""
+
+    issuer: Annotated[str, AfterValidator(_issuer)] = ""
+    client_id: str = ""
+    client_secret_file: _Path = ""
+    device_client_id: str = ""
+    device_client_secret_file: _Path = ""
+    ca_file: _Path = ""
+    scopes: list[str] = ["openid", "email", "profile"]
+    name_claim: Annotated[str, Field(min_length=1)] = "email"
+    groups_claim: Annotated[str, Field(min_length=1)] = "groups"
+    roles: Annotated[list[OidcRole], Field(max_length=1_000)] = []
+
+    @model_validator(mode="after")
+    def _is_complete(self) -> OidcSection:
+        if self.issuer and not (self.client_id and self.roles):
+            raise ValueError("an issuer needs client_id, and at least one [[oidc.roles]] with group and role")
+        if self.device_client_secret_file and not self.device_client_id:
+            raise ValueError("device_client_secret_file needs device_client_id")
+        return self
+
+
 class VaultSection(_Section):
     """HashiCorp Vault, for references like `vault://MOUNT/PATH#FIELD`. Empty `address`: none."""
 
@@ -337,6 +397,7 @@ class ServerConfig(_Section):
     pki: PkiSection = PkiSection()
     secrets: SecretsSection = SecretsSection()
     identity: IdentitySection = IdentitySection()
+    oidc: OidcSection = OidcSection()
     tpm: TpmSection = TpmSection()
     cloud: CloudSection = CloudSection()
     health: HealthSection = HealthSection()
@@ -412,7 +473,10 @@ def _name_rule(text: str, pattern: str) -> str:
 def _known_keys(parents: tuple[str | int, ...]) -> list[str]:
     model: type[BaseModel] = ServerConfig
     for parent in parents:
-        annotation = model.model_fields[str(parent)].annotation
+        if isinstance(parent, int):  # a table in a list of tables
+            continue
+        annotation = model.model_fields[parent].annotation
+        annotation = next(iter(get_args(annotation)), annotation)
         if not (isinstance(annotation, type) and issubclass(annotation, BaseModel)):
             return []
         model = annotation

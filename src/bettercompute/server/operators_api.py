@@ -26,6 +26,7 @@ from bettercompute.server.host_checks import make_doctor
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.server.joining import JoinParts, join_endpoint
 from bettercompute.server.service_context import service_context
+from bettercompute.server.single_sign_on import single_sign_on
 from bettercompute.server.web_tls import configured_tls
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.install_script import InstallSettings
@@ -82,6 +83,7 @@ def start_api(
         secrets=joining.secrets,
         tokens=joining.tokens,
         node_link=config.console.node_link,
+        single_sign_on=single_sign_on(config.oidc, services),
         install=_install_settings(config.install),
     )
     app = create_app(context)

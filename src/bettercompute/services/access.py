@@ -17,7 +17,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.specs import set_spec
 from bettercompute.services.unknown_node import no_node
 from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
-from bettercompute.store import controller_runs, specs
+from bettercompute.store import controller_runs, specs, users
 from bettercompute.store.api_tokens import Login
 
 ISSUED_BY: Final = "better-compute"
@@ -57,6 +57,12 @@ def check_login(caller: Caller, *, root: bool) -> None:
     if caller.login >= needed:
         return
     may = "only as a node's ordinary user, not as root" if caller.login else "on no node"
+    if caller.name.startswith(users.PREFIX):
+        raise refuse_tunnel(
+            TunnelReason.LOGIN_DENIED,
+            f"{caller.name} may run programs {may}: an administrator can add you to a group with the login "
+            f"{needed.name.lower()}; then sign in again",
+        )
     raise refuse_tunnel(
         TunnelReason.LOGIN_DENIED,
         f"the token {caller.name} may run programs {may}: an administrator can create a suitable one with "

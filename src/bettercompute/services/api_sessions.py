@@ -1,14 +1,16 @@
-"""Begin and end sessions of the console."""
+"""Begin and end sessions."""
 
 from __future__ import annotations
 
-from typing import Final, Protocol, runtime_checkable
+from collections.abc import Mapping
+from typing import Any, Final, Protocol, runtime_checkable
 
 from bettercompute.protocol import tokens
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import api_sessions, api_tokens
 from bettercompute.store.api_sessions import Session
+from bettercompute.store.database import Transaction
 
 # One working day. After that, a token stolen from the browser is useless.
 LIFETIME_MS: Final = 12 * 3_600_000
@@ -39,18 +41,30 @@ async def begin(context: ServiceContext, caller: SessionCaller) -> tuple[Session
     """Create a session for the caller's API token, and return it with its secret. A session cannot create another."""
     if caller.session_id is not None:
         raise refuse(Reason.ACCESS_DENIED, "a session cannot begin another one: sign in with an API token")
-    secret = tokens.SESSION + context.world.ids.random_bytes(SECRET_BYTES).hex()
     async with context.database.transaction() as transaction:
-        session = await api_sessions.insert(
-            transaction,
-            session_id=context.world.ids.uuid7(),
-            token_id=caller.token_id,
-            sha256=api_tokens.sha256_of(secret),
-            lifetime_ms=LIFETIME_MS,
-        )
-        await context.record(
-            transaction, actor=caller.name, action="session.begin", target=f"session/{session.session_id}"
-        )
+        return await create(context, transaction, caller_id=caller.token_id, name=caller.name)
+
+
+async def create(
+    context: ServiceContext,
+    transaction: Transaction,
+    *,
+    caller_id: str,
+    name: str,
+    details: Mapping[str, Any] | None = None,
+) -> tuple[Session, str]:
+    """Create a session for an API token or a user, and return it with its secret. `details` go into the audit log."""
+    secret = tokens.SESSION + context.world.ids.random_bytes(SECRET_BYTES).hex()
+    session = await api_sessions.insert(
+        transaction,
+        session_id=context.world.ids.uuid7(),
+        token_id=caller_id,
+        sha256=api_tokens.sha256_of(secret),
+        lifetime_ms=LIFETIME_MS,
+    )
+    await context.record(
+        transaction, actor=name, action="session.begin", target=f"session/{session.session_id}", details=details
+    )
     return session, secret
 
 

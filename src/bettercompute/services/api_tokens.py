@@ -11,7 +11,7 @@ from bettercompute.delivery.selectors import OWNER_LABEL, SYSTEM_PREFIX, check_l
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import api_tokens, commands
+from bettercompute.store import api_tokens, commands, users
 from bettercompute.store.api_tokens import DEFAULT_LOGINS, ApiToken, Login
 from bettercompute.store.database import Transaction
 
@@ -106,24 +106,34 @@ async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_wo
     async with context.database.transaction() as transaction:
         if not await api_tokens.revoke(transaction, name=name):
             raise refuse(Reason.NOT_FOUND, f"no token {name} is active: `api-token list` shows all tokens")
-        cancelled = join_tokens = 0
-        if not keep_work:
-            cancelled = await _cancel_unsent(context, transaction, name=name, revoked_by=revoked_by)
-            join_tokens = await api_tokens.revoke_join_tokens(transaction, name=name, revoked_by=revoked_by)
-        await context.record(
-            transaction,
-            actor=revoked_by,
-            action="api-token.revoke",
-            target=f"api-token/{name}",
-            details={"keep_work": keep_work, "commands_cancelled": cancelled, "join_tokens_revoked": join_tokens},
-        )
-        tokens = await api_tokens.list_all(transaction)
+        return await finish_revocation(context, transaction, name=name, revoked_by=revoked_by, keep_work=keep_work)
+
+
+async def finish_revocation(
+    context: ServiceContext, transaction: Transaction, *, name: str, revoked_by: str, keep_work: bool
+) -> RevokedToken:
+    """Cancel the work of an API token or a user that this transaction revokes, and write the audit entry."""
+    is_user = name.startswith(users.PREFIX)
+    cancelled = join_tokens = 0
+    if not keep_work:
+        why = f"{name} was revoked" if is_user else f"the API token {name} was revoked"
+        cancelled = await _cancel_unsent(context, transaction, name=name, revoked_by=revoked_by, why=why)
+        join_tokens = await api_tokens.revoke_join_tokens(transaction, name=name, revoked_by=revoked_by)
+    await context.record(
+        transaction,
+        actor=revoked_by,
+        action="user.revoke" if is_user else "api-token.revoke",
+        target=name if is_user else f"api-token/{name}",
+        details={"keep_work": keep_work, "commands_cancelled": cancelled, "join_tokens_revoked": join_tokens},
+    )
+    tokens = await api_tokens.list_all(transaction)
     left = [token.name for token in tokens if token.created_by == name and token.revoked_at_ms is None]
     return RevokedToken(commands_cancelled=cancelled, join_tokens_revoked=join_tokens, api_tokens_left=left)
 
 
-async def _cancel_unsent(context: ServiceContext, transaction: Transaction, *, name: str, revoked_by: str) -> int:
-    why = f"the API token {name} was revoked"
+async def _cancel_unsent(
+    context: ServiceContext, transaction: Transaction, *, name: str, revoked_by: str, why: str
+) -> int:
     unsent = await api_tokens.unsent_commands(transaction, name=name)
     for batch_id in sorted(set(filter(None, unsent.values()))):
         await withdraw_approval(transaction, batch_id=batch_id, cancelled_by=revoked_by, why=why)

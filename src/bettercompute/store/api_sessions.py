@@ -1,17 +1,17 @@
-"""Sessions of the console. Each belongs to an API token and has its rights."""
+"""Sessions. Each belongs to an API token or a user, and has their rights. A user's `token_id` is the name."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from bettercompute.store import api_tokens
-from bettercompute.store.api_tokens import ApiToken
+from bettercompute.store import json_columns
+from bettercompute.store.api_tokens import ApiToken, Login
 from bettercompute.store.database import Queries, Row
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Session:
-    """A session without its secret. `name` is that of its API token."""
+    """A session without its secret. `name` is that of its API token or user."""
 
     session_id: str
     token_id: str
@@ -29,12 +29,21 @@ async def insert(queries: Queries, *, session_id: str, token_id: str, sha256: by
 
 
 async def find(queries: Queries, *, sha256: bytes) -> tuple[Session, ApiToken] | None:
-    """Return the session with this SHA-256 and its API token, unless one of them is expired or revoked."""
+    """Return the session with this SHA-256 and its caller in the form of a token, unless one of them has ended."""
     row = await queries.fetch_one("api_sessions.find", sha256=sha256)
     if row is None:
         return None
-    token = await api_tokens.find(queries, sha256=row["token_sha256"])
-    return None if token is None else (_session(row), token)
+    return _session(row), ApiToken(
+        token_id=row["token_id"],
+        name=row["name"],
+        role=row["role"],
+        label_scope=None if row["label_scope"] is None else json_columns.decode(row["label_scope"]),
+        login=Login[row["login"].upper()],
+        created_at_ms=row["caller_created_at_ms"],
+        created_by=row["created_by"],
+        expires_at_ms=row["caller_expires_at_ms"],
+        revoked_at_ms=None,
+    )
 
 
 async def list_all(queries: Queries, *, token_id: str | None = None) -> list[Session]:

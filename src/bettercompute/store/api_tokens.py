@@ -99,7 +99,7 @@ async def revoke(queries: Queries, *, name: str) -> bool:
 
 
 async def still_allowed(queries: Queries, *, name: str, session_id: str | None) -> bool:
-    """Return whether a caller may still act: its token is neither revoked nor expired, and its session lasts."""
+    """Return whether a caller may still act: it is neither revoked nor expired, and its session lasts."""
     [row] = await queries.fetch("api_tokens.still_allowed", name=name, session_id=session_id)
     return bool(row["allowed"])
 

@@ -18,6 +18,8 @@ from tests.unit.api.conftest import WORLD, warm_app
 
 # The routes that need no token.
 PUBLIC = {"/healthz", "/readyz", "/.well-known/openid-configuration", "/.well-known/jwks.json"}
+SIGN_IN = {"/v1/sessions/oidc", "/v1/sessions/oidc/device"}
+PUBLIC |= SIGN_IN
 # A route that selects nodes by its body needs a valid one here.
 BODIES = {
     "/v1/commands": {"kind": "inventory.refresh"},
@@ -160,7 +162,7 @@ async def test_every_route_keeps_a_scoped_token_from_the_nodes_of_others(clients
 async def test_every_route_refuses_a_query_parameter_that_it_does_not_know(clients, context):
     for method, path, operation, _ in operations(warm_app(context)):
         answer = await clients["admin"].request(method, filled(path, {}), params={"selecter": "rack=7"})
-        if not path.startswith("/v1/"):  # monitors add parameters to get past caches
+        if not path.startswith("/v1/") or path in SIGN_IN:  # monitors add parameters to get past caches
             assert answer.status_code != 400, path
             continue
         assert answer.status_code == 400, f"{method} {path}"

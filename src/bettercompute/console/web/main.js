@@ -26,7 +26,7 @@ import { pauseBar } from "./pause_bar.js";
 import { runPage } from "./run_page.js";
 import { runsPage } from "./runs_page.js";
 import { settingsPage } from "./settings_page.js";
-import { signIn, signInView, signOut, takeTokenFromAddress } from "./sign_in.js";
+import { returnFromIssuer, signIn, signInView, signOut, takeTokenFromAddress } from "./sign_in.js";
 import { clock, labelled, timeZone } from "./words.js";
 import { zone } from "./zone.js";
 
@@ -275,7 +275,8 @@ setInterval(() => document.hidden || draw(), 1_000);
 
 zone.isUtc = localStorage.getItem(UTC_KEY) === "true";
 const given = takeTokenFromAddress();
-frame.me = await resume();
+await returnFromIssuer();
+frame.me ??= await resume();
 if (!frame.me && given) await signIn(given);
 firstName = frame.me?.name ?? "";
 draw();

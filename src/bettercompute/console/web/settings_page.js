@@ -16,6 +16,7 @@ export const settingsPage = () => [
   top("Settings"),
   tabs({
     "API tokens": only(ADMIN, apiTokens),
+    Users: only(ADMIN, users),
     Sessions: sessions,
     "Join tokens": only(OPERATOR, joinTokens),
     Tunnels: only({ ...OPERATOR, login: "user" }, tunnels),
@@ -116,18 +117,43 @@ function tokenDialog() {
   });
 }
 
+const users = () => [
+  about("People who have signed in with a company account, with the rights of their latest sign-in."),
+  pages("/v1/users", "Nobody has signed in with a company account.", (all) =>
+    table(all, "name", {
+      name: ({ name }) => name,
+      "role, login": ({ role, login }) => `${role}, ${login}`,
+      nodes: (user) => user.labels ? labelled(user.labels) : "all",
+      "signed in": ({ signed_in_at }) => time(signed_in_at),
+      revoked: ({ revoked_at }) => revoked_at && time(revoked_at),
+      "": ({ name, revoked_at }) => {
+        const verb = revoked_at ? "Restore" : "Revoke";
+        const path = `/v1/users/${encodeURIComponent(name.replace("user/", ""))}/${verb.toLowerCase()}`;
+        const effect = revoked_at
+          ? "This person can sign in again."
+          : "This person's sessions and terminals end, rollouts pause, and signing in is refused.";
+        return act(`${verb}…`, ADMIN, () =>
+          formDialog(`${verb} ${name}`, {
+            button: verb,
+            content: () => h("p", null, effect),
+            submit: () => ask(path, { method: "POST", body: {} }),
+          }));
+      },
+    }), { whole: true }),
+];
+
 const sessions = () => [
-  about("Browsers that are signed in. An admin sees those of every token."),
+  about("Browsers and command lines that are signed in. An admin sees everybody's."),
   pages("/v1/sessions", "Nobody is signed in.", (all) =>
     table(all, "session_id", {
-      token: ({ name, session_id }) => session_id === frame.me?.session_id ? `${name} (this browser)` : name,
+      who: ({ name, session_id }) => session_id === frame.me?.session_id ? `${name} (this browser)` : name,
       begun: ({ created_at }) => time(created_at),
       ends: ({ expires_at }) => time(expires_at),
       "": ({ name, session_id }) =>
         removal("End", {}, {
           name: `a session of ${name}`,
           path: `/v1/sessions/${session_id}`,
-          effect: "Its browser must sign in again.",
+          effect: "Its browser or command line must sign in again.",
         }),
     }), { whole: true }),
 ];

@@ -1,11 +1,15 @@
 // @ts-check
-/** Signing in: an API token is exchanged for a session, which this browser keeps. */
-import { ask, session } from "./api.js";
+/** Signing in: an API token or a company account gives a session, which this browser keeps. */
+import { ask, RETRY_MS, session } from "./api.js";
 import { h } from "./dom.js";
 import { draw, frame } from "./frame.js";
 
 const LOOPBACK = /^(localhost|127(\.\d+){3}|\[::1\])$/;
-const state = { error: "", busy: false };
+const OIDC = "/v1/sessions/oidc", BEGUN_KEY = "better-compute.sign-in";
+/** `issuer` is the host of the company's accounts. Null: there is none. Undefined: not known yet.
+ * @type {{error: string, busy: boolean, issuer?: string | null, asked_ms: number}} */
+const state = { error: "", busy: false, asked_ms: -Infinity };
+const redirect = () => `${location.origin}/console/`;
 
 /** The token in the address, as `better-compute dev` prints it. It leaves the address at once. A link from elsewhere
  * must not sign anybody in, so it is taken only from this machine. */
@@ -15,13 +19,55 @@ export function takeTokenFromAddress() {
   return LOOPBACK.test(location.hostname) ? token : "";
 }
 
-/** @param {string} token @returns {Promise<boolean>} */
-export async function signIn(token) {
+/** @param {string} token */
+export const signIn = (token) => attempt(() => ask("/v1/sessions", { method: "POST", token }).then(keep));
+
+/** @param {{token: string}} made */
+async function keep({ token }) {
+  session.token = token;
+  frame.me = await ask("/v1/me");
+}
+
+const goToIssuer = () =>
+  attempt(async () => {
+    const { url, ...begun } = await ask(OIDC, { method: "POST", body: { redirect: redirect() } });
+    sessionStorage.setItem(BEGUN_KEY, JSON.stringify({ ...begun, view: location.pathname + location.search }));
+    location.assign(url);
+  });
+
+/** Finish a sign-in if the address is the issuer's answer. The code leaves the address at once. */
+export async function returnFromIssuer() {
+  const answer = new URLSearchParams(location.search);
+  if (location.pathname !== "/console/" || !(answer.has("code") || answer.has("error"))) return;
+  const begun = JSON.parse(sessionStorage.getItem(BEGUN_KEY) ?? "null");
+  sessionStorage.removeItem(BEGUN_KEY);
+  // Otherwise a link could sign its reader in as the link's author, or put the author's words on this page.
+  const isOurs = begun !== null && answer.get("state") === begun.state;
+  history.replaceState(null, "", isOurs ? begun.view : "/console/");
+  await attempt(async () => {
+    if (!isOurs) throw new Error("This sign-in did not begin in this tab. Sign in again.");
+    if (answer.has("error")) {
+      throw new Error(`The issuer has refused the sign-in: ${answer.get("error_description") ?? answer.get("error")}`);
+    }
+    const body = { redirect: redirect(), code: answer.get("code"), nonce: begun.nonce, verifier: begun.verifier };
+    await keep(await ask(OIDC, { method: "POST", body }));
+  });
+}
+
+function issuer() {
+  if (state.issuer === undefined && Date.now() - state.asked_ms > RETRY_MS) {
+    state.asked_ms = Date.now();
+    ask(OIDC).then(({ issuer_host }) => state.issuer = issuer_host).then(draw, () => null);
+  }
+  return state.issuer;
+}
+
+/** Take a step of signing in, and show why it fails. @param {() => Promise<void>} step @returns {Promise<boolean>} */
+async function attempt(step) {
   [state.error, state.busy] = ["", true];
   draw();
   try {
-    session.token = (await ask("/v1/sessions", { method: "POST", token })).token;
-    frame.me = await ask("/v1/me");
+    await step();
   } catch (error) {
     state.error = /** @type {Error} */ (error).message;
   }
@@ -49,15 +95,21 @@ export const signInView = (done) =>
       },
     },
     h("h1", null, frame.me ? "Your session has ended" : "Sign in"),
+    issuer() &&
+      h(
+        "button",
+        { key: "company", type: "button", class: "main", title: issuer(), disabled: state.busy, onclick: goToIssuer },
+        "Continue with your company account",
+      ),
     h(
       "label",
-      null,
-      "API token",
+      { key: "token" },
+      issuer() ? "Or use an API token" : "API token",
       h("input", { id: "token", type: "password", autocomplete: "current-password", required: true, autofocus: true }),
     ),
     state.error ? h("p", { role: "alert" }, state.error) : null,
-    h("button", { class: "main", disabled: state.busy }, "Sign in"),
-    h(
+    h("button", { class: !issuer() && "main", disabled: state.busy }, "Sign in"),
+    !issuer() && h(
       "p",
       { class: "quiet" },
       "The first administrator's token is in the file ",

@@ -1,34 +1,37 @@
--- Sessions of the console, identified by their SHA-256.
+-- Sessions of API tokens and of users, identified by their SHA-256. `token_id` is the id of either kind of caller.
 
 -- name: api_sessions.insert
 -- other: somebody signs in
 WITH inserted AS (
-  INSERT INTO api_sessions (session_id, token_id, sha256, expires_at)
-  SELECT :session_id, token_id, :sha256, least(expires_at, compute_now() + ms(:lifetime_ms))
-    FROM api_tokens WHERE token_id = :token_id
-  RETURNING session_id, token_id, created_at, expires_at)
-SELECT inserted.session_id, inserted.token_id, t.name, to_ms(inserted.created_at) AS created_at_ms,
+  INSERT INTO api_sessions (session_id, token_id, user_name, sha256, expires_at)
+  SELECT :session_id, CASE WHEN u.name IS NULL THEN c.caller_id END, u.name, :sha256,
+         least(c.expires_at, compute_now() + ms(:lifetime_ms))
+    FROM callers c LEFT JOIN users u ON u.name = c.name WHERE c.caller_id = :token_id
+  RETURNING session_id, created_at, expires_at)
+SELECT inserted.session_id, c.caller_id AS token_id, c.name, to_ms(inserted.created_at) AS created_at_ms,
        to_ms(inserted.expires_at) AS expires_at_ms
-  FROM inserted JOIN api_tokens t ON t.token_id = inserted.token_id;
+  FROM inserted JOIN callers c ON c.caller_id = :token_id;
 
 -- name: api_sessions.find
 -- other: read for each request
-SELECT s.session_id, s.token_id, t.name, to_ms(s.created_at) AS created_at_ms, to_ms(s.expires_at) AS expires_at_ms,
-       t.sha256 AS token_sha256
-  FROM api_sessions s JOIN api_tokens t ON t.token_id = s.token_id
- WHERE s.sha256 = :sha256 AND s.expires_at > compute_now();
+SELECT s.session_id, c.caller_id AS token_id, c.name, to_ms(s.created_at) AS created_at_ms,
+       to_ms(s.expires_at) AS expires_at_ms, c.role, c.login, c.label_scope::text AS label_scope, c.created_by,
+       to_ms(c.created_at) AS caller_created_at_ms, to_ms(c.expires_at) AS caller_expires_at_ms
+  FROM api_sessions s JOIN callers c ON c.caller_id = coalesce(s.token_id, s.user_name)
+ WHERE s.sha256 = :sha256 AND still_allowed(c.name, s.session_id);
 
 -- name: api_sessions.list
 -- other: read
-SELECT s.session_id, s.token_id, t.name, to_ms(s.created_at) AS created_at_ms, to_ms(s.expires_at) AS expires_at_ms
-  FROM api_sessions s JOIN api_tokens t ON t.token_id = s.token_id
- WHERE s.expires_at > compute_now() AND t.revoked_at IS NULL AND (:token_id::text IS NULL OR s.token_id = :token_id)
+SELECT s.session_id, c.caller_id AS token_id, c.name, to_ms(s.created_at) AS created_at_ms,
+       to_ms(s.expires_at) AS expires_at_ms
+  FROM api_sessions s JOIN callers c ON c.caller_id = coalesce(s.token_id, s.user_name)
+ WHERE s.expires_at > compute_now() AND c.revoked_at IS NULL AND (:token_id::text IS NULL OR c.caller_id = :token_id)
  ORDER BY s.session_id DESC;
 
 -- name: api_sessions.delete
 -- other: somebody signs out, or an administrator ends the session
 DELETE FROM api_sessions
- WHERE session_id = :session_id AND (:token_id::text IS NULL OR token_id = :token_id)
+ WHERE session_id = :session_id AND (:token_id::text IS NULL OR coalesce(token_id, user_name) = :token_id)
 RETURNING session_id;
 
 -- name: api_sessions.delete_expired

@@ -25,9 +25,9 @@ SELECT n.node_id FROM nodes n
  WHERE n.node_id = :node_id AND CASE WHEN n.role = 'site' THEN EXISTS (SELECT FROM machines m WHERE m.site = n.site) END;
 
 -- name: identities.made_by_admin
--- other: read; the role of an API token never changes, and its name is never used again
-SELECT j.token_id FROM join_tokens j JOIN api_tokens t ON t.name = j.created_by
- WHERE j.token_id = :token_id AND t.role = 'admin';
+-- other: read; a user who has become an administrator since was none when the join token was made
+SELECT j.token_id FROM join_tokens j JOIN callers t ON t.name = j.created_by
+ WHERE j.token_id = :token_id AND t.role = 'admin' AND t.created_at <= j.created_at;
 
 -- name: identities.take_slot
 -- other: locks the slot even if it is taken, so concurrent requests cannot exceed the allowance

@@ -25,7 +25,7 @@ WITH marked AS (
               WHEN n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now())
               THEN 'node-locked'
               WHEN NOT still_allowed(m.opened_by, m.session_id) OR EXISTS (
-                     SELECT FROM api_tokens a
+                     SELECT FROM callers a
                       WHERE a.name = m.opened_by
                         -- The token of the instance's owner needs neither a login nor the node's labels.
                         AND (a.role <> 'viewer' AND a.label_scope ->> 'bc.dev/owner' = m.owner) IS NOT TRUE

@@ -1,0 +1,93 @@
+"""`better-compute login` and `logout`: begin and end a session of a company account."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+from bettercompute.cli import output, profile
+from bettercompute.cli.ca_file import chosen_ca_file
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.options import Api
+from bettercompute.cli.times import dated
+from bettercompute.errors import Refused, Unavailable
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.system import environment
+from bettercompute.text.quoting import printable
+
+__all__ = ["login", "logout"]
+
+_ROUTE: Final = "/v1/sessions/oidc/device"
+_SLOW_DOWN_S: Final = 5  # RFC 8628, section 3.5
+
+
+def login(api: Api = None) -> None:
+    """Sign in with your company account, and save the session in the profile. The browser may be on another machine."""
+    output.run(lambda: _login(api))
+
+
+def logout() -> None:
+    """End the session that `login` has saved, and remove it from the profile."""
+    output.run(_logout)
+
+
+def _login(api: str | None) -> None:
+    variables = environment()
+    access, saved = profile.find(variables, api=api), profile.saved(variables)
+    if saved.get("token") and saved.get("api") and not profile.is_for(saved, access.address):
+        raise refuse(
+            Reason.INVALID_CONFIG,
+            f"the profile file {profile.file_path(variables)} holds a token for {saved['api']}: remove it, or set "
+            "XDG_CONFIG_HOME to another folder for a second profile",
+        )
+    ca_file = chosen_ca_file() or (None if saved.get("ca_file") else access.ca_file)
+    client = ApiClient(address=access.address, token="", ca_file=ca_file or access.ca_file)
+    begun = client.post(_ROUTE, {})
+    output.note(f"To sign in to {client.address}, open this address in any browser:")
+    output.console.print(printable(begun["url"]), markup=False, soft_wrap=True)
+    output.note(f"Enter or confirm the code {printable(begun['user_code'])}. Waiting...")
+    session = _wait(client, begun)
+    changes = {"api": client.address, "session": session["token"]}
+    profile.save(variables, changes | ({"ca_file": str(ca_file.resolve())} if ca_file else {}))
+    output.console.print(f"signed in as {session['name']} until {dated(session['expires_at'])}", markup=False)
+    if variables.get("BETTER_COMPUTE_TOKEN"):
+        output.note("BETTER_COMPUTE_TOKEN is set, and commands use it instead of this session: unset it")
+
+
+def _wait(client: ApiClient, begun: Any) -> Any:
+    interval_s, deadline_s = begun["interval_s"], time.monotonic() + begun["expires_in_s"]
+    while time.monotonic() < deadline_s:
+        time.sleep(interval_s)
+        try:
+            answer = client.post(_ROUTE, {"device_code": begun["device_code"], "verifier": begun["verifier"]})
+        except (Refused, Unavailable) as error:
+            if isinstance(error, Refused) and error.reason != Reason.RATE_LIMITED:
+                raise
+            output.note(f"{error.message}; still waiting")
+            answer = {"waiting": "slow_down"}
+        if "waiting" not in answer:
+            return answer
+        if answer["waiting"] == "slow_down":
+            interval_s += _SLOW_DOWN_S
+    raise refuse(Reason.TOKEN_EXPIRED, "the code has expired: run `better-compute login` again")
+
+
+def _logout() -> None:
+    variables = environment()
+    saved = profile.saved(variables)
+    if not saved.get("session"):
+        output.note("you are not signed in")
+        return
+    # The session goes only to the API that it is from, whatever the environment names.
+    access = profile.find({**variables, "BETTER_COMPUTE_TOKEN": ""}, api=saved.get("api"))
+    client = ApiClient(address=access.address, token=saved["session"], ca_file=access.ca_file)
+    try:
+        client.delete(path_of("sessions", client.get("/v1/me")["session_id"]))
+    except Refused as error:
+        if error.reason != Reason.UNAUTHENTICATED:  # else it has ended already
+            raise
+    except Unavailable as error:
+        raise Unavailable(f"the session is forgotten here, but stays valid until it expires: {error.message}") from None
+    finally:
+        profile.save(variables, {"session": ""})
+    output.console.print("signed out")

@@ -1,0 +1,1 @@
+"""Single sign-on: people sign in with their accounts at an OpenID Connect issuer."""

@@ -1,0 +1,77 @@
+"""Turn the claims of an account into a user's name and rights."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.store.users import PREFIX, Rights
+from bettercompute.text.quoting import shown
+
+__all__ = ["ClaimRules"]
+
+# ASCII only, so that no name looks like another in the audit log.
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@+'#|-]{0,99}")
+_GROUPS_SHOWN_MAX: Final = 20
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClaimRules:
+    """Which claims hold the name and the groups, and the rights of each group in the order of their precedence."""
+
+    name_claim: str
+    groups_claim: str
+    roles: tuple[tuple[str, Rights], ...]
+
+    def is_complete(self, claims: Mapping[str, Any]) -> bool:
+        """Return whether all claims that the rules read are there."""
+        needed = {self.name_claim, self.groups_claim}
+        return all(name in claims for name in needed | ({"email_verified"} if "email" in needed else set()))
+
+    def name(self, claims: Mapping[str, Any]) -> str:
+        """Return the user's name. Raises `Refused` if the claim cannot be one."""
+        name = claims.get(self.name_claim)
+        if not (isinstance(name, str) and _NAME.fullmatch(name)):
+            said = "is missing" if name is None else f"is {shown(name)}"
+            raise refuse(
+                Reason.ACCESS_DENIED,
+                f"the claim {self.name_claim} of your account {said}, and a name has 1 to 100 ASCII letters, digits "
+                "and any of . _ @ + ' # | -: an administrator can change name_claim or scopes in [oidc]",
+            )
+        # Entra ID never says whether an address is verified. That will do for a name, which gives no rights.
+        if self.name_claim == "email" and "email_verified" in claims:
+            _check_verified(claims)
+        return PREFIX + name.lower()
+
+    def rights(self, claims: Mapping[str, Any]) -> Rights:
+        """Return the rights of the first role whose group the account has. Raises `Refused` if there is none."""
+        if self.groups_claim == "email":
+            _check_verified(claims)
+        value = claims.get(self.groups_claim)
+        # Some issuers send a single group without a list around it. A group's name may have spaces and commas.
+        groups = [group for group in (value if isinstance(value, list) else [value]) if isinstance(group, str)]
+        for group, rights in self.roles:
+            if group in groups:
+                return rights
+        elsewhere = claims.get("_claim_names")
+        if groups:
+            more = ", ..." if len(groups) > _GROUPS_SHOWN_MAX else ""
+            came = f"the issuer sent {', '.join(map(shown, groups[:_GROUPS_SHOWN_MAX]))}{more}"
+            cure = "add you to a group, or one of these to [[oidc.roles]]"
+        elif isinstance(elsewhere, dict) and self.groups_claim in elsewhere:
+            came, cure = "you have too many for a token", "make the issuer send only the groups of this application"
+        else:
+            came = f"the issuer sent none in the claim {self.groups_claim}"
+            cure = "add you to a group, or check groups_claim and scopes in [oidc]"
+        raise refuse(Reason.ACCESS_DENIED, f"none of your groups has a role here: {came}. An administrator can {cure}")
+
+
+def _check_verified(claims: Mapping[str, Any]) -> None:
+    if claims.get("email_verified") not in (True, "true"):  # some issuers send a string
+        raise refuse(
+            Reason.ACCESS_DENIED,
+            f"the issuer has not verified your address {shown(claims.get('email'))}: verify it there first",
+        )

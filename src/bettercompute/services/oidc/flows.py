@@ -1,0 +1,229 @@
+"""Sign people in: the authorization code flow for the console, and the device flow (RFC 8628) for the command line.
+
+The caller keeps what connects the two steps of a flow, so any api process can take the second. The client secret and
+the issuer's tokens never leave this process.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import hashlib
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlencode
+
+import structlog
+
+from bettercompute.errors import Refused, Unavailable
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import users
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.oidc import id_tokens
+from bettercompute.services.oidc.claims import ClaimRules
+from bettercompute.services.oidc.issuer import Client, Issuer
+from bettercompute.services.oidc.urls import is_safe_url
+from bettercompute.store.api_sessions import Session
+from bettercompute.store.users import Account, end_sessions
+from bettercompute.text.quoting import printable
+from bettercompute.transport import https
+
+__all__ = ["STEPS_PER_MINUTE_MAX", "BrowserSignIn", "DeviceSignIn", "OidcSettings", "SingleSignOn", "Waiting"]
+
+STEPS_PER_MINUTE_MAX: Final = 600
+"""For each api process. The steps need no token, and strangers must not flood the issuer in our name."""
+_MINUTE_MS: Final = 60_000
+_DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
+_ERROR_CHARACTERS_MAX: Final = 300
+
+_log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OidcSettings:
+    """The section `[oidc]` of the configuration."""
+
+    issuer: str
+    client: Client
+    device_client: Client
+    scopes: tuple[str, ...]
+    rules: ClaimRules
+    ca_file: Path | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BrowserSignIn:
+    """Where the browser goes, and what it keeps until it is back."""
+
+    url: str
+    state: str
+    nonce: str
+    verifier: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeviceSignIn:
+    """Where the person confirms `user_code`, and with what the device asks for the result every `interval_s`."""
+
+    url: str
+    user_code: str
+    device_code: str
+    verifier: str
+    interval_s: int
+    expires_in_s: int
+
+
+class Waiting(StrEnum):
+    """Why a device has no session yet."""
+
+    PENDING = "authorization_pending"
+    SLOW_DOWN = "slow_down"
+
+
+class SingleSignOn:
+    """The flows of one issuer. Each step raises `Refused`, or `Unavailable` while the issuer cannot be used."""
+
+    def __init__(self, context: ServiceContext, settings: OidcSettings, *, environment: Mapping[str, str]) -> None:
+        self._context = context
+        self.settings = settings
+        self._environment = environment
+        self._minute = self._steps = 0
+
+    async def begin_browser(self, *, redirect: str) -> BrowserSignIn:
+        """Begin a sign-in that ends at `redirect`. The issuer refuses an address that is not registered there."""
+        endpoint = (await self._issuer()).endpoint("authorization_endpoint")
+        state, nonce, verifier = self._random(), self._random(), self._random()
+        query = {
+            "response_type": "code",
+            "client_id": self.settings.client.client_id,
+            "redirect_uri": redirect,
+            "state": state,
+            "nonce": nonce,
+            **self._request_for(verifier),
+        }
+        url = f"{endpoint}{'&' if '?' in endpoint else '?'}{urlencode(query)}"
+        return BrowserSignIn(url=url, state=state, nonce=nonce, verifier=verifier)
+
+    async def finish_browser(self, *, redirect: str, code: str, nonce: str, verifier: str) -> tuple[Session, str]:
+        """Exchange the code that the browser has brought back for a session and its secret."""
+        issuer, client = await self._issuer(), self.settings.client
+        form = {"grant_type": "authorization_code", "code": code, "redirect_uri": redirect, "code_verifier": verifier}
+        return await self._sign_in(issuer, client, await issuer.post("token_endpoint", form, client=client), nonce)
+
+    async def begin_device(self) -> DeviceSignIn:
+        """Begin a sign-in that the person confirms in any browser."""
+        issuer, verifier = await self._issuer(), self._random()
+        if "device_authorization_endpoint" not in issuer.configuration:
+            raise refuse(
+                Reason.NOT_FOUND, f"the issuer {issuer.name} has no device flow: enable it there, or use an API token"
+            )
+        # RFC 8628 has no PKCE, but Keycloak demands it of a client that uses it in the browser. Others ignore it.
+        answer = await issuer.post(
+            "device_authorization_endpoint", self._request_for(verifier), client=self.settings.device_client
+        )
+        _check_granted(answer)
+        # The last spelling is Google's.
+        url = next(
+            filter(None, map(answer.get, ("verification_uri_complete", "verification_uri", "verification_url"))), ""
+        )
+        user_code, device_code = answer.get("user_code"), answer.get("device_code")
+        if not (is_safe_url(url) and isinstance(user_code, str) and isinstance(device_code, str)):
+            raise Unavailable(f"the issuer {issuer.name} began a device flow without codes or an HTTPS address")
+        return DeviceSignIn(
+            url=url,
+            user_code=printable(user_code),
+            device_code=device_code,
+            verifier=verifier,
+            interval_s=_seconds(answer.get("interval"), default=5),
+            expires_in_s=_seconds(answer.get("expires_in"), default=600),
+        )
+
+    async def finish_device(self, *, device_code: str, verifier: str) -> tuple[Session, str] | Waiting:
+        """Return a session and its secret once the person has confirmed."""
+        issuer, client = await self._issuer(), self.settings.device_client
+        form = {"grant_type": _DEVICE_GRANT, "device_code": device_code, "code_verifier": verifier}
+        answer = await issuer.post("token_endpoint", form, client=client)
+        if answer.get("error") in list(Waiting):
+            return Waiting(answer["error"])
+        return await self._sign_in(issuer, client, answer, None)
+
+    async def _sign_in(
+        self, issuer: Issuer, client: Client, answer: Mapping[str, Any], nonce: str | None
+    ) -> tuple[Session, str]:
+        _check_granted(answer)
+        if not isinstance(answer.get("id_token"), str):
+            raise refuse(Reason.ACCESS_DENIED, "the issuer sent no ID token: allow this client the scope openid")
+        claims = id_tokens.verify(
+            answer["id_token"],
+            keys=await issuer.keys(),
+            issuer=issuer.name,
+            client_id=client.client_id,
+            nonce=nonce,
+            now_s=self._context.world.clock.now_ms() // 1000,
+        )
+        account, rules = Account(issuer=issuer.name, subject=claims["sub"]), self.settings.rules
+        if not rules.is_complete(claims):  # Okta, for one, keeps its ID tokens small
+            claims = _merged(claims, await issuer.user_info(answer.get("access_token")))
+        try:
+            name, rights = rules.name(claims), rules.rights(claims)
+        except Refused as refusal:
+            _log.warning("a sign-in is refused", subject=account.subject, why=refusal.message)
+            await end_sessions(self._context.database, account)
+            raise
+        return await users.sign_in(self._context, name=name, account=account, rights=rights)
+
+    async def _issuer(self) -> Issuer:
+        minute, passed_ms = divmod(self._context.world.clock.monotonic_ms(), _MINUTE_MS)
+        self._minute, self._steps = minute, self._steps + 1 if minute == self._minute else 1
+        if self._steps > STEPS_PER_MINUTE_MAX:
+            raise refuse(
+                Reason.RATE_LIMITED,
+                f"more than {STEPS_PER_MINUTE_MAX} requests to sign in came within a minute: try again in a minute",
+                pushback_ms=_MINUTE_MS - passed_ms,
+            )
+        return await Issuer.discover(self.settings.issuer, tls=self._tls)
+
+    @functools.cached_property
+    def _tls(self) -> ssl.SSLContext:
+        return https.context_for(self.settings.ca_file, self._environment)
+
+    def _request_for(self, verifier: str) -> dict[str, str]:
+        return {
+            "scope": " ".join(dict.fromkeys(("openid", *self.settings.scopes))),
+            "code_challenge": _base64url(hashlib.sha256(verifier.encode()).digest()),
+            "code_challenge_method": "S256",
+        }
+
+    def _random(self) -> str:
+        return _base64url(self._context.world.ids.random_bytes(32))
+
+
+def _merged(claims: dict[str, Any], user_info: dict[str, Any]) -> dict[str, Any]:
+    """Add the claims that an ID token lacks, if they are about the same account and the same address."""
+    if user_info.get("sub") != claims["sub"]:
+        return claims
+    merged = user_info | claims
+    if merged.get("email") != user_info.get("email") and "email_verified" not in claims:
+        merged.pop("email_verified", None)
+    return merged
+
+
+def _check_granted(answer: Mapping[str, Any]) -> None:
+    if "error" not in answer:
+        return
+    said = printable(f"{answer['error']} {answer.get('error_description') or ''}")[:_ERROR_CHARACTERS_MAX]
+    is_ours = answer["error"] in ("invalid_client", "unauthorized_client", "invalid_scope")
+    cure = "an administrator must compare [oidc] with the client's settings there" if is_ours else "sign in again"
+    raise refuse(Reason.ACCESS_DENIED, f"the issuer has refused the sign-in ({said}): {cure}")
+
+
+def _seconds(value: object, *, default: int) -> int:
+    return min(value, 3_600) if isinstance(value, int) and value > 0 else default
+
+
+def _base64url(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()

@@ -1,0 +1,72 @@
+"""Begin the sessions of people with a company account, and revoke and restore these people."""
+
+from __future__ import annotations
+
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import api_sessions, api_tokens
+from bettercompute.services.api_tokens import RevokedToken
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import users
+from bettercompute.store.api_sessions import Session
+from bettercompute.store.users import Account, Rights
+
+__all__ = ["restore", "revoke", "sign_in"]
+
+
+async def sign_in(context: ServiceContext, *, name: str, account: Account, rights: Rights) -> tuple[Session, str]:
+    """Create a session for an account that its issuer has vouched for, and return it with its secret.
+
+    An account keeps the name of its first sign-in. At many issuers people can change their own names, and that must
+    neither undo a revocation nor put their acts under the name of somebody else.
+    """
+    async with context.database.transaction() as transaction:
+        user = await users.lock(transaction, name=name, account=account)
+        if user.revoked_at_ms is not None:
+            raise refuse(
+                Reason.ACCESS_DENIED,
+                f"{user.name} was revoked: an administrator can undo that with `better-compute users restore`",
+            )
+        # When an administrator configures another issuer, all accounts are new, and people keep their names.
+        if user.account is not None and user.account.issuer == account.issuer and user.account != account:
+            raise refuse(
+                Reason.ACCESS_DENIED,
+                f"the name {name} belongs to another account of the issuer: if yours replaces that one, an "
+                "administrator can hand the name over with `better-compute users restore --new-account`",
+            )
+        if (user.account, user.rights) != (account, rights):
+            # Sessions have the user's rights, and a stolen one must not gain any.
+            await users.end_sessions(transaction, user.name)
+        await users.sign_in(transaction, name=user.name, account=account, rights=rights)
+        details = {
+            "issuer": account.issuer,
+            "subject": account.subject,
+            "role": rights.role,
+            "login": rights.login.name.lower(),
+            "labels": dict(rights.label_scope or {}),
+        }
+        return await api_sessions.create(context, transaction, caller_id=user.name, name=user.name, details=details)
+
+
+async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_work: bool = False) -> RevokedToken:
+    """End a user's sessions and refuse further sign-ins. The user's work ends as that of a revoked API token does."""
+    async with context.database.transaction() as transaction:
+        if not await users.revoke(transaction, name=name):
+            raise _unknown(name)
+        await users.end_sessions(transaction, name)
+        return await api_tokens.finish_revocation(
+            context, transaction, name=name, revoked_by=revoked_by, keep_work=keep_work
+        )
+
+
+async def restore(context: ServiceContext, *, name: str, restored_by: str, new_account: bool = False) -> None:
+    """Let a revoked user sign in again. With `new_account`, the next account that comes with the name gets it."""
+    async with context.database.transaction() as transaction:
+        if not await users.restore(transaction, name=name, new_account=new_account):
+            raise _unknown(name)
+        await context.record(
+            transaction, actor=restored_by, action="user.restore", target=name, details={"new_account": new_account}
+        )
+
+
+def _unknown(name: str) -> Exception:
+    return refuse(Reason.NOT_FOUND, f"{name} has never signed in: `better-compute users list` shows who has")

@@ -1,0 +1,103 @@
+"""People who sign in with a company account: whose name is whose, their rights, and whether they are revoked."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from bettercompute.store import json_columns
+from bettercompute.store.api_tokens import Login
+from bettercompute.store.database import Queries, Row, Transaction
+
+__all__ = ["PREFIX", "Account", "Rights", "User", "end_sessions", "list_all", "lock", "restore", "revoke", "sign_in"]
+
+PREFIX: Final = "user/"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Account:
+    """An account at an issuer. Unlike a name or an address, this pair is never given to another person."""
+
+    issuer: str
+    subject: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rights:
+    """What a user may do. The fields mean what they mean in an API token."""
+
+    role: str
+    login: Login
+    label_scope: Mapping[str, str] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class User:
+    """Somebody who has signed in, with the rights of the latest sign-in. `name` begins with `PREFIX`."""
+
+    name: str
+    account: Account | None
+    """None: the name is free for the next account that comes with it."""
+    rights: Rights
+    signed_in_at_ms: int
+    revoked_at_ms: int | None
+
+
+async def lock(transaction: Transaction, *, name: str, account: Account) -> User:
+    """Lock and return the user of this account, else the one with this name. Create one if there is neither."""
+    who = {"name": name, "issuer": account.issuer, "subject": account.subject}
+    await transaction.fetch("users.insert", **who)
+    [row] = await transaction.fetch("users.lock", **who)
+    return _user(row)
+
+
+async def sign_in(transaction: Transaction, *, name: str, account: Account, rights: Rights) -> None:
+    """Record a sign-in of a locked user."""
+    await transaction.fetch(
+        "users.sign_in",
+        name=name,
+        issuer=account.issuer,
+        subject=account.subject,
+        role=rights.role,
+        login=rights.login.name.lower(),
+        label_scope=None if rights.label_scope is None else json_columns.encode(rights.label_scope),
+    )
+
+
+async def list_all(queries: Queries) -> list[User]:
+    """Return all users, ordered by name."""
+    return [_user(row) for row in await queries.fetch("users.list")]
+
+
+async def end_sessions(queries: Queries, user: str | Account) -> None:
+    """End all sessions of the user with this name or account."""
+    if isinstance(user, str):
+        await queries.fetch("users.end_sessions", name=user, issuer=None, subject=None)
+    else:
+        await queries.fetch("users.end_sessions", name=None, issuer=user.issuer, subject=user.subject)
+
+
+async def revoke(queries: Queries, *, name: str) -> bool:
+    """Revoke a user. False: there is none."""
+    return await queries.fetch_one("users.revoke", name=name) is not None
+
+
+async def restore(queries: Queries, *, name: str, new_account: bool) -> bool:
+    """Take back a revocation, and with `new_account` free the name. False: there is no such user."""
+    return await queries.fetch_one("users.restore", name=name, new_account=new_account) is not None
+
+
+def _user(row: Row) -> User:
+    scope = row["label_scope"]
+    return User(
+        name=row["name"],
+        account=None if row["issuer"] is None else Account(issuer=row["issuer"], subject=row["subject"]),
+        rights=Rights(
+            role=row["role"],
+            login=Login[row["login"].upper()],
+            label_scope=None if scope is None else json_columns.decode(scope),
+        ),
+        signed_in_at_ms=row["signed_in_at_ms"],
+        revoked_at_ms=row["revoked_at_ms"],
+    )
