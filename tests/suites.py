@@ -25,6 +25,7 @@ SYSTEM = {
         # These start programs or several servers.
         "contract/gateway",
         "unit/api/test_scripts.py",
+        "unit/api/test_single_sign_on.py",
         "unit/api/test_tunnels.py",
         "unit/cli/test_copy.py",
         "unit/cli/test_copy_resuming.py",

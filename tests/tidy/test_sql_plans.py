@@ -26,6 +26,7 @@ SMALL = {
     "approver_sets": "changes of the set",
     "api_sessions": "operators who are signed in",
     "api_tokens": "operators and their programs",
+    "users": "people who have signed in",
     "releases": "versions of bcd, up to 100",
     "release_pieces": "the same",
     "secrets": "operators' secrets, up to 10,000",

@@ -53,7 +53,7 @@ from bettercompute.session.tunnels import (
     refuse_tunnel,
 )
 from bettercompute.store import certificates as stored_certificates
-from bettercompute.store import controller_runs, nodes, tunnels
+from bettercompute.store import controller_runs, nodes, tunnels, users
 from bettercompute.store.certificates import StoredCertificate
 from bettercompute.store.nodes import Node
 from bettercompute.store.tunnels import EndRequest, NewTunnel, TunnelBytes, TunnelEnd
@@ -585,6 +585,12 @@ def _refusal_of(end_request: EndRequest, tunnel: _Tunnel) -> Refused:
             return _refuse_locked(tunnel.node_id, by=end_request.by, why=end_request.why)
         case TunnelReason.REVOKED:
             return _refuse_revoked(tunnel.node_id)
+        case TunnelReason.ACCESS_REVOKED if tunnel.caller.name.startswith(users.PREFIX):
+            return refuse_tunnel(
+                end_request.reason,
+                f"{tunnel.caller.name} may no longer access node {tunnel.node_id}: the session has ended, the user was "
+                "revoked, or the node lost a label that the user's role needs. Sign in again",
+            )
         case TunnelReason.ACCESS_REVOKED:
             return refuse_tunnel(
                 end_request.reason,

@@ -18,6 +18,7 @@ FROM_A_RELEASE = "The archive for nodes"
 _NEEDS_A_GUEST = "needs a guest with an SSH server; tests/hosts boots one"
 _NEEDS_A_MACHINE = "needs an empty machine; test_install_script.py has one"
 _NEEDS_AN_OUTAGE = "needs a node that is offline; tests/instances has such nodes"
+_NEEDS_AN_ISSUER = "needs an OpenID issuer; tests/unit/api/test_single_sign_on.py has one"
 # Whole sections, by page and heading.
 SECTIONS_LEFT_OUT = {
     ("adding-a-machine.md", "Add a machine"): _NEEDS_A_MACHINE,
@@ -44,6 +45,8 @@ SECTIONS_LEFT_OUT = {
     ("operations.md", "A restore drill"): "starts a server on a fixed port",
     ("operations.md", "Every night"): "changes the host",
     ("metal.md", "From an empty rack to a node"): "needs machines that boot from the network; tests/rack has them",
+    ("single-sign-on.md", "Sign in"): _NEEDS_AN_ISSUER,
+    ("single-sign-on.md", "Take access away"): _NEEDS_AN_ISSUER,
     ("site-agent.md", "Set it up"): "changes the host",
     ("site-agent.md", "Build the ramdisk"): "needs root; `make rack-setup` builds one",
     ("hosts.md", "Prepare a host"): "changes the host",
