@@ -127,13 +127,14 @@ async def test_a_part_of_the_script_does_nothing(site, machine, shell):
 async def test_a_run_that_is_killed_at_any_step_can_be_repeated(site, machine):
     script = await saved_script(site)
     step = r"^(mkdir|tar|sync|mv|ln|systemctl|wait_until)|install-unit|\"\$bcd\"\ join"
-    killer = f"set -T; trap '[[ $BASH_COMMAND =~ {step} ]] && ((++steps == LAST)) && kill -9 0; :' DEBUG; . {script}"
+    trap = f"[[ $BASH_COMMAND =~ {step} ]] && ((++steps == LAST)) && kill -9 0; :"
+    killer = f"steps=0; set -T; trap '{trap}' DEBUG; . {script}"
     for last in range(1, 30):
         token = await new_token(site)
-        code, _ = await machine.run("bash", "-c", killer, typed=token, LAST=str(last))
+        code, said = await machine.run("bash", "-c", killer, typed=token, LAST=str(last))
         if code == 0:
             break
-        assert code == -9
+        assert code == -9, said
         assert "is connected" in await machine.must("dash", script, typed=token)
         await machine.must("dash", script, "--uninstall", "--purge")
     assert 10 < last < 29
