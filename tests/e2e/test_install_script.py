@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 import httpx
 import pytest
 
+from bettercompute.api import install
 from bettercompute.errors import Refused
 from bettercompute.gateway import downloads
 from bettercompute.pki import certificates, keyfiles
@@ -247,6 +248,15 @@ async def test_the_gateway_serves_only_the_script_and_releases_and_not_too_many(
         assert await get(site, archive) == (200, BUNDLED.data), "a download that has ended frees its place"
     monkeypatch.setattr(downloads, "AT_ONCE_PER_ADDRESS_MAX", 0)
     assert (await get(site, archive))[0] == 429
+
+
+async def test_callers_without_a_token_cannot_queue_without_end(monkeypatch):
+    monkeypatch.setattr(install, "WAITING_MAX", 1)
+    queue = install.AnonymousQueue()
+    for _ in range(2):
+        async with queue.turn():
+            with pytest.raises(Refused, match="try again"):
+                await queue.turn().__aenter__()
 
 
 def test_shellcheck_finds_nothing():

@@ -111,7 +111,7 @@ def create_app(context: ApiContext) -> FastAPI:
     app.state.fleet = fleet.FleetCopy(context)
     app.state.refused_attempts = RefusedAttempts(context)
     app.state.request_metrics = RequestMetrics()
-    app.state.install_script = asyncio.Lock()  # callers without a token share one database connection
+    app.state.install_script = install.AnonymousQueue()
     app.state.release_upload = asyncio.Lock()  # one file at a time is in memory
 
     async def admit(authorization: str) -> Principal:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Annotated, Any, Final
 
@@ -17,12 +20,29 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.install_script import compose
 from bettercompute.text.quoting import shown
 
-__all__ = ["router"]
+__all__ = ["AnonymousQueue", "router"]
 
 # As many as bcd's configuration takes.
 RELEASE_KEYS_MAX: Final = 4
+WAITING_MAX: Final = 128
 
 router = APIRouter(tags=["tokens"])
+
+
+class AnonymousQueue:
+    """Lets callers without a token use one database connection, one after the other."""
+
+    def __init__(self) -> None:
+        self._places = asyncio.Semaphore(WAITING_MAX)
+        self._running = asyncio.Lock()
+
+    @contextlib.asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Wait for this caller's turn, or refuse it if too many wait."""
+        if self._places.locked():
+            raise refuse(Reason.RATE_LIMITED, f"{WAITING_MAX} callers wait for the script: try again", pushback_ms=1000)
+        async with self._places, self._running:
+            yield
 
 
 class InstallShape(BaseModel):
@@ -75,6 +95,6 @@ async def installer(
 @router.get("/install.sh", response_class=PlainTextResponse)
 async def install_script(request: Request, context: Context) -> PlainTextResponse:
     """Return the install script with the choices under `[install]`. It needs no token."""
-    async with request.app.state.install_script:
+    async with request.app.state.install_script.turn():
         found = await compose(context.database, context.install, gateway_urls=context.join_endpoint.gateway_urls)
     return PlainTextResponse(found.script, headers={"cache-control": "no-store"})
