@@ -56,7 +56,9 @@ STOP_S = 10.0
 JOIN_S = 60.0
 TOKEN_TTL_MS = 600_000
 # The configuration sections that the user may set. The stack chooses listeners, keys and the database itself.
-CONFIGURABLE = frozenset({"secrets", "identity", "oidc", "tpm", "cloud", "console", "tunnels", "worker", "instances"})
+CONFIGURABLE = frozenset(
+    {"secrets", "identity", "oidc", "tpm", "cloud", "console", "tunnels", "worker", "install", "instances"}
+)
 # Stores the stack's ports for its next start: {"api": 40001, "gateway": 40002, "websocket": 40003}.
 PORTS_FILE = "ports.json"
 # A node that ran for at least this long is restarted at once. Otherwise the delay grows with each restart.

@@ -17,7 +17,7 @@ from tests.instances.two_customers import ENDS_AT
 from tests.unit.api.conftest import WORLD, warm_app
 
 # The routes that need no token.
-PUBLIC = {"/healthz", "/readyz", "/.well-known/openid-configuration", "/.well-known/jwks.json"}
+PUBLIC = {"/install.sh", "/healthz", "/readyz", "/.well-known/openid-configuration", "/.well-known/jwks.json"}
 SIGN_IN = {"/v1/sessions/oidc", "/v1/sessions/oidc/device"}
 PUBLIC |= SIGN_IN
 # A route that selects nodes by its body needs a valid one here.
