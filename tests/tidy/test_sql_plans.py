@@ -49,6 +49,7 @@ WHOLE = {
     "doctor.instances_left_over": "the same",
     "fleet_metrics.instances": "one worker counts them for the metrics",
     "fleet_metrics.machines": "the same",
+    "fleet_metrics.open_commands": "the planner prefers that to the partial index while one in 100 commands waits",
     "machines.half_written": "an operator's check of all machines",
     "bmcs.addresses": "once for a list that changes the address of a BMC",
     "machines.claimants": "once for a plan",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Annotated
 
 from fastapi import APIRouter, Depends, FastAPI, Request, Response
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
@@ -87,11 +88,14 @@ async def readyz(context: Context) -> dict[str, str]:
     return {"status": "ready"}
 
 
+async def _request_metrics(request: Request) -> bytes:
+    return generate_latest(request.app.state.request_metrics.registry)
+
+
 @router.get("/metrics", tags=["health"], include_in_schema=False)
-async def metrics(context: Context, request: Request) -> Response:
+async def metrics(context: Context, of_requests: Annotated[bytes, Depends(_request_metrics)] = b"") -> Response:
     """Return this process's metrics in Prometheus' text format."""
-    text = generate_latest(context.registry) + generate_latest(request.app.state.request_metrics.registry)
-    return Response(text, media_type=CONTENT_TYPE_LATEST)
+    return Response(generate_latest(context.registry) + of_requests, media_type=CONTENT_TYPE_LATEST)
 
 
 def create_app(context: ApiContext) -> FastAPI:

@@ -1,7 +1,7 @@
--- What the fleet's metrics count. No statement reads finished commands, ended rollouts or old events.
+-- What the fleet's metrics count.
 
 -- name: fleet_metrics.open_commands
--- other: read; each half reads one partial index
+-- other: read; each half has a partial index
 SELECT 1::smallint AS state, count(*) AS count FROM commands WHERE state = 1
  UNION ALL
 SELECT state, count(*) FROM commands WHERE state IN (2, 3, 4) GROUP BY state;
