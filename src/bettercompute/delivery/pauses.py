@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from bettercompute.protocol.kinds import BMC_CONSOLE_KIND, OUTPUT_KIND, SNAPSHOT_KIND
-from bettercompute.text.quantities import describe_time_left, format_age
+from bettercompute.text.quantities import describe_time_left
 from bettercompute.text.quoting import printable
 
 __all__ = ["ALL_KINDS", "PASSING_KINDS", "Pause", "holding", "is_paused"]
@@ -40,7 +40,7 @@ class Pause:
     def sentence_with_times(self) -> str:
         """Return the sentence with the age of the pause, and its end if it has one."""
         end = "" if self.ends_at_ms is None else f", ends in {describe_time_left(self.ends_at_ms - self.now_ms)}"
-        return f"{self.sentence}, began {format_age(max(0, self.now_ms - self.paused_at_ms))} ago{end}"
+        return f"{self.sentence}, began {describe_time_left(self.now_ms - self.paused_at_ms)} ago{end}"
 
     @property
     def resume_command(self) -> str:
