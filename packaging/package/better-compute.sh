@@ -40,8 +40,10 @@ after_installation() {
   systemd-sysusers better-compute.conf
   write_configuration 640 better-compute
   [ -d "$state" ] || install -d -m 700 -o better-compute -g better-compute "$state"
-  # The `db` commands read the database's password there.
-  chgrp better-compute "/etc/$name/environment" && chmod g+r "/etc/$name/environment"
+  # They may be older than the account. The `db` commands read the database's password in the second.
+  for file in "$config" "/etc/$name/environment"; do
+    runuser -u better-compute -- test -r "$file" || { chgrp better-compute "$file" && chmod g+r "$file"; }
+  done
   take_over
   manage daemon-reload
   if ! systemd_runs; then

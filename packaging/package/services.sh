@@ -1,5 +1,6 @@
 # What both packages do with systemd. `build-packages` sets $name, and joins this file, NAME.sh and one call into each
 # script of the .deb and the .rpm. No step fails the package manager because a service does not start: it says so.
+umask 022
 units=/etc/systemd/system
 config=/etc/$name/config.toml
 state=/var/lib/$name
