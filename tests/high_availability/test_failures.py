@@ -32,7 +32,9 @@ NODES = REAL_NODES + FAKE_NODES
 PROMISED_S = 60
 # A command takes a second, so that every failure meets some that are running.
 SCRIPT = 'echo "$BC_COMMAND_ID" >> /var/lib/runs; sleep 1'
-PAUSE_S = 1.5
+POLL_S = 2
+# Each node gets a command this often, so that two processors can bear the whole layout.
+PERIOD_S = 6
 REQUEST_TIMEOUT_S = 10
 
 
@@ -63,6 +65,7 @@ class Work:
 
     async def keep_busy(self, node_id):
         wanted = {"kind": "script.run", "nodes": [node_id], "payload": {"argv": ["/bin/sh", "-c", SCRIPT]}}
+        await asyncio.sleep(PERIOD_S * NODES.index(node_id) / len(NODES))
         for number in itertools.count():
             if self.ending:
                 return
@@ -71,10 +74,11 @@ class Work:
             [command] = (await self._request("POST", "/v1/commands", json=wanted, headers=key))["commands"]
             self.acknowledged.append(command["id"])
             while not command.get("finished_at"):
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(POLL_S)
                 command = await self._request("GET", f"/v1/commands/{command['id']}")
             assert command["state"] == "succeeded", command
             self.finished.append(Finished(node_id, asked_at, time.monotonic()))
+            await asyncio.sleep(asked_at + PERIOD_S - time.monotonic())
 
     async def until_all_work(self):
         """Return the seconds until every node has finished a command that was asked for after this call."""
