@@ -37,7 +37,8 @@ def test_a_release_has_everything_that_bcd_imports():
     imported = graph.find_upstream_modules("bettercompute.daemon", as_package=True)
     imported |= graph.find_upstream_modules("bettercompute.cli.bcd")
     packed = set(script["locked_requirements"]())
-    for name in imported - {"bettercompute"}:
+    # Only the control plane verifies a TPM's certificate, and `pki.tpm` imports OpenSSL for that alone.
+    for name in imported - {"bettercompute", "OpenSSL"}:
         if name.startswith("bettercompute."):
             assert name.split(".")[1] not in script["CONTROL_PLANE"]
         elif name in sys.stdlib_module_names:
