@@ -86,12 +86,12 @@ function waiting() {
 
 // In both lines, `printf` is part of the shell, so the token is in no process's arguments.
 const oneLine = () => [
-  h("p", null, "Paste this into a root shell on the machine. It installs ", h("code", null, "bcd"), " and joins:"),
+  h("p", null, withCode("Paste this into a root shell on the machine. It fetches `bcd`, checks its hash, and joins:")),
   copyable(`printf %s ${made.token} | ${installer.command}`),
   quiet(
     installer.allow_root ? "Operators may act as root there. " : "Operators cannot act as root there. ",
     installer.release_keys ? "It takes signed upgrades. " : "It takes no upgrades, because it has no release key. ",
-    withCode("`[install]` in the server's configuration decides both, and afterwards only the machine can."),
+    withCode("`[install]` in the server's configuration sets both for new machines."),
   ),
 ];
 
