@@ -31,7 +31,7 @@ FAKE_NODES = [f"fake-{number}" for number in range(47)]
 NODES = REAL_NODES + FAKE_NODES
 PROMISED_S = 60
 # A command takes a second, so that every failure meets some that are running.
-SCRIPT = 'echo "$BC_COMMAND_ID" >> /var/lib/runs; sleep 1'
+SCRIPT = 'echo "$0" >> /var/lib/runs; sleep 1'
 POLL_S = 2
 # Each node gets a command this often, so that two processors can bear the whole layout.
 PERIOD_S = 6
@@ -50,7 +50,8 @@ class Work:
 
     def __init__(self, client):
         self._client = client
-        self.acknowledged = []
+        self.acknowledged = {}
+        """The id of each command, by the name that its script writes down."""
         self.finished = []
         self.ending = False
 
@@ -64,15 +65,16 @@ class Work:
             await asyncio.sleep(1)
 
     async def keep_busy(self, node_id):
-        wanted = {"kind": "script.run", "nodes": [node_id], "payload": {"argv": ["/bin/sh", "-c", SCRIPT]}}
         await asyncio.sleep(PERIOD_S * NODES.index(node_id) / len(NODES))
         for number in itertools.count():
             if self.ending:
                 return
             asked_at = time.monotonic()
-            key = {"idempotency-key": f"{node_id}-{number}"}
+            name = f"{node_id}-{number}"
+            wanted = {"kind": "script.run", "nodes": [node_id], "payload": {"argv": ["/bin/sh", "-c", SCRIPT, name]}}
+            key = {"idempotency-key": name}
             [command] = (await self._request("POST", "/v1/commands", json=wanted, headers=key))["commands"]
-            self.acknowledged.append(command["id"])
+            self.acknowledged[name] = command["id"]
             while not command.get("finished_at"):
                 await asyncio.sleep(POLL_S)
                 command = await self._request("GET", f"/v1/commands/{command['id']}")
@@ -178,8 +180,9 @@ def test_no_command_is_lost_or_repeated_and_work_goes_on_within_a_minute(tmp_pat
 
         check_both_servers_serve(layout)
         assert "Sync Standby" in layout.machines["db1"].run("patronictl -c /etc/patroni/config.yml list")
-        once = Counter(set(work.acknowledged))
-        assert Counter(runs + nodes.run("cat /var/lib/runs").split()) == once
+        once = Counter(set(work.acknowledged.values()))
+        runs += [work.acknowledged[name] for name in nodes.run("cat /var/lib/runs").split()]
+        assert Counter(runs) == once
         query = f"SELECT id FROM commands WHERE kind = 'script.run' AND state = {CommandState.SUCCEEDED:d}"
         stored = layout.database_machines()[0].run("runuser -u postgres -- psql -At better-compute", stdin=query)
         assert Counter(stored.split()) == once
