@@ -28,6 +28,7 @@ mkdir /run/upper /run/work /run/root
 mount -t overlay -o "lowerdir=$1,upperdir=/run/upper,workdir=/run/work" none /run/root
 echo "$2" > /run/root/etc/hostname
 : > /run/root/etc/resolv.conf
+echo 127.0.0.1 localhost > /run/root/etc/hosts
 systemd-id128 new > /run/root/etc/machine-id
 exec systemd-nspawn --quiet --directory=/run/root --machine="$2" --bind-ro="$3:/mnt" --private-network --register=no \\
   --keep-unit --link-journal=no --console=pipe --timezone=off --resolv-conf=off --boot
