@@ -52,7 +52,8 @@ def _signed_claims(token: str, *, keys: list[Any]) -> dict[str, Any]:
     registry.max_header_length = len(token)
     try:
         signed = jws.extract_compact(token.encode(), registry=registry)
-        header, claims = signed.headers(), json.loads(signed.payload)
+        header: object = signed.headers()
+        claims = json.loads(signed.payload)
     except _MALFORMED:
         raise _refuse("it is not a signed JSON Web Token") from None
     if not (isinstance(header, dict) and isinstance(claims, dict)):
