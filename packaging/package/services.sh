@@ -6,6 +6,9 @@ config=/etc/$name/config.toml
 state=/var/lib/$name
 # Lists the units that were enabled when the package was removed.
 removed_units=/etc/$name/removed-units
+module=bettercompute.cli.$(echo "$name" | tr - _)
+# How a unit starts the program of an installation that is not this package.
+other_start=".* -m $module|/opt/$name/bin/$name"
 
 say() { echo "$name: $*" >&2; }
 
@@ -35,8 +38,7 @@ write_configuration() {
 
 # The units and the link of an installation below /opt would hide those of the package.
 take_over() {
-  module=bettercompute.cli.$(echo "$name" | tr - _)
-  start="^ExecStart=(.* -m $module|/opt/$name/bin/$name|/usr/lib/$name/bin/$name|/usr/bin/env $name) "
+  start="^ExecStart=($other_start|/usr/lib/$name/bin/$name|/usr/bin/env $name) "
   for file in "$units/$name"*.service; do
     if [ -L "$file" ] || ! grep -Eqs "$start" "$file"; then continue; fi
     sed -Ei.before "s#$start#ExecStart=/usr/bin/$name #" "$file"
@@ -84,6 +86,12 @@ after_removal() {
 
 # Accounts stay, as is usual: files elsewhere may belong to them.
 purge_files() {
+  # A purge may come long after the removal, when an installation below /opt has taken over the keys and the data.
+  other=$(grep -Els "^ExecStart=($other_start) " "$units/$name"*.service || true)
+  if [ -n "$other" ]; then
+    say "/etc/$name and $state stay, because another installation uses them: see $other"
+    return
+  fi
   for unit in $(all_units); do rm -rf "${units:?}/$unit" "$units/$unit.before" "$units/$unit.d"; done
   rm -rf --one-file-system "/etc/${name:?}" "/etc/sysusers.d/$name.conf" "$state" "$@" ||
     say "some files stay: remove them by hand"
