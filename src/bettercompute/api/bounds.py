@@ -63,6 +63,8 @@ SIGN_IN_ROUTES: Final = frozenset(
     {("GET", "/v1/sessions/oidc"), ("POST", "/v1/sessions/oidc"), ("POST", "/v1/sessions/oidc/device")}
 )
 SIGN_INS_MAX: Final = 32
+# For the whole request, or a stranger could keep a slot for weeks by sending a byte now and then.
+SIGN_IN_S: Final = 30
 # Tunnels per process. Each buffers up to 1 MiB while its reader is stalled.
 WEBSOCKETS_MAX: Final = 1_000
 # Of both limits, all customers together get three quarters and one customer an eighth. The rest is the operators'.
@@ -164,8 +166,13 @@ class RequestLimitsMiddleware:
             busy = problem(HTTPStatus.TOO_MANY_REQUESTS, detail, reason="rate-limited", headers={"retry-after": "1"})
             await busy(scope, receive, send)
             return
-        async with self._sign_ins:
-            await self._app(scope, receive, send)
+        try:
+            async with self._sign_ins, asyncio.timeout(SIGN_IN_S):
+                await self._app(scope, receive, send)
+        except TimeoutError:
+            detail = f"the request to sign in took more than {SIGN_IN_S} s: try again"
+            late = problem(HTTPStatus.REQUEST_TIMEOUT, detail, reason="http", headers={"connection": "close"})
+            await late(scope, receive, send)
 
 
 def _authorization(scope: Scope) -> str:

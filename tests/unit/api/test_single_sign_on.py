@@ -213,6 +213,18 @@ async def test_tokens_work_while_signing_in_does_not(browser, issuer, clients, m
     assert (await browser.client.delete(ROUTE)).status_code == 401
 
 
+async def test_a_body_that_never_ends_loses_its_slot(browser, monkeypatch):
+    async def endless():
+        yield b"{"
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(bounds, "SIGN_IN_S", 0.01)
+    monkeypatch.setattr(bounds, "BODY_WAIT_S", None)
+    monkeypatch.setattr(bounds, "LINGER_S", 0)
+    answer = await browser.client.post(ROUTE, content=endless())
+    assert (answer.status_code, "to sign in took" in answer.json()["detail"]) == (408, True)
+
+
 async def test_login_saves_a_session_beside_the_token_and_logout_ends_it(
     bettercompute, served, issuer, database, tmp_path, monkeypatch
 ):
