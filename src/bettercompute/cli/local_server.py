@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
 from bettercompute.cli.connection import API_PORT
 from bettercompute.protocol.addresses import authority_of
+from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text import files
 
 __all__ = ["find"]
 
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - compared, not bound
+_SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
+_LISTENING = "0A"
 
 
 def find(config: Path) -> tuple[str, str, Path | None] | None:
@@ -22,16 +26,38 @@ def find(config: Path) -> tuple[str, str, Path | None] | None:
     with suppress(OSError, ValueError, TypeError, AttributeError, RuntimeError):
         values = files.parse_toml(files.read(config))
         state = Path(values.get("state_dir", "/var/lib/better-compute")).expanduser()
-        token = files.read(state / "operator-token").strip()
+        token, owner = _read_token(state / "operator-token")
         api = values.get("api", {})
         host, port = api.get("host", "127.0.0.1"), int(api.get("port", API_PORT))
         host = _LOOPBACK.get(host, host)
         if not api.get("certificate"):
+            _check_listener(port, owners={0, owner, state.stat().st_uid})
             return f"http://{authority_of(host, port)}", token, None
         # Only the server's own certificate is trusted, so the token goes to nobody else, wherever its name leads.
         certificate = Path(api["certificate"]).expanduser()
         return f"https://{authority_of(_name_in(certificate, host=host), port)}", token, certificate
     return None
+
+
+def _read_token(path: Path) -> tuple[str, int]:
+    """Return the token and its owner. By a link in its folder, the service could make root send it any file."""
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW)) as file:
+        return files.decode(file.read(files.TEXT_BYTES_MAX)).strip(), os.fstat(file.fileno()).st_uid
+
+
+def _check_listener(port: int, *, owners: set[int]) -> None:
+    """Refuse a port that another user took while the server was down: without TLS, that user gets the token."""
+    users = set()
+    for table in _SOCKET_TABLES:
+        with suppress(OSError), table.open(encoding="ascii") as lines:
+            rows = (line.split() for line in lines)
+            users |= {int(row[7]) for row in rows if row[3] == _LISTENING and row[1].endswith(f":{port:04X}")}
+    if users and not users & owners:
+        raise refuse(
+            Reason.INVALID_CONFIG,
+            f"the user with the id {min(users)} listens on the API's port {port}, not the server, so no token is sent: "
+            "end that program, and start the server",
+        )
 
 
 def _name_in(certificate: Path, *, host: str) -> str:

@@ -3,11 +3,12 @@
 import os
 import random
 import re
+import socket
 
 import pytest
 from typer.testing import CliRunner
 
-from bettercompute.cli import backup_timer, profile, units
+from bettercompute.cli import backup_timer, local_server, profile, units
 from bettercompute.cli.application import app
 from bettercompute.cli.service_environment import adopt_database_variables, database_variables
 from bettercompute.errors import Refused
@@ -109,6 +110,20 @@ def test_on_the_server_the_token_is_found_and_goes_to_no_other_address(home):
     assert profile.find(os.environ, api=None) == profile.Access(
         "https://api.example.com:9000", "bct1_first", certificate
     )
+
+
+def test_the_servers_token_is_no_link_and_goes_to_no_other_users_port(home):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        config = home / "config.toml"
+        config.write_text(f'state_dir = "{home}"\n[api]\nport = {port}\n')
+        (home / "private").write_text("bct1_first\n")
+        (home / "operator-token").symlink_to("private")
+        assert local_server.find(config) is None
+        (home / "private").replace(home / "operator-token")
+        assert local_server.find(config) == (f"http://127.0.0.1:{port}", "bct1_first", None)
+        with pytest.raises(Refused, match=f"the id {os.geteuid()} listens on the API's port {port}"):
+            local_server._check_listener(port, owners={os.geteuid() + 1})
 
 
 @pytest.mark.parametrize("text", ["host:\n  huge_pages: []\n", "# a spec\n---\nhost: {}\n", "- name: a\n"])
