@@ -20,7 +20,7 @@ def commands(page):
     """Yield the command lines of both programs in a page, each as its words."""
     for step in pages.steps(page):
         for part in re.split(r" && | \| |; ", re.sub(r"\$\([^)]*\)", "value", step.command)):
-            command = BEFORE.sub("", re.split(r"\s#\s|\s[<>]\s?", part.strip())[0])
+            command = BEFORE.sub("", re.split(r"\s#\s|\s2?[<>]\s?", part.strip())[0])
             if command.partition(" ")[0] in PROGRAMS:
                 yield tuple(shlex.split(command))
 
