@@ -20,9 +20,10 @@ cat
 # The test of the packages runs the script under the real systemd.
 SYSTEMCTL = """#!/bin/sh
 echo "$*" >>/run/systemctl.log
-stop() { [ ! -e /run/bcd.pid ] || { kill "$(cat /run/bcd.pid)"; flock /run/bcd.lock rm /run/bcd.pid; }; }
+is_down() { flock -n /run/bcd.lock true; }
+stop() { is_down || { kill "$(cat /run/bcd.pid)"; flock /run/bcd.lock true; }; }
 start() {
-    [ -e /run/bcd.pid ] && return
+    is_down || return 0
     (exec 9>/run/bcd.lock; flock 9; exec setsid env -i $(grep -v '^#' /etc/bcd/environment) /opt/bcd/bin/bcd node) \\
         >>/run/bcd.log 2>&1 &
     echo $! >/run/bcd.pid
@@ -30,7 +31,7 @@ start() {
 case $1 in
 enable) start ;;
 disable) stop ;;
-try-restart) [ ! -e /run/bcd.pid ] || { stop; start; } ;;
+try-restart) is_down || { stop; start; } ;;
 esac
 """
 PATH = "/run/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

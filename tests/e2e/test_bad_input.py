@@ -340,11 +340,8 @@ def test_a_client_that_does_not_offer_http_2(target: Target, offered: list[str])
     context.set_alpn_protocols(offered)
     with connected(target, context) as tls:
         assert tls.selected_alpn_protocol() is None
-        received = b""
-        with contextlib.suppress(ConnectionResetError, BrokenPipeError, ssl.SSLEOFError):
-            tls.sendall(b"GET / HTTP/1.1\r\nHost: gateway\r\n\r\n")
-            received = tls.recv(65_536)
-        assert received == b""
+        tls.sendall(b"GET / HTTP/1.1\r\nHost: gateway\r\n\r\n")
+        assert tls.recv(65_536).startswith(b"HTTP/1.1 404 ")
 
 
 # A real bcd.
