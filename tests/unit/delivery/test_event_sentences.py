@@ -16,7 +16,8 @@ def test_every_published_event_has_a_sentence() -> None:
 
 @pytest.mark.parametrize("name", sorted(event_sentences._SENTENCES))
 def test_a_sentence_needs_no_field(name: str) -> None:
-    subject = "rollout" if name.startswith("rollout.") else "n1"
+    family = name.partition(".")[0]
+    subject = family if family in {"rollout", "dispatch"} else "n1"
     assert subject in describe_event({"type": name, "node_id": "n1", "payload": {}})
 
 
