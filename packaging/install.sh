@@ -188,7 +188,7 @@ uninstall_bcd() {
     [ "$(readlink /usr/local/bin/bcd)" != /opt/bcd/bin/bcd ] || rm /usr/local/bin/bcd
     [ ! -e /opt/bcd/release.json ] || mv /opt/bcd "$scratch/bcd"
     if [ -n "$purge" ]; then
-        rm -rf /var/lib/bcd /etc/bcd /etc/systemd/system/bcd.service.d
+        rm -rf --one-file-system /var/lib/bcd /etc/bcd /etc/systemd/system/bcd.service.d
         say "bcd is removed, with /etc/bcd and /var/lib/bcd; \`better-compute nodes revoke\` ends the node's access"
     else
         say "bcd is removed; its configuration, identity and journal stay, and --uninstall --purge removes them"
