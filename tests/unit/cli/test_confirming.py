@@ -25,7 +25,9 @@ class Api:
         self.preview = {"destructive": destructive, "approvals_required": approvals}
         self.done: list[Any] = []
 
-    def get(self, path: str) -> dict[str, Any]:
+    def get(self, path: str, **_: object) -> dict[str, Any]:
+        if path == "/v1/dispatch":
+            return {"pauses": []}
         return {"items": []} if path == "/v1/gateways" else {"gateway_id": "gw", "nodes": 3}
 
     def post(self, path: str, body: dict[str, Any], **_: object) -> dict[str, Any]:

@@ -29,8 +29,8 @@ from bettercompute.protocol import messages, service, websocket
 from bettercompute.protocol.limits import MAX_FRAME_BYTES, MAX_JOIN_BYTES, MIB
 from bettercompute.protocol.statuses import Reason, Status, refuse
 from bettercompute.server.http import HttpServer, listen
-from bettercompute.server.internal_tls import listener_tls
-from bettercompute.server.node_listener import NodeProtocol, _context
+from bettercompute.server.node_listener import NodeProtocol
+from bettercompute.server.web_tls import web_tls
 from bettercompute.system import system_world
 from bettercompute.transport.calls import CallEnded, EndKind, ServerCall
 from bettercompute.transport.client import CallRefused
@@ -111,7 +111,7 @@ class Site:
         self.server = HttpServer(
             entrance,
             listener=listen(HOST, 0, purpose="tests"),
-            tls=listener_tls(lambda: secrets, _context),
+            tls=web_tls(lambda: secrets),
             protocol=NodeProtocol,
             websocket_bytes_max=websocket.MESSAGE_BYTES_MAX,
         )
