@@ -219,6 +219,7 @@ async def test_every_other_route_is_closed_to_a_scope(clients: Clients, context:
         ("get", "/v1/events"),
         ("get", "/v1/fleet"),
         ("get", "/v1/releases"),
+        ("get", "/v1/dispatch"),  # a pause holds back its commands too
         ("get", "/v1/sessions/oidc"),  # it needs no token at all
         ("get", "/v1/rollouts"),
         ("get", "/v1/rollouts/{rollout_id}"),

@@ -39,9 +39,12 @@ UPDATE users SET revoked_at = coalesce(revoked_at, compute_now()) WHERE name = :
 
 -- name: users.restore
 -- other: requested by an administrator; the drains that ended with the revocation must not begin again
-WITH ended AS (
-  UPDATE capacity SET drain_since = NULL, drain_due_at = NULL
-   WHERE drain_by = :name AND drain_since IS NOT NULL AND NOT still_allowed(:name, NULL))
+WITH drained AS (
+  SELECT node_id FROM capacity
+   WHERE drain_by = :name AND drain_since IS NOT NULL AND NOT still_allowed(:name, NULL)
+   ORDER BY node_id FOR NO KEY UPDATE),
+ended AS (
+  UPDATE capacity SET drain_since = NULL, drain_due_at = NULL WHERE node_id IN (SELECT node_id FROM drained))
 UPDATE users
    SET revoked_at = NULL, issuer = CASE WHEN NOT :new_account::boolean THEN issuer END,
        subject = CASE WHEN NOT :new_account::boolean THEN subject END
