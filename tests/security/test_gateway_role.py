@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shutil
 from collections.abc import AsyncIterator
 
 import pytest
 
+from bettercompute.errors import Refused
 from bettercompute.gateway.config import GatewayConfig
 from bettercompute.pki import certificates
-from bettercompute.store import roles, statements
+from bettercompute.store import migrations, roles, statements
 from bettercompute.store.database import Database, DedicatedConnection
 from bettercompute.store.errors import StatementFailed
 from bettercompute.system import system_world
@@ -55,6 +57,14 @@ async def rig(
     yield made
     await made.stop()
     await restricted.close()
+
+
+async def test_migrating_passes_with_nothing_to_do_and_else_names_another_server(granted: str, tmp_path):
+    assert await migrations.migrate(under_role(granted)) == []
+    folder = shutil.copytree(migrations.FOLDER, tmp_path / "next")
+    (folder / f"{len(migrations.read()) + 1:04}_next.expand.sql").write_text("CREATE TABLE next ()")
+    with pytest.raises(Refused, match=r"is a gateway's login.*a server that runs the API"):
+        await migrations.migrate(under_role(granted), folder=folder)
 
 
 # Statement by statement

@@ -39,7 +39,8 @@ _NOT_ALLOWED = "42501"
 # Nodes and operators write text in any language. Any other encoding would reject some of it.
 _ENCODING = "UTF8"
 _DATABASE_INFO = """
-SELECT current_database() AS name, current_user AS role, current_setting('server_encoding') AS encoding
+SELECT current_database() AS name, current_user AS role, current_setting('server_encoding') AS encoding,
+       EXISTS (SELECT FROM pg_roles WHERE rolname = $1 AND pg_has_role(oid, 'USAGE')) AS is_gateway
 """
 
 _FILE_NAME = re.compile(r"(?P<version>\d{4})_(?P<name>[a-z0-9_]+)\.(?P<phase>expand|contract)\.sql")
@@ -154,15 +155,12 @@ async def migrate(dsn: str, *, folder: Path = FOLDER, contract: bool = False) ->
 async def _migrate(lock_connection: DedicatedConnection, dsn: str, *, folder: Path, contract: bool) -> list[Migration]:
     runner = await DedicatedConnection.open(dsn, application_name="better-compute db migrate", limits=MIGRATION_LIMITS)
     try:
+        # The lock needs the owner's rights, which a gateway's login lacks.
+        if not await _due(runner, folder=folder, contract=contract):
+            return []
         await _create_own_tables(lock_connection)
         async with _runner_lock(lock_connection):
-            schema = _compare(await _applied(runner), read(folder))
-            _refuse_changed(schema)
-            if schema.newer:
-                raise _refuse_newer(schema.newer[-1])
-            pending = list(schema.pending)
-            while pending and schema.applied and not contract and pending[-1].phase is MigrationPhase.CONTRACT:
-                pending.pop()
+            pending = await _due(runner, folder=folder, contract=contract)
             for migration in pending:
                 await _apply(runner, migration)
             if pending:
@@ -172,8 +170,19 @@ async def _migrate(lock_connection: DedicatedConnection, dsn: str, *, folder: Pa
         await runner.close()
 
 
+async def _due(connection: DedicatedConnection, *, folder: Path, contract: bool) -> list[Migration]:
+    schema = _compare(await _applied(connection), read(folder))
+    _refuse_changed(schema)
+    if schema.newer:
+        raise _refuse_newer(schema.newer[-1])
+    pending = list(schema.pending)
+    while pending and schema.applied and not contract and pending[-1].phase is MigrationPhase.CONTRACT:
+        pending.pop()
+    return pending
+
+
 async def _database_info(connection: DedicatedConnection) -> Row:
-    [row] = await connection.query(_DATABASE_INFO)
+    [row] = await connection.query(_DATABASE_INFO, roles.GATEWAY)
     return row
 
 
@@ -194,6 +203,12 @@ def _explaining_ownership(info: Row) -> Iterator[None]:
     except StatementFailed as failure:
         if failure.sqlstate != _NOT_ALLOWED:
             raise
+        if info["is_gateway"]:
+            raise refuse(
+                Reason.ACCESS_DENIED,
+                f"user {info['role']} is a gateway's login, which may not change database {info['name']}: "
+                "upgrade a server that runs the API first, and run `better-compute db migrate` there",
+            ) from failure
         raise refuse(
             Reason.ACCESS_DENIED,
             f"user {info['role']} may not do this in database {info['name']} ({failure.__cause__}): it must own the "
