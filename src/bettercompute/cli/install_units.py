@@ -65,10 +65,13 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
     units.compile_byte_code()
     program = f"{'' if per_user else f'runuser -u {NAME} -- '}{shlex.quote(str(Path(sys.executable).with_name(NAME)))}"
     option = f"--config {shlex.quote(str(paths.config))}"
-    setup = ["db migrate"] if texts and _has_external_database(paths.config) else []
-    if existing and texts:
+    # A gateway alone uses the database and the keys of another server.
+    gateway_only = set(roles) == {"gateway"}
+    setup = ["db migrate"] if texts and _has_external_database(paths.config) and not gateway_only else []
+    is_first = not has_units and not gateway_only
+    if existing and texts and not gateway_only:
         output.note(f"if this is an upgrade, back up first: {program} db backup FILE {option}")
-    elif not has_units:
+    elif is_first:
         setup += ["pki init", "pki issue-gateway --san NAME_THAT_NODES_DIAL"]
     steps = [f"{program} {words} {option}" for words in setup] + units.start_steps(paths, texts, existing=existing)
     if backups is not None:
@@ -76,7 +79,7 @@ def _install(config: Path | None, roles: list[str], *, per_user: bool, backups: 
         steps += [reload] * (reload not in steps)
         steps.append(f"{paths.systemctl} enable --now {backup_timer.SERVICE}.timer")
     output.note("\n  ".join(["next:", *steps]))
-    if "db migrate" not in setup and not has_units:
+    if "db migrate" not in setup and is_first:
         output.note(f"if you set database.dsn in {paths.config}, run `{NAME} db migrate` first")
     if backups is not None:
         output.note(

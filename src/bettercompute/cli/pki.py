@@ -14,6 +14,7 @@ from bettercompute.cli.config_file import ConfigFile
 from bettercompute.cli.key_folder import KeyDir, key_folder, key_folder_options, serve_command
 from bettercompute.cli.lazy_group import CommandGroup
 from bettercompute.cli.options import Json
+from bettercompute.cli.service_environment import adopt_database_variables
 from bettercompute.errors import Refused
 
 if TYPE_CHECKING:
@@ -93,6 +94,7 @@ def issue_gateway(
     if not wanted_names:
         output.fail("--san is missing: give the name or address that nodes dial", code=output.EXIT_USAGE)
     if not drop_advertised and not set(current_names) <= set(wanted_names):
+        adopt_database_variables(config)
         output.run(
             lambda: refuse_dropping_advertised(
                 load(config), key_folder=keys.folder, current=current_names, wanted=wanted_names

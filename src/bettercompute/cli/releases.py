@@ -28,7 +28,8 @@ def keygen(
         output.print_json({"key": str(out), "public_key": str(public)})
     else:
         output.note(
-            f"made {out}; copy {public} to each host, and name it in [update] release_keys of bcd's configuration"
+            f"made {out}; new machines get its public half from `token create --install --release-key {public}`. "
+            "On those that have joined, name a copy of that file in [update] release_keys of bcd's configuration"
         )
 
 

@@ -93,6 +93,8 @@ def unit(name: str, paths: ServicePaths, *, command: Sequence[str], unit_name: s
             module, *arguments = command
             # -P: do not import modules from the working directory.
             start = [str(program(name))] if _is_release() else [sys.executable, "-P", "-m", module]
+            if _is_package(name):  # its next installation would rewrite a unit with any other path
+                start = [f"/usr/bin/{name}"]
             words = [*start, *arguments, "--config", str(paths.config)]
             lines.append("ExecStart=" + " ".join(map(_quoted, words)))
         elif line.startswith("EnvironmentFile="):
@@ -213,6 +215,10 @@ def _is_release() -> bool:
     return prefix.name == "python" and prefix.with_name("release.json").is_file()
 
 
+def _is_package(name: str) -> bool:
+    return Path(sys.prefix) == Path("/usr/lib", name, "python")
+
+
 def _has_text(path: Path, text: str) -> bool:
     return path.exists() and path.read_text(encoding="utf-8", errors="replace") == text
 
@@ -220,7 +226,7 @@ def _has_text(path: Path, text: str) -> bool:
 def _package_has_unit(name: str, paths: ServicePaths) -> bool:
     """Return whether this runs from the .deb or .rpm of `name`, and the unit of that package has these paths."""
     usual = service_paths(name, per_user=False, config=None, variables={})
-    return Path(sys.prefix) == Path("/usr/lib", name, "python") and paths == usual
+    return _is_package(name) and paths == usual
 
 
 def _environment_file(paths: ServicePaths) -> Path:

@@ -13,7 +13,7 @@ from bettercompute.cli.application import app
 from bettercompute.cli.service_environment import adopt_database_variables, database_variables
 from bettercompute.errors import Refused
 from bettercompute.pki.keyfiles import KeyFolder
-from bettercompute.server import backup_series
+from bettercompute.server import advertised_names, backup_series
 from bettercompute.services import pki_setup
 from bettercompute.system import system_world
 from bettercompute.text import files
@@ -81,6 +81,18 @@ def test_db_commands_take_the_service_s_password_unless_one_is_set(home):
         None,
         None,
     ]
+
+
+def test_the_check_of_a_gateway_s_names_has_the_service_s_password(home, monkeypatch):
+    (home / "environment").write_text("PGPASSWORD=secret\n")
+    (home / "config.toml").write_text(f'state_dir = "{home}"')
+    seen = []
+    monkeypatch.setattr(
+        advertised_names, "refuse_dropping_advertised", lambda *_, **__: seen.append(os.environ.get("PGPASSWORD"))
+    )
+    for words in ("init", "issue-gateway --san old", "issue-gateway --san new"):
+        CliRunner().invoke(app, ["pki", *words.split(), "--config", str(home / "config.toml")])
+    assert seen == ["secret"]
 
 
 def test_any_password_survives_each_way_of_quoting():

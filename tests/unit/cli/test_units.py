@@ -75,6 +75,11 @@ def test_the_unit_of_a_release_starts_its_program(monkeypatch, tmp_path):
     assert f"ExecStart={tmp_path}/bin/bcd node --config {where.config}" in text.splitlines()
 
 
+def test_a_unit_written_by_a_package_starts_the_program_as_the_package_does(monkeypatch, tmp_path):
+    monkeypatch.setattr(sys, "prefix", "/usr/lib/bcd/python")
+    assert "\nExecStart=/usr/bin/bcd node " in units.unit("bcd", own_places(tmp_path), command=["module", "node"])
+
+
 @pytest.fixture
 def home(monkeypatch, tmp_path):
     for name in ("HOME", "XDG_CONFIG_HOME", "XDG_STATE_HOME"):
@@ -94,6 +99,15 @@ def test_next_steps_of_a_new_server_and_of_an_upgrade(home):
     assert second.index("db migrate") < second.index("daemon-reload") < second.index("restart better-compute")
     assert second.index("db backup") < second.index("db migrate")
     assert "pki init" not in second
+
+
+def test_a_gateway_alone_is_told_to_make_neither_tables_nor_keys(home):
+    (home / "better-compute").mkdir()
+    (home / "better-compute/config.toml").write_text('database.dsn = "postgresql://127.0.0.1:1/fleet"')
+    said = CliRunner().invoke(app, ["install-units", "--user", "--role", "gateway"]).stderr
+    assert "enable --now better-compute-gateway" in said
+    assert "db migrate" not in said
+    assert "pki init" not in said
 
 
 def test_next_steps_of_a_new_node_and_of_an_upgrade(home, capsys):
