@@ -40,10 +40,12 @@ SECTIONS_LEFT_OUT = {
             "Check it",
         )
     },
+    ("high-availability.md", "The second server"): "changes the host",
     ("moves.md", "Repair an instance"): _NEEDS_AN_OUTAGE,
     ("moves.md", "Declare a host lost"): _NEEDS_AN_OUTAGE,
     ("operations.md", "A restore drill"): "starts a server on a fixed port",
     ("operations.md", "Every night"): "changes the host",
+    ("operations.md", "Replace a lost server"): "changes the host",
     ("metal.md", "From an empty rack to a node"): "needs machines that boot from the network; tests/rack has them",
     ("single-sign-on.md", "Sign in"): _NEEDS_AN_ISSUER,
     ("single-sign-on.md", "Take access away"): _NEEDS_AN_ISSUER,
