@@ -53,8 +53,13 @@ export async function ask(path, { method = "GET", body, token = session.token, k
   /** @type {Response} */ let answer;
   try {
     const signal = AbortSignal.timeout(method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS);
-    for (let tries = 1; ; tries++) {
-      answer = await fetch(path, { method, headers, body: body === undefined ? undefined : JSON.stringify(body), signal });
+    for (let tries = 1;; tries++) {
+      answer = await fetch(path, {
+        method,
+        headers,
+        body: body === undefined ? undefined : JSON.stringify(body),
+        signal,
+      });
       if (answer.status !== 429 || !answer.headers.has("retry-after") || tries === BUSY_TRIES) break;
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     }

@@ -49,7 +49,7 @@ async function askInstaller() {
   if (location.protocol !== "https:" && !LOOPBACK.test(location.origin)) {
     return { why: "This page came over plain HTTP, so anybody on the way could change a line that installs bcd." };
   }
-  return ask("/v1/install").catch(({ message }) => ({ why: `No line can install bcd: ${message}.` }));
+  return await ask("/v1/install").catch(({ message }) => ({ why: `No line can install bcd: ${message}.` }));
 }
 
 const form = () =>
