@@ -24,7 +24,7 @@ from bettercompute.protocol.envelopes import release_input
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import release_order
 from bettercompute.services import gateways, releases
-from bettercompute.store.database import Queries
+from bettercompute.store.database import Database
 from bettercompute.store.install_files import LocalArchive, local_archives, script_template
 from bettercompute.store.releases import StoredRelease
 
@@ -66,15 +66,15 @@ class Installer:
     """The version that each platform gets."""
 
 
-async def compose(queries: Queries, settings: InstallSettings, *, gateway_urls: tuple[str, ...]) -> Installer:
+async def compose(database: Database, settings: InstallSettings, *, gateway_urls: tuple[str, ...]) -> Installer:
     """Return the installer of the newest trusted release of each platform. Refuses with NOT_FOUND if there is none."""
     if settings.proxy_ca_file and not settings.websocket_url:
         raise refuse(Reason.BAD_REQUEST, "the CA of a proxy is only used with a WebSocket: name its URL too")
-    chosen = await asyncio.to_thread(_choose, await releases.newest_first(queries), settings)
+    chosen = await asyncio.to_thread(_choose, await releases.newest_first(database), settings)
     if settings.websocket_url:
         sources: Sequence[str] = ["https" + settings.websocket_url.removeprefix("wss")]
     else:
-        sources = await gateways.urls_for_nodes(queries, gateway_urls)
+        sources = await gateways.urls_for_nodes(database, gateway_urls)
     template, few = script_template(), sources[:_LINE_SOURCES_MAX]
     assert template.endswith(_LAST_LINE), "the script's last line calls its body"
     return Installer(
