@@ -232,7 +232,7 @@ async def test_only_a_host_with_a_file_to_upload_or_download_gets_the_secret(sit
 
     for reference, says in (
         (STORE.authorization, "only backups and moves use it"),
-        (AUTHORIZATION_REF, "not a secret"),
+        (AUTHORIZATION_REF, "own secret"),
     ):
         with pytest.raises(Refused, match=says):
             await running(site.context, reference)
