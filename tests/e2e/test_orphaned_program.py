@@ -12,7 +12,7 @@ import asyncio, os, signal, sys
 from bettercompute.daemon.commands.programs import Programs
 
 async def write(_): pass
-async def wait(self, running, *, timeout_s):
+async def wait(self, running, timeout_s, *, interruptible):
     print(running.process_id, flush=True)
     os.kill(os.getpid(), signal.SIGKILL)
 
