@@ -136,7 +136,7 @@ async def test_only_firmware_with_a_lease_is_answered_and_every_system_gets_an_a
                 assert (answer.file, answer.server, answer.address.startswith(network)) == (file, AGENT, True)
                 assert await rack.ask(OTHER_MAC, options, relay=relay) is None
         assert await rack.ask(MAC, firmware(11)) is None
-        await until(lambda: site.steps()[MAC] == ("dhcp", 0))
+        await until(lambda: site.steps()[MAC] == ("dhcp", 0) and site.report().discovered)
         [unknown] = site.report().discovered
         assert (unknown.mac_address, unknown.uuid, unknown.architecture) == (OTHER_MAC, UUID, 0)
 
