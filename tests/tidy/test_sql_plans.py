@@ -47,6 +47,7 @@ WHOLE = {
     "doctor.hosts_of_instances": "the same",
     "doctor.drains_stuck": "the same",
     "doctor.instances_left_over": "the same",
+    "doctor.processes": "PostgreSQL's own list of databases, which is short",
     "fleet_metrics.instances": "one worker counts them for the metrics",
     "fleet_metrics.machines": "the same",
     "fleet_metrics.open_commands": "the planner prefers that to the partial index while one in 100 commands waits",
