@@ -19,13 +19,14 @@ PACKAGE = "bettercompute"
 
 MODULES = {
     "api.enqueue": "services.commands.enqueue",
+    "api.fields": "models.fields",
     "api.invalid": "api.validation_errors",
     "api.payloads": "services.commands.payloads",
     "api.quorums": "services.approvals.quorum",
     "api.shapes": "api.schemas",
     "api.standing": "api.node_locks",
     "api.steps": "api.batch_steps",
-    "api.storable": "api.fields",
+    "api.storable": "models.fields",
     "api.targets": "services.commands.targets",
     "api.waiting": "api.pending_reasons",
     "cli.approving": "cli.approve",

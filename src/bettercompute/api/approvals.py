@@ -15,10 +15,10 @@ from pydantic import BaseModel, Field
 from bettercompute.api.approvers import Base64, read_signature
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, Text
 from bettercompute.api.id_prefixes import BatchId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import rfc3339
+from bettercompute.models.fields import Body, Text
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.services import scripts

@@ -15,8 +15,8 @@ from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, Text
 from bettercompute.api.schemas import rfc3339
+from bettercompute.models.fields import Body, Text
 from bettercompute.pki import certificates, quorum
 from bettercompute.pki.quorum import APPROVERS_MAX, UNBATCHED_PER_HOUR_MAX
 from bettercompute.protocol import messages

@@ -12,8 +12,8 @@ from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Body, Id, Text
 from bettercompute.api.id_prefixes import BatchId
+from bettercompute.models.fields import Body, Id, Text
 from bettercompute.rollouts.pace import OPEN
 from bettercompute.services import rollouts
 from bettercompute.services.commands import cancel as cancelling

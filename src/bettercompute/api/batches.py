@@ -18,12 +18,12 @@ from pydantic import BaseModel, StringConstraints
 from bettercompute.api.auth import LabelScope, Principal, Role, authenticated, require
 from bettercompute.api.commands import check_output_access
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Id
 from bettercompute.api.id_prefixes import BatchId
 from bettercompute.api.paging import AfterId, Page
 from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import OutputShape, next_offset, output_shapes, progress_json, rfc3339
 from bettercompute.delivery.commands import TERMINAL
+from bettercompute.models.fields import Id
 from bettercompute.services.commands.targets import BATCH_NODES_MAX
 from bettercompute.services.commands.unknown import no_batch
 from bettercompute.store import commands, run_groups

@@ -10,11 +10,11 @@ from pydantic import BaseModel, Field, StringConstraints
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, Id, JsonObject, LowerText, NodeId, Text
 from bettercompute.api.id_prefixes import CommandId, FilteredBatchId, FilteredNodeId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, SelectorText, command_state
 from bettercompute.api.schemas import CommandShape, OutputShape, command_shape, message_json, next_offset, output_shapes
 from bettercompute.delivery import selectors
+from bettercompute.models.fields import Body, Id, JsonObject, LowerText, NodeId, Text
 from bettercompute.protocol.kinds import BMC_CONSOLE_KIND, KINDS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_BIGINT, MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Reason, refuse

@@ -12,10 +12,10 @@ from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, Text
 from bettercompute.api.node_locks import LOCK_TTL_MAX_MS, Why
 from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery.pauses import holding
+from bettercompute.models.fields import Body, Text
 from bettercompute.services import dispatch_pauses as services
 from bettercompute.services.commands.enqueue import kind_named
 from bettercompute.store import dispatch_pauses

@@ -12,9 +12,9 @@ from pydantic import BaseModel, Field
 import bettercompute
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Text
 from bettercompute.api.schemas import rfc3339
 from bettercompute.errors import BetterComputeError
+from bettercompute.models.fields import Text
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.doctor.service import CHECK_S, CheckResult
 from bettercompute.store import doctor

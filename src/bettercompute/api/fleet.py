@@ -20,7 +20,7 @@ import bettercompute
 from bettercompute.api import hosts, label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext
-from bettercompute.api.fields import Storable
+from bettercompute.models.fields import Storable
 from bettercompute.store import booking_table, instance_views, nodes
 from bettercompute.store.nodes import FleetNode
 

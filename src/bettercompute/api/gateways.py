@@ -12,8 +12,8 @@ from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Id
 from bettercompute.api.schemas import rfc3339
+from bettercompute.models.fields import Id
 from bettercompute.services import gateways
 from bettercompute.store import leases
 from bettercompute.store.leases import GatewayLease

@@ -15,8 +15,8 @@ from starlette.requests import HTTPConnection
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import Principal, authenticated
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Id, NodeId
 from bettercompute.errors import Refused
+from bettercompute.models.fields import Id, NodeId
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import id_prefixes
 from bettercompute.store.id_prefixes import IdKind

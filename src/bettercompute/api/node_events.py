@@ -14,10 +14,10 @@ from pydantic import BaseModel, StringConstraints
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Storable
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, Limit
 from bettercompute.api.schemas import rfc3339
+from bettercompute.models.fields import Storable
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.unknown_node import no_node

@@ -11,13 +11,13 @@ from pydantic import BaseModel, Field
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Body, NodeId
 from bettercompute.api.idempotent import Once
 from bettercompute.api.node_locks import LockRequest
 from bettercompute.api.nodes import LabelsRequest
 from bettercompute.api.paging import SelectorText
 from bettercompute.api.secret_labels import check_labels
 from bettercompute.delivery import selectors
+from bettercompute.models.fields import Body, NodeId
 from bettercompute.pki.identity import ROLES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import node_groups

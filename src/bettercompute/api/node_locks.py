@@ -14,9 +14,9 @@ from pydantic import BaseModel, Field
 from bettercompute.api import hosts
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, Text
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.schemas import NodeShape, node_fields
+from bettercompute.models.fields import Body, Text
 from bettercompute.services import nodes as services
 from bettercompute.store import controller_runs
 from bettercompute.store.nodes import Node

@@ -14,13 +14,13 @@ from pydantic import BaseModel, Field
 from bettercompute.api import hosts, label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import AnyCase, Body, LowerText, Storable, Text
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page, SelectorText
 from bettercompute.api.schemas import Label, NodeDetail, NodeShape, labels_of, node_detail, node_fields
 from bettercompute.api.secret_labels import check_labels
 from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import NODE_FIELDS, Requirement
+from bettercompute.models.fields import AnyCase, Body, LowerText, Storable, Text
 from bettercompute.pki.identity import UNREADABLE, check_role
 from bettercompute.protocol.limits import MAX_LABELS
 from bettercompute.protocol.statuses import Reason, refuse

@@ -8,9 +8,9 @@ from typing import Annotated, Generic, TypeVar
 from fastapi import Query
 from pydantic import AfterValidator, BaseModel, StringConstraints
 
-from bettercompute.api.fields import Id, Storable
 from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.selectors import SELECTOR_CHARACTERS_MAX
+from bettercompute.models.fields import Id, Storable
 from bettercompute.pki.identity import is_node_id
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import shown

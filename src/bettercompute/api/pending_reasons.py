@@ -9,9 +9,9 @@ from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Body, Text
 from bettercompute.api.id_prefixes import CommandId
 from bettercompute.delivery.pending_reasons import decide
+from bettercompute.models.fields import Body, Text
 from bettercompute.services.commands import cancel
 from bettercompute.services.commands.unknown import no_command
 from bettercompute.store import pending_reasons

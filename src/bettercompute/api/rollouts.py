@@ -12,7 +12,6 @@ from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.batches import WAIT_MS_MAX
 from bettercompute.api.commands import IdempotencyKey
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, Id, JsonObject, NodeId, Text
 from bettercompute.api.id_prefixes import RolloutId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page, SelectorText
 from bettercompute.api.programs import program_of
@@ -20,6 +19,7 @@ from bettercompute.api.schemas import rfc3339
 from bettercompute.api.spec_json import read_parts
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
+from bettercompute.models.fields import Body, Id, JsonObject, NodeId, Text
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Reason, refuse

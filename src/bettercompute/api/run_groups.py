@@ -14,12 +14,12 @@ from pydantic import BaseModel
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Id, LowerText
 from bettercompute.api.id_prefixes import BatchId
 from bettercompute.api.paging import Limit
 from bettercompute.api.programs import program_of
 from bettercompute.api.rollouts import snapshot_of
 from bettercompute.delivery.commands import CommandState
+from bettercompute.models.fields import Id, LowerText
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.waiting import NodeWaitsFor, why_waits

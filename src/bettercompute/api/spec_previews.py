@@ -10,10 +10,10 @@ from pydantic import BaseModel, Field
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Body, JsonObject, NodeId
 from bettercompute.api.paging import SelectorText
 from bettercompute.api.spec_json import read_parts, spec_json
 from bettercompute.delivery import selectors
+from bettercompute.models.fields import Body, JsonObject, NodeId
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import spec_previews
 from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets

@@ -14,7 +14,6 @@ from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, JsonObject, Text
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, Limit
 from bettercompute.api.schemas import rfc3339
@@ -22,6 +21,7 @@ from bettercompute.api.spec_json import read_parts, read_spec, spec_json
 from bettercompute.delivery.desired_state import GENERATION_MAX, overtaken_by
 from bettercompute.delivery.spec_generations import SECTIONS
 from bettercompute.delivery.spec_parts import HOSTED_SECTIONS
+from bettercompute.models.fields import Body, JsonObject, Text
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.secrets.rules import check_unit_rights

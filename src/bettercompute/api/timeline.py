@@ -15,12 +15,12 @@ from bettercompute import telemetry
 from bettercompute.api.audit import details_for, sentence_for
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Storable
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import Limit, Page
 from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery.event_sentences import describe_event
+from bettercompute.models.fields import Storable
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.unknown_node import no_node

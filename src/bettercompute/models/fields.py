@@ -9,9 +9,10 @@ from __future__ import annotations
 import math
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, StringConstraints
+from pydantic import AfterValidator, BeforeValidator, ConfigDict, StringConstraints
 from pydantic_core import PydanticCustomError
 
+from bettercompute.models.model import Model
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 
 # The deepest nesting of objects and arrays. It is ample for payloads, and safe for recursive parsers.
@@ -72,7 +73,7 @@ def _check_json(value: dict[str, Any]) -> dict[str, Any]:
     return value
 
 
-class Body(BaseModel):
+class Body(Model):
     """A request body. Unknown fields are refused, so that a misspelled field is not silently ignored."""
 
     model_config = ConfigDict(extra="forbid")
