@@ -2,14 +2,34 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+import pkgutil
+from collections.abc import Iterable
+from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, WithJsonSchema
 
-__all__ = ["Model", "Time"]
+__all__ = ["Model", "OneOf", "Time"]
 
 Time = Annotated[str, WithJsonSchema({"type": "string", "format": "date-time"})]
 """A time in RFC 3339 and UTC, as `datetime.fromisoformat` reads it."""
+
+
+class OneOf:
+    """Makes a string an enum in the document: `Annotated[str, OneOf(RolloutState)]`.
+
+    Validation takes any string, so a client survives a state that a newer server has added. Values whose module is
+    slow to import are given by name, as in `OneOf("pki.attestation:Attestation")`: only the document imports them.
+    """
+
+    def __init__(self, values: Iterable[str] | str, *, also: Iterable[str] = ()) -> None:
+        self._values = values if isinstance(values, str) else tuple(values)
+        self._also = tuple(also)
+
+    def __get_pydantic_json_schema__(self, *_: object) -> dict[str, Any]:
+        values = self._values
+        if isinstance(values, str):
+            values = pkgutil.resolve_name(f"bettercompute.{values}")
+        return {"type": "string", "enum": [*map(str, values), *self._also]}
 
 
 class Model(BaseModel):
