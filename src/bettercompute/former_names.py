@@ -137,6 +137,7 @@ NAMES = {
     "api.context.Rotated": "services.rotation.RotationResult",
     "api.context.TrustKeeper": "services.rotation.RotationService",
     "api.enqueue.Wanted": "services.commands.enqueue.EnqueueRequest",
+    "api.events.EventShape": "models.events.EventShape",
     "api.events.Wanted": "api.events.EventFilter",
     "api.examining.Checked": "services.doctor.service.CheckResult",
     "api.examining.Concerned": "store.doctor.AffectedNode",

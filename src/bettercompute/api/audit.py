@@ -6,13 +6,14 @@ import shlex
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import AwareDatetime, BaseModel
+from pydantic import AwareDatetime
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Text
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
-from bettercompute.api.schemas import rfc3339
+from bettercompute.models.audit import AuditShape
+from bettercompute.models.fields import Text
+from bettercompute.models.times import rfc3339
 from bettercompute.protocol.copy_scripts import describe_copy
 from bettercompute.services import scripts
 from bettercompute.store import audit
@@ -63,22 +64,6 @@ _POWER_PHRASES = {
 }
 
 router = APIRouter(prefix="/v1/audit", tags=["audit"])
-
-
-class AuditShape(BaseModel):
-    """An audit entry. What was run in a tunnel or a script is shown only to a token that may run it."""
-
-    id: str
-    at: str | None
-    actor: str
-    action: str
-    target: str
-    why: str
-    outcome: str
-    """`done`, or the reason of the refusal."""
-    details: dict[str, Any] | None
-    text: str = ""
-    """The entry as a sentence."""
 
 
 @router.get("")

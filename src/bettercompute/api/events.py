@@ -18,7 +18,7 @@ from typing import Annotated, Any
 import structlog
 from fastapi import APIRouter, Depends, Header, Query, Response
 from fastapi.responses import StreamingResponse
-from pydantic import AwareDatetime, BaseModel
+from pydantic import AwareDatetime
 from starlette.types import Send
 
 from bettercompute.api import label_scopes
@@ -27,10 +27,10 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import FilteredNodeId
 from bettercompute.api.paging import PAGE_ROWS, Limit
 from bettercompute.api.problems import problem
-from bettercompute.api.schemas import rfc3339
-from bettercompute.delivery.event_sentences import describe_event
+from bettercompute.models.events import EventPage
 from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason
+from bettercompute.services.events import event_shape
 from bettercompute.store import api_tokens, channels, outbox
 from bettercompute.store.outbox import PublishedEvent
 
@@ -66,29 +66,6 @@ router = APIRouter(prefix="/v1", tags=["events"])
 
 Position = Annotated[int, Query(ge=0, le=MAX_BIGINT)]
 EventFilter = Callable[[Sequence[PublishedEvent]], Awaitable[list[PublishedEvent]]]
-
-
-class EventShape(BaseModel):
-    """A fleet event."""
-
-    position: int
-    id: str
-    type: str
-    node_id: str | None
-    at: str | None
-    text: str
-    """A readable description."""
-    payload: dict[str, Any]
-
-
-class EventPage(BaseModel):
-    """A page of events, ordered by position. Pass `next` as `after` for the next page; it is None on the last."""
-
-    items: list[EventShape]
-    next: int | None
-    last_position: int
-    first_position: int | None
-    """Retention has removed the events before this position."""
 
 
 @router.get("/events", response_model=EventPage, responses={200: {"content": {EVENT_STREAM: {}}}})
@@ -138,7 +115,7 @@ async def list_events(
     else:
         next_position = span[1] if span[1] < last else None
     return EventPage(
-        items=[_shape(event) for event in await event_filter(page)],
+        items=[event_shape(event) for event in await event_filter(page)],
         next=next_position,
         last_position=bounds.last_position,
         first_position=bounds.first_position,
@@ -224,7 +201,7 @@ async def follow(
             page = await outbox.read_from(context.database, after_position=after, page_size=FOLLOW_ROWS)
             if page:
                 after = page[-1].position
-            shapes = [(event, _shape(event).model_dump()) for event in await wanted(page)]
+            shapes = [(event, event_shape(event).model_dump()) for event in await wanted(page)]
             now_s = asyncio.get_running_loop().time()
             if shapes:
                 if caller is not None and not await api_tokens.still_allowed(
@@ -245,15 +222,3 @@ async def follow(
 
 def _frame(name: str, data: dict[str, Any], *, position: int) -> str:
     return f"id: {position}\nevent: {name}\ndata: {json.dumps(data, separators=(',', ':'))}\n\n"
-
-
-def _shape(event: PublishedEvent) -> EventShape:
-    return EventShape(
-        position=event.position,
-        id=event.id,
-        type=event.type,
-        node_id=event.node_id,
-        at=rfc3339(event.created_at_ms),
-        text=describe_event({"type": event.type, "node_id": event.node_id, "payload": event.payload}),
-        payload=dict(event.payload),
-    )

@@ -1,0 +1,15 @@
+"""Times as the API writes them."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+__all__ = ["rfc3339"]
+
+
+def rfc3339(moment_ms: int | None) -> str | None:
+    """Return Unix milliseconds as RFC 3339 in UTC."""
+    if moment_ms is None:
+        return None
+    moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=moment_ms)  # exact, even in the year 9999
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
