@@ -92,7 +92,7 @@ def verify_node_proof(
     try:
         claims = NodeClaims(
             node_id=_text(proof.claims, "sub"),
-            host=_text(proof.claims, "aud"),
+            host=_audience(proof.claims),
             nonce=_text(proof.claims, "nonce"),
             proof_id=_text(proof.claims, "jti"),
             first_message_sha256=base64url_decode(str(proof.claims.get("hsh", ""))),
@@ -172,8 +172,9 @@ def _parse(compact: str, kind: str) -> tuple[jws.Jws, list[bytes]]:
     try:
         proof = jws.parse(compact)
         x5c = proof.header.get("x5c")
-        if proof.header.keys() != {"alg", "typ", "x5c"} or proof.header["typ"] != kind or not isinstance(x5c, list):
-            raise ValueError(f"its header is not exactly {jws.ALGORITHM}, {kind} and a chain")
+        names = proof.header.keys() - {"kid"}  # many JWT libraries add a `kid`, but only the chain names the key
+        if names != {"alg", "typ", "x5c"} or proof.header["typ"] != kind or not isinstance(x5c, list):
+            raise ValueError(f"its header must have alg {jws.ALGORITHM}, typ {kind}, x5c, and at most a kid besides")
         chain_der = [base64.b64decode(str(item), validate=True) for item in x5c]
         if not 1 <= len(chain_der) <= certificates.CHAIN_LENGTH_MAX:
             raise ValueError(f"its chain does not have 1 to {certificates.CHAIN_LENGTH_MAX} certificates")
@@ -187,6 +188,19 @@ def _text(claims: Mapping[str, Any], name: str) -> str:
     if not isinstance(value, str) or not 0 < len(value) <= MAX_NAME_CHARS or not value.isprintable():
         raise ValueError(f"{name} is not a string of 1 to {MAX_NAME_CHARS} characters")
     return value
+
+
+def _audience(claims: Mapping[str, Any]) -> str:
+    """Return the one audience, which may be written as a list (RFC 7519, 4.1.3).
+
+    A proof for several hosts is refused, because it could be used once at each.
+    """
+    audience = claims.get("aud")
+    if not isinstance(audience, list):
+        return _text(claims, "aud")
+    if len(audience) != 1:
+        raise ValueError(f"aud names {len(audience)} hosts, but a proof is for exactly one")
+    return _text({"aud": audience[0]}, "aud")
 
 
 def _seconds(claims: Mapping[str, Any], name: str) -> int:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import base64
 import functools
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from joserfc import jws, jwt
+from joserfc.jwk import ECKey
 
 from bettercompute.errors import Refused
 from bettercompute.pki import certificates, websocket_proofs
@@ -96,6 +99,36 @@ def test_neither_is_good_elsewhere(verify):
     with pytest.raises(Refused) as refused:
         verify()
     assert refused.value.reason == Reason.BAD_PROOF
+
+
+def library_proof(*, audience="gw", **header):
+    chain = [base64.b64encode(one).decode() for one in der(NODE, NODE_CA.certificate)]
+    now_s = NOW_MS // 1000
+    claims = {"sub": "n1", "aud": audience, "nonce": NONCE, "jti": "p1", "iat": now_s, "exp": now_s + 60}
+    registry = jws.JWSRegistry()
+    registry.max_header_length = 4096
+    header = {"alg": "ES256", "typ": "bc-agent-proof+jwt", "x5c": chain, **header}
+    return jwt.encode(header, claims, ECKey.import_key(KEY), registry=registry)
+
+
+@pytest.mark.parametrize("form", [{}, {"kid": "any name"}, {"audience": ["gw"]}])
+def test_a_proof_may_be_written_as_jwt_libraries_do(form):
+    assert verify_node(library_proof(**form)).claims.host == "gw"
+
+
+@pytest.mark.parametrize(
+    ("form", "why"),
+    [
+        ({"audience": []}, "aud names 0 hosts"),
+        ({"audience": ["gw", "other"]}, "aud names 2 hosts"),
+        ({"audience": [["gw"]]}, "aud is not a string"),
+        ({"audience": ["other"]}, "for the host 'other'"),
+        ({"cty": "JWT"}, "at most a kid besides"),
+    ],
+)
+def test_other_audiences_and_headers_are_refused(form, why):
+    with pytest.raises(Refused, match=why):
+        verify_node(library_proof(**form))
 
 
 def test_a_gateway_of_another_installation_is_named_as_such():
