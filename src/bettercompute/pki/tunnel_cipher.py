@@ -110,6 +110,12 @@ def accept_key(
 
     Refuses with BAD_PROOF unless the node signed the answer for this ticket.
     """
+    if not opened.key or not opened.HasField("node_sig"):
+        raise refuse(
+            Reason.BAD_PROOF,
+            "the node opened the tunnel without a signed key, and tunnels are always encrypted: its daemon must set "
+            "`key` and `node_sig` in `opened` (docs/protocol-tunnels.md)",
+        )
     signed = tunnel_key_input(tunnel_id=tunnel_id, ticket=compact_ticket, key=opened.key)
     signatures.verify_pinned(opened.node_sig, node_keys, signed)
     claims = jwe.unseal(one_use_key, TUNNEL_KEY, opened.key, now_ms=now_ms)

@@ -151,3 +151,9 @@ def test_frames_arrive_once_whole_and_in_order():
         with pytest.raises(Refused):
             opener.open(wrong)
     assert [opener.open(message) for message in (second, third, fourth)] == sent[1:]
+
+
+def test_a_node_that_offers_no_key_is_told_what_to_send():
+    plain = messages.TunnelOpened(tunnel_id=TICKET.tunnel_id)
+    with pytest.raises(Refused, match="without a signed key, and tunnels are always encrypted"):
+        accept_key(plain, tunnel_id=plain.tunnel_id, compact_ticket="", one_use_key=ONE_USE, node_keys=[], now_ms=0)
