@@ -16,7 +16,3 @@ lint:
 breaking:
   use:
     - FILE
-  ignore:
-    # Drafts: they change freely until site agents and driver plug-ins are released.
-    - proto/bettercompute/site
-    - proto/bettercompute/driver

@@ -2,6 +2,7 @@
 
 import filecmp
 import os
+import re
 import subprocess
 import sysconfig
 from pathlib import Path
@@ -30,14 +31,12 @@ def test_buf_finds_nothing(name, tmp_path):
 
 
 def test_breaking_changes_would_be_found(tmp_path):
-    """The baseline holds the frozen packages, so that the check above has something to say."""
+    """The baseline holds all four packages, so that the check above has something to say."""
     changed = tmp_path / "proto"
     for source in (ROOT / "proto" / "bettercompute").rglob("*.proto"):
         target = changed / source.relative_to(ROOT / "proto")
         target.parent.mkdir(parents=True, exist_ok=True)
-        target.write_text(
-            source.read_text().replace("uint64 approver_set_epoch = 18;", "uint64 approver_set_epoch = 17;")
-        )
+        target.write_text(re.sub(r"(?m)^(  string \w+) = 1;", r"\1 = 999;", source.read_text(), count=1))
     (tmp_path / "buf.yaml").write_text((ROOT / "buf.yaml").read_text())
     done = subprocess.run(
         [BUF, "breaking", "--against", str(ROOT / "proto" / "baseline.binpb")],
@@ -49,7 +48,8 @@ def test_breaking_changes_would_be_found(tmp_path):
         check=False,
     )
     assert done.returncode != 0
-    assert "session.proto" in done.stdout
+    broken = set(re.findall(r"bettercompute/(\w+)/v1/\w+\.proto:.* was deleted", done.stdout))
+    assert broken == {"agent", "common", "site", "driver"}
 
 
 def test_committed_code_is_what_the_sources_generate(tmp_path):

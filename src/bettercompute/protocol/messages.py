@@ -1,6 +1,6 @@
 """All protobuf messages and enums of agent/v1 and common/v1 under their proto names.
 
-Examples are `messages.Hello`, `messages.Lane` and `messages.LANE_CONTROL`. The draft packages have namespaces,
+Examples are `messages.Hello`, `messages.Lane` and `messages.LANE_CONTROL`. The other two packages have namespaces,
 `messages.site` and `messages.driver`, so that their use is visible. Only this module imports `protocol.gen`, which an
 import contract checks.
 """

@@ -1379,7 +1379,7 @@ class NodeSpec(_message.Message):
 
     @_builtins.property
     def site(self) -> _any_pb2.Any:
-        """A site agent's work: a bettercompute.site.v1.SiteSpec, packed so that the frozen package needs no draft."""
+        """A site agent's work: a bettercompute.site.v1.SiteSpec, packed because that package imports this one."""
 
     def __init__(
         self,
@@ -2911,7 +2911,7 @@ class StatusReport(_message.Message):
 
     @_builtins.property
     def site(self) -> _any_pb2.Any:
-        """From a site agent: a bettercompute.site.v1.SiteStatus, packed so that the frozen package needs no draft."""
+        """From a site agent: a bettercompute.site.v1.SiteStatus, packed because that package imports this one."""
 
     def __init__(
         self,
@@ -3018,11 +3018,11 @@ class SecretRequest(_message.Message):
     ref: _builtins.str
     """The reference, for example `vault://kv/bmc#password`."""
     workflow_id: _builtins.str
-    """The workflow that the need comes from; `host:<unit>` for the node's own spec."""
+    """For a command, its `workflow_id`. For the section `host`, `host:k8s-join` or `host:telemetry`."""
     step_id: _builtins.str
-    """The workflow's step, or the field of the spec."""
+    """For a command, its `command_id`, not its `step_id`. For the section `host`, `tokenRef` or `headersRef`."""
     allocation_id: _builtins.str
-    """The allocation that the need comes from; empty: none."""
+    """For an entry of the section `instances`, its allocation; otherwise empty, also for a command."""
     epk: _builtins.bytes
     """A fresh P-256 public key, used once: the uncompressed point, 65 bytes."""
     request_id: _builtins.str
@@ -3062,7 +3062,7 @@ class SecretResponse(_message.Message):
     request_id: _builtins.str
     """The request's."""
     jwe: _builtins.str
-    """The secret as a compact JWE (ECDH-ES+A256KW, A256GCM) to `epk`; empty with an error."""
+    """The secret as a compact JWE (`bcsecret+jwe`) to `epk`; empty with an error."""
     error: _builtins.str
     """`not-found`, `not-bound`, `access-denied` or `unavailable`; empty: none."""
     def __init__(
@@ -3133,7 +3133,7 @@ class WorkloadTokenResponse(_message.Message):
     request_id: _builtins.str
     """The request's."""
     jwe: _builtins.str
-    """The token as a compact JWE to `epk`; empty with an error."""
+    """The token as a compact JWE (`bcworkload+jwe`) to `epk`; empty with an error."""
     expires_at_ms: _builtins.int
     """When the token expires."""
     error: _builtins.str
@@ -3195,9 +3195,7 @@ class TunnelFrame(_message.Message):
     INPUT_END_FIELD_NUMBER: _builtins.int
     SEALED_FIELD_NUMBER: _builtins.int
     sealed: _builtins.bytes
-    """An encrypted TunnelFrame. Every frame between the daemon and the API is one, but for `opened` and a `closed` that
-    comes without it.
-    """
+    """An encrypted TunnelFrame. Every frame between the daemon and the API is one, but for `opened`."""
     @_builtins.property
     def opened(self) -> Global___TunnelOpened:
         """The daemon's first frame."""
@@ -3216,7 +3214,7 @@ class TunnelFrame(_message.Message):
 
     @_builtins.property
     def input_end(self) -> Global___TunnelInputEnd:
-        """The other side will send no more input."""
+        """The sender will send no more data."""
 
     def __init__(
         self,
@@ -3250,10 +3248,10 @@ class TunnelOpened(_message.Message):
     tunnel_id: _builtins.str
     """The tunnel's."""
     key: _builtins.str
-    """The key that seals the tunnel's frames, as a compact JWE to the ticket's one-use key."""
+    """The key that seals the tunnel's frames, as a compact JWE (`bctunnel+jwe`) to the ticket's one-use key."""
     @_builtins.property
     def node_sig(self) -> _common_pb2.Signature:
-        """By the node key over tunnel id, ticket and `key`, purpose `tunnel-key`."""
+        """By the node key over tunnel id, SHA-256 of the ticket and `key`, purpose `tunnel-key`."""
 
     def __init__(
         self,
@@ -3543,7 +3541,9 @@ class JoinRequest(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     CHALLENGE_ANSWER_FIELD_NUMBER: _builtins.int
     sealed_token: _builtins.str
-    """The join token as a compact JWE to the join-encryption key; only with attestor `join-token`."""
+    """The join token's secret as a compact JWE (`bcjoin+jwe`) to the join-encryption key; with every attestor but
+    `x509pop`.
+    """
     csr: _builtins.bytes
     """The certificate request in DER, signed by the key that the identity shall have."""
     attestor: _builtins.str
@@ -3864,7 +3864,7 @@ class SealedChallengeAnswer(_message.Message):
     challenge: _builtins.bytes
     """The challenge as it came."""
     sealed_secret: _builtins.str
-    """A compact JWE to the join-encryption key."""
+    """A compact JWE (`bcjoin+jwe`) to the join-encryption key, with the claim `challenge_sha256`."""
     def __init__(
         self,
         *,

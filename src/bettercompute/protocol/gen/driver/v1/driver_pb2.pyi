@@ -3,7 +3,7 @@
 isort:skip_file
 The protocol between a daemon and the drivers beside it: gRPC on a Unix socket, without TLS, at most 1 MiB a message.
 
-A draft: may change in any way until drivers are released.
+Frozen: only additions.
 """
 
 from collections import abc as _abc

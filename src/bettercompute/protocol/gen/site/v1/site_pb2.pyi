@@ -3,7 +3,7 @@
 isort:skip_file
 What site agents need beside the session: their section of NodeSpec and the discovery assertion.
 
-A draft: may change in any way until site agents are released.
+Frozen: only additions.
 """
 
 from bettercompute.protocol.gen.agent.v1 import commands_pb2 as _commands_pb2
