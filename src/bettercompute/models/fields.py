@@ -76,7 +76,8 @@ def _check_json(value: dict[str, Any]) -> dict[str, Any]:
 class Body(Model):
     """A request body. Unknown fields are refused, so that a misspelled field is not silently ignored."""
 
-    model_config = ConfigDict(extra="forbid")
+    # FastAPI hides a needless warning of pydantic only while it builds a body, and cannot hide it for a deferred build.
+    model_config = ConfigDict(extra="forbid", defer_build=False)
 
 
 Storable = AfterValidator(_check)
