@@ -171,6 +171,7 @@ def _print_node(node: dict[str, Any]) -> None:
             certificate["serial"]: f"{certificate['state']}"
             + (f" ({certificate['reason']})" if certificate["reason"] else "")
             + f", generation {certificate['identity_generation']}, until {dated(certificate['not_after'])}"
+            + (f", only {', '.join(kinds)}" if (kinds := certificate.get("allowed_kinds")) else "")
             for certificate in node["certificates"][:CERTIFICATES_SHOWN]
         },
         title="Certificates",
@@ -372,13 +373,20 @@ def provision(
     ] = False,
     api: Api = None,
     json: Json = False,
+    kind: options.AllowedKinds = None,
 ) -> None:
     """Write a joined identity to disk, for an image or a test: `bcd node` imports the folder. The key is made here."""
     from bettercompute.cli.provisioning import write_identity
 
     written = output.run(
         lambda: write_identity(
-            ApiClient.from_environment(api), node_id=node_id, site=site, role=role, replace=replace, out=out
+            ApiClient.from_environment(api),
+            node_id=node_id,
+            site=site,
+            role=role,
+            replace=replace,
+            out=out,
+            allowed_kinds=kind or (),
         )
     )
     if json:

@@ -56,3 +56,11 @@ Unbatched = Annotated[
     bool, typer.Option("--unbatched", help="Destructive: use the hourly allowance that needs no approval.")
 ]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="List the nodes and run nothing.")]
+AllowedKinds = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--kind",
+        metavar="KIND",
+        help="Send the node only commands of this kind; may be repeated. It does not limit tunnels or specs.",
+    ),
+]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,14 @@ from bettercompute.protocol.statuses import Reason, refuse
 
 
 def write_identity(
-    client: ApiClient, *, node_id: str, site: str | None, role: str, out: Path, replace: bool = False
+    client: ApiClient,
+    *,
+    node_id: str,
+    site: str | None,
+    role: str,
+    out: Path,
+    replace: bool = False,
+    allowed_kinds: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Write `node.pem`, `node.key`, `serving-ca.pem`, `trust-bundle.bin` and `identity.json` into `out`.
 
@@ -38,7 +46,9 @@ def write_identity(
             durable_files.replace_file(disk, key_path, key_pem)
         key = keyfiles.key_from_pem(key_pem, name=str(key_path))
         csr = x509.load_der_x509_csr(certificates.make_csr(key)).public_bytes(Encoding.PEM).decode()
-        request = {"csr_pem": csr, "role": role, "replace": replace} | ({"site": site} if site else {})
+        request: dict[str, Any] = {"csr_pem": csr, "role": role, "replace": replace} | ({"site": site} if site else {})
+        if allowed_kinds:
+            request["allowed_kinds"] = list(allowed_kinds)
         answer = client.post(path_of("nodes", node_id, "provision"), request)
         files = {
             identity_file.CHAIN_FILE: answer["chain_pem"].encode(),

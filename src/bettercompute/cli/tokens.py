@@ -20,7 +20,7 @@ from bettercompute.cli.install_script import (
     explain,
     fetch_installer,
 )
-from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.cli.options import AllowedKinds, Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, relative
 from bettercompute.errors import BetterComputeError
@@ -73,6 +73,7 @@ def create(
     release_key: ReleaseKeys = None,
     websocket_url: WebSocketUrl = None,
     proxy_ca_file: ProxyCaFile = None,
+    kind: AllowedKinds = None,
 ) -> None:
     """Create a join token and print it once: the secret, the gateway's address and the keys to trust."""
     machine = {"dmi_uuid": machine_uuid, "serial": machine_serial, "mac_addresses": machine_mac}
@@ -95,6 +96,7 @@ def create(
         "account": account,
         "uses": uses if uses != 1 else None,
         "labels": dict(text.split("=", 1) for text in label or ()) or None,
+        "allowed_kinds": kind or None,
     }
     client = output.run(lambda: ApiClient.from_environment(api))
     installer = None
@@ -126,6 +128,8 @@ def _explain(response: Mapping[str, Any], *, uses: int) -> None:
     role = response["role"]
     machines = f"one {role}" if uses == 1 else f"{uses} machines of role {role}"
     output.note(f"token {response['token_id']}, for {machines}, until {dated(response['expires_at'])}")
+    if response.get("allowed_kinds"):
+        output.note(f"its nodes are sent only these commands: {', '.join(response['allowed_kinds'])}")
     token = join_token.parse_token(response["token"])
     if token.secret == join_token.NO_SECRET:
         expected = "account" if response.get("account") else "TPM"

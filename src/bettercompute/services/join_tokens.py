@@ -15,6 +15,7 @@ from bettercompute.pki.identity import check_node_id, check_role, check_site
 from bettercompute.pki.rotation import KeyStage, Purpose, TrustedKey
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import gateways
+from bettercompute.services.allowed_kinds import parse_allowed_kinds
 from bettercompute.services.attestors import discovery
 from bettercompute.services.context import JoinEndpoint, ServiceContext
 from bettercompute.store import tokens, trust
@@ -38,12 +39,14 @@ async def create(
     uses: int,
     labels: Mapping[str, str],
     created_by: str,
+    allowed_kinds: Sequence[str] | None = None,
 ) -> tuple[Token, str]:
     """Create a token for `uses` machines. Return it with its text, which is not stored.
 
     Attestor `provisioned` takes the expected hardware identifiers in `machine`. Attestor `tpm` takes the digest of the
     TPM's endorsement key in `ek_sha256`, and `cloud-iid` takes the cloud account in `account`. The text of a `tpm` or
-    `cloud-iid` token has no secret and is the same for all machines.
+    `cloud-iid` token has no secret and is the same for all machines. The nodes that join are sent only commands of
+    `allowed_kinds`; None allows all.
     """
     if node_id is not None:
         check_node_id(node_id)
@@ -55,6 +58,7 @@ async def create(
         check_label(key, value)
     check_site(site)
     check_role(role)
+    kinds = parse_allowed_kinds(allowed_kinds)
     if attestor == "join-token" and machine:
         raise refuse(Reason.BAD_REQUEST, "a join token is valid for any machine: use attestor provisioned to name one")
     if attestor != "provisioned" and machine:
@@ -87,6 +91,7 @@ async def create(
                 created_by=created_by,
                 lifetime_ms=lifetime_ms,
                 node_id=node_id,
+                allowed_kinds=kinds,
                 attestor=attestor,
                 machine=machine,
                 account=account or None,

@@ -51,12 +51,21 @@ class ProvisionService:
         self._issuer = Issuer(keys, installation, world)
 
     async def provision(
-        self, *, node_id: str, site: str, role: str, csr_der: bytes, asked_by: str, replace: bool = False
+        self,
+        *,
+        node_id: str,
+        site: str,
+        role: str,
+        csr_der: bytes,
+        asked_by: str,
+        replace: bool = False,
+        allowed_kinds: tuple[str, ...] | None = None,
     ) -> ProvisionedNode:
         """Return the identity for a certificate request. A repeated request gets the same one.
 
         An id that is in use is refused with CONFLICT. With `replace` the new machine takes it over: the certificates
-        of the old one are revoked, which ends its session.
+        of the old one are revoked, which ends its session. The node is sent only commands of `allowed_kinds`; None
+        allows all.
         """
         node = JoinedNode(
             node_id=check_node_id(node_id),
@@ -75,7 +84,9 @@ class ProvisionService:
             if issued is None:
                 if replace:
                     await identities.count_ending(transaction, node_id=node_id)
-                issued = await self._issuer.admit(transaction, node, csr, now_ms=now_ms, source=asked_by)
+                issued = await self._issuer.admit(
+                    transaction, node, csr, now_ms=now_ms, source=asked_by, allowed_kinds=allowed_kinds
+                )
                 if issued.identity_generation > 1 and not replace:
                     # Checked after `admit` has locked the node's row, so that two concurrent requests cannot both pass.
                     # Raising rolls everything back.
