@@ -31,6 +31,7 @@ from bettercompute.gateway.services import GatewayServices
 from bettercompute.pki import keyfiles
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol.statuses import Reason
+from bettercompute.protocol.versions import ProtocolRange
 from bettercompute.server.cloud_signers import CloudSignerFiles
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.gateway_renewal import GatewayRenewalController
@@ -415,6 +416,10 @@ async def _start_gateway(
             trust_domain=config.pki.trust_domain,
             streams_max=config.gateway.max_streams,
             handshakes_per_s=config.gateway.handshakes_per_s,
+            pending_hellos_max=config.gateway.max_pending_hellos,
+            duplicate_hellos_max=config.gateway.max_duplicate_hellos,
+            duplicate_window_ms=config.gateway.duplicate_window_s * 1000,
+            protocol=ProtocolRange(min=config.gateway.protocol_min, max=config.gateway.protocol_max),
         ),
         database=database,
         services=services,

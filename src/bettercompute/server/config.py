@@ -27,6 +27,7 @@ from bettercompute.delivery.selectors import OWNER_LABEL, SYSTEM_PREFIX, check_l
 from bettercompute.errors import Refused
 from bettercompute.protocol.limits import MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, Status
+from bettercompute.protocol.versions import PROTOCOL_VERSION
 from bettercompute.services.oidc.urls import is_safe_url
 from bettercompute.services.secrets.references import parse_reference
 from bettercompute.store import dsn as address
@@ -218,6 +219,19 @@ class GatewaySection(_Section):
     max_streams: Annotated[int, Field(ge=1, le=100_000)] = 5_000
     handshakes_per_s: Annotated[int, Field(ge=1, le=10_000)] = 200
     services_url: Annotated[str, AfterValidator(_services_url)] = ""
+    max_pending_hellos: Annotated[int, Field(ge=1, le=10_000)] = 64
+    max_duplicate_hellos: Annotated[int, Field(ge=1, le=1_000)] = 3
+    duplicate_window_s: Annotated[int, Field(ge=1, le=86_400)] = 600
+    protocol_min: Annotated[int, Field(ge=1, le=1_000)] = PROTOCOL_VERSION.min
+    protocol_max: Annotated[int, Field(ge=1, le=1_000)] = PROTOCOL_VERSION.max
+
+    @model_validator(mode="after")
+    def _has_a_protocol(self) -> GatewaySection:
+        if self.protocol_max < self.protocol_min:
+            raise ValueError(
+                f"protocol_min is {self.protocol_min}, above protocol_max {self.protocol_max}: lower it, or raise that"
+            )
+        return self
 
 
 class WebSocketSection(_TlsSection):
