@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, FastAPI, Request, Response
@@ -41,6 +42,7 @@ from bettercompute.api import (
     nodes,
     pending_reasons,
     problems,
+    reference,
     releases,
     rollouts,
     run_groups,
@@ -63,6 +65,7 @@ from bettercompute.api.bounds import RequestLimitsMiddleware
 from bettercompute.api.certificates import router as certificates_router
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.doctor import router as doctor_router
+from bettercompute.api.document import build_document
 from bettercompute.api.finished import POLL_S
 from bettercompute.api.node_events import router as node_events_router
 from bettercompute.api.refused_attempts import RefusedAttempts
@@ -103,7 +106,7 @@ def create_app(context: ApiContext) -> FastAPI:
     app = FastAPI(
         title="better-compute",
         version=bettercompute.__version__,
-        summary="The operators' API: nodes, commands, join tokens.",
+        summary="Nodes, commands, rollouts, instances, bookings and machines.",
         docs_url=None,
         redoc_url=None,
         dependencies=[Depends(gate.check_request)],
@@ -126,6 +129,7 @@ def create_app(context: ApiContext) -> FastAPI:
     routes: list[BaseRoute] = []
     for part in (
         router,
+        reference.router,
         doctor_router,
         certificates_router,
         node_events_router,
@@ -177,6 +181,7 @@ def create_app(context: ApiContext) -> FastAPI:
     ):
         app.include_router(part)
         routes += part.routes
+    app.openapi = functools.cache(lambda: build_document(app, routes))  # type: ignore[method-assign]
     # Added last, so that it is outermost and also sees what the limits refuse.
     app.add_middleware(RequestMetricsMiddleware, metrics=app.state.request_metrics, routes=routes)
     return app

@@ -1,0 +1,83 @@
+"""The OpenAPI document: what the framework reads from the routes, and what it cannot see there.
+
+Middleware checks the token, and exception handlers write the errors, so neither shows in a route's signature.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from fastapi import FastAPI
+from fastapi.openapi.utils import get_openapi
+from fastapi.routing import APIRoute
+from starlette.routing import BaseRoute
+
+from bettercompute.api import problems
+from bettercompute.api.bounds import needs_principal
+from bettercompute.api.gate import declared_access
+from bettercompute.api.operation_ids import operation_id
+from bettercompute.models.problems import Problem
+
+__all__ = ["build_document"]
+
+_DESCRIPTION = """\
+Send an API token as `Authorization: Bearer TOKEN`. Every error is a `Problem`: programs act on its `reason`, and show \
+its `detail`. An unknown query parameter or field of a request is refused.
+
+A list answers `items` and `next`. Pass `next` as `after` until it is null.
+
+A later release may add operations, fields and values of enums. Ignore those that you do not know."""
+_BEARER = {
+    "type": "http",
+    "scheme": "bearer",
+    "description": "An API token, as `better-compute api-token create` prints it, or the token of a session.",
+}
+_IDEMPOTENCY_KEY = (
+    "A text of your choice, new for each request. If the answer is lost, send the same request with the same key "
+    "within a day: the work is done once."
+)
+_PROBLEM = {problems.MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}
+# Programs import these names from their generated clients.
+_UNUSED = "No answer has this form: errors are a `Problem`."
+_DEPRECATED = {"HTTPValidationError": ("detail",), "ValidationError": ("loc", "msg", "type", "input", "ctx")}
+
+
+def build_document(app: FastAPI, routes: Iterable[BaseRoute]) -> dict[str, Any]:
+    """Return the document of `app`. `routes` are those of the routers that it includes."""
+    document = get_openapi(
+        title=app.title, version=app.version, summary=app.summary, description=_DESCRIPTION, routes=app.routes
+    )
+    roles = {
+        (method.lower(), route.path_format): access.role.name.lower()
+        for route in routes
+        if isinstance(route, APIRoute)
+        for method in route.methods or ()
+        for access in declared_access(route.dependant)
+    }
+    for path, operations in document["paths"].items():
+        for method, operation in operations.items():
+            operation["operationId"] = operation_id(operation["operationId"], method=method, path=path)
+            operation["security"] = [{"bearer": []}] if needs_principal(path, method.upper()) else []
+            if (method, path) in roles:
+                operation["x-role"] = roles[method, path]
+            for parameter in operation.get("parameters", ()):
+                if parameter["name"].lower() == "idempotency-key":
+                    parameter.setdefault("description", _IDEMPOTENCY_KEY)
+            _declare_errors(operation["responses"])
+    components = document["components"]
+    schemas = components["schemas"] | {"Problem": Problem.model_json_schema()}
+    for name, fields in _DEPRECATED.items():
+        properties = {field: {} for field in fields}
+        schemas[name] = {"type": "object", "deprecated": True, "description": _UNUSED, "properties": properties}
+    components["schemas"] = dict(sorted(schemas.items()))
+    components["securitySchemes"] = {"bearer": _BEARER}
+    return document
+
+
+def _declare_errors(responses: dict[str, Any]) -> None:
+    responses.pop("422", None)  # the framework's own form, which `problems` replaces
+    responses["default"] = {"description": "The request failed."}
+    for status, response in responses.items():
+        if not status.startswith(("1", "2", "3")):
+            response["content"] = _PROBLEM

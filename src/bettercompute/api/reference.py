@@ -1,0 +1,168 @@
+"""`/docs`: the OpenAPI document as a page to read. It has no script and loads nothing, so it needs no internet."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import html
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from fastapi import APIRouter, Request
+from fastapi.responses import HTMLResponse
+
+__all__ = ["render", "router"]
+
+_Json = Mapping[str, Any]
+
+_STYLE = """
+:root { color-scheme: light dark; font: 14px/21px Inter, system-ui, sans-serif;
+  --quiet: light-dark(#646a70, #989fa6); --line: light-dark(#e3e5e8, #2b3035); --act: light-dark(#2563c9, #7fb0ff); }
+body { margin: 0; color: light-dark(#1d2023, #e4e6e8); background: light-dark(#fff, #121416); }
+nav { display: flex; flex-wrap: wrap; gap: 4px 16px; padding: 24px; box-sizing: border-box; }
+main { max-width: 920px; padding: 8px 24px 50vh; }
+@media (min-width: 900px) {
+  nav { position: fixed; flex-flow: column; width: 200px; height: 100vh; overflow: auto; }
+  main { margin-left: 200px; }
+}
+h1, h2 { font-weight: 400; line-height: 32px; }
+h2 { margin-top: 56px; font-size: 22px; }
+h3 { margin: 0; font: 600 15px/24px ui-monospace, monospace; overflow-wrap: anywhere; }
+section { margin-top: 24px; padding-top: 20px; border-top: 1px solid var(--line); }
+p { margin: 6px 0; }
+a { color: var(--act); text-decoration: none; }
+a:hover { text-decoration: underline; }
+h3 a, nav a { color: inherit; }
+code { font: 13px ui-monospace, monospace; }
+small, caption { color: var(--quiet); font-size: 13px; }
+table { width: 100%; margin-top: 12px; border-collapse: collapse; table-layout: fixed; }
+caption { text-align: left; }
+td { padding: 3px 16px 3px 0; vertical-align: baseline; overflow-wrap: anywhere; }
+td:not(:last-child) { width: 24%; }
+td p { margin: 0; }
+"""
+_STYLE_HASH = base64.b64encode(hashlib.sha256(_STYLE.encode()).digest()).decode()
+_HEADERS = {"content-security-policy": f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; frame-ancestors 'none'"}
+_LIMITS = {
+    "minimum": "at least {}",
+    "maximum": "at most {}",
+    "maxLength": "up to {} characters",
+    "maxItems": "up to {} entries",
+    "default": "default {}",
+}
+
+router = APIRouter()
+
+
+@router.get("/docs", include_in_schema=False)
+async def reference(request: Request) -> HTMLResponse:
+    """Return the page. Anybody may ask for it, so it is rendered once."""
+    state = request.app.state
+    if not hasattr(state, "reference"):
+        state.reference = render(request.app.openapi()).encode()
+    return HTMLResponse(state.reference, headers=_HEADERS)
+
+
+def render(document: _Json) -> str:
+    """Return the page of an OpenAPI document: the operations by their tags, then the schemas."""
+    by_tag: dict[str, list[str]] = {}
+    for path, operations in document["paths"].items():
+        for method, operation in operations.items():
+            by_tag.setdefault(operation["tags"][0], []).extend(_operation(f"{method.upper()} {path}", operation))
+    schemas = document["components"]["schemas"].items()
+    chapters = dict(sorted(by_tag.items()))
+    chapters["schemas"] = [part for name, one in schemas if not one.get("deprecated") for part in _schema(name, one)]
+    info = document["info"]
+    title = html.escape(f"{info['title']} {info['version']}: HTTP API")
+    links = "".join(_link(f"tag-{name}", name) for name in chapters)
+    body = "\n".join(
+        f'<h2 id="tag-{html.escape(name)}">{html.escape(name)}</h2>{"".join(parts)}' for name, parts in chapters.items()
+    )
+    return (
+        '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
+        f"<title>{title}</title><style>{_STYLE}</style><nav>{links}</nav><main><h1>{title}</h1>"
+        f'{_prose(info)}<p>Generate a client from <a href="openapi.json">openapi.json</a>.</p>{body}</main></html>'
+    )
+
+
+def _operation(route: str, operation: _Json) -> Iterator[str]:
+    name = operation["operationId"]
+    needs = f"needs the role {operation['x-role']}" if operation["security"] else "needs no token"
+    yield f'<section id="{html.escape(name)}"><h3>{_link(name, route)}</h3>'
+    yield f"<small>{html.escape(name)} · {needs}</small>{_prose(operation)}"
+    for place, caption in (("path", "Path"), ("query", "Query"), ("header", "Headers")):
+        parameters = [one for one in operation.get("parameters", ()) if one["in"] == place]
+        yield _table(
+            caption, (_field(one["name"], one["schema"] | one, required=one["required"]) for one in parameters)
+        )
+    if body := operation.get("requestBody"):
+        yield _table("Body", [_row("required" if body.get("required") else "optional", _content(body), _prose(body))])
+    answers = operation["responses"].items()
+    yield _table(
+        "Answers", (_row(status.replace("default", "error"), _content(one), _prose(one)) for status, one in answers)
+    )
+    yield "</section>"
+
+
+def _schema(name: str, schema: _Json) -> Iterator[str]:
+    yield f'<section id="{html.escape(name)}"><h3>{_link(name, name)}</h3>{_prose(schema)}'
+    if "properties" in schema:
+        required = schema.get("required", ())
+        yield _table("", (_field(key, one, required=key in required) for key, one in schema["properties"].items()))
+    else:
+        yield f"<p>{_type(schema)}</p>"
+    yield "</section>"
+
+
+def _field(name: str, schema: _Json, *, required: bool) -> str:
+    facts = {key: value for part in (*schema.get("anyOf", ()), schema) for key, value in part.items()}
+    notes = [
+        form.format(json.dumps(int(value) if isinstance(value, float) and value.is_integer() else value))
+        for key, form in _LIMITS.items()
+        if (value := facts.get(key)) is not None
+    ]
+    label = f"<code>{html.escape(name)}</code>" + ("" if required else " <small>optional</small>")
+    return _row(label, _type(schema), f"{_prose(schema)}<small>{html.escape(', '.join(notes))}</small>")
+
+
+def _content(message: _Json) -> str:
+    return "<br>".join(
+        _type(content.get("schema", {})) if media_type.endswith("json") else html.escape(media_type)
+        for media_type, content in message.get("content", {}).items()
+    )
+
+
+def _type(schema: _Json) -> str:
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        return _link(name, name)
+    if alternatives := schema.get("anyOf") or schema.get("oneOf"):
+        return " or ".join(map(_type, alternatives))
+    if values := [schema["const"]] if "const" in schema else schema.get("enum"):
+        return ", ".join(f"<code>{html.escape(json.dumps(value))}</code>" for value in values)
+    if "items" in schema:
+        return f"list of {_type(schema['items'])}"
+    if isinstance(schema.get("additionalProperties"), dict):
+        return f"map of {_type(schema['additionalProperties'])}"
+    return html.escape(schema.get("format") or schema.get("type") or "any")
+
+
+def _prose(described: _Json) -> str:
+    """Return the description. Of Markdown, docstrings use paragraphs and code."""
+    text = re.sub(r"`([^`]+)`", r"<code>\1</code>", html.escape(described.get("description", "")))
+    return "".join(f"<p>{paragraph}</p>" for paragraph in text.split("\n\n") if paragraph)
+
+
+def _link(anchor: str, text: str) -> str:
+    return f'<a href="#{html.escape(anchor)}">{html.escape(text)}</a>'
+
+
+def _table(caption: str, rows: Iterable[str]) -> str:
+    body = "".join(rows)
+    return body and f"<table><caption>{caption}</caption>{body}</table>"
+
+
+def _row(*cells: str) -> str:
+    return "<tr>" + "".join(f"<td>{cell}</td>" for cell in cells) + "</tr>"
