@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, Final
@@ -27,6 +27,7 @@ from bettercompute.protocol import messages, service, websocket
 from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.limits import MAX_JOIN_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.store import certificates as stored_certificates
 from bettercompute.store import replay
 from bettercompute.store.database import Database
 from bettercompute.transport.calls import ServerCall
@@ -153,6 +154,10 @@ class HttpEndpoint:
             )
             node_id = identity_of(leaf).node_id
             self._renewals.check(node_id)
+            issued = await stored_certificates.renewal_ages_ms(
+                self._database, node_id=node_id, within_ms=HOUR_MS, page_size=RENEWALS_PER_HOUR_MAX
+            )
+            _check_renewals(node_id, ages_ms=issued)
             call.peer = replace(call.peer, certificate_chain=(request.certificate_chain[0],), behind_tls_proxy=True)
 
         await call.serve(functools.partial(self._router.handle, admit=admit))
@@ -161,7 +166,10 @@ class HttpEndpoint:
 
 
 class RenewalLimit:
-    """Counts the certificates that each node got here within an hour. Refusals do not count."""
+    """Counts the certificates that each node got here within an hour. Refusals do not count.
+
+    The database counts for all gateways, but a repeated request gets its certificate again and leaves no row there.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -172,19 +180,21 @@ class RenewalLimit:
         now_ms = self._clock.monotonic_ms()
         while self._renewed and self._renewed[0][0] <= now_ms - HOUR_MS:
             self._renewed.popleft()
-        times = [at_ms for at_ms, node in self._renewed if node == node_id]
-        if len(times) >= RENEWALS_PER_HOUR_MAX:
-            wait_ms = times[0] + HOUR_MS - now_ms
-            raise refuse(
-                Reason.RATE_LIMITED,
-                f"node {node_id} got {len(times)} certificates within an hour, which is the limit; retry in "
-                f"{wait_ms} ms",
-                pushback_ms=wait_ms,
-            )
+        _check_renewals(node_id, ages_ms=[now_ms - at_ms for at_ms, node in self._renewed if node == node_id])
 
     def count(self, node_id: str) -> None:
         """Count a certificate issued to the node."""
         self._renewed.append((self._clock.monotonic_ms(), node_id))
+
+
+def _check_renewals(node_id: str, *, ages_ms: Sequence[int]) -> None:
+    if len(ages_ms) >= RENEWALS_PER_HOUR_MAX:
+        wait_ms = HOUR_MS - max(ages_ms)
+        raise refuse(
+            Reason.RATE_LIMITED,
+            f"node {node_id} got {len(ages_ms)} certificates within an hour, which is the limit; retry in {wait_ms} ms",
+            pushback_ms=wait_ms,
+        )
 
 
 @functools.lru_cache(maxsize=2)

@@ -122,6 +122,12 @@ async def find(queries: Queries, *, serial: str) -> StoredCertificate | None:
     return None if row is None else _certificate(row)
 
 
+async def renewal_ages_ms(queries: Queries, *, node_id: str, within_ms: int, page_size: int) -> list[int]:
+    """Return the ages of the certificates that the node got by renewal in this time, the newest first."""
+    rows = await queries.fetch("certificates.renewal_ages", node_id=node_id, within_ms=within_ms, page_size=page_size)
+    return [row["age_ms"] for row in rows]
+
+
 async def find_by_request(queries: Queries, *, node_id: str, csr_sha256: bytes) -> StoredCertificate | None:
     """Return the certificate that answered this request of the node, or None."""
     row = await queries.fetch_one("certificates.find_by_request", node_id=node_id, csr_sha256=csr_sha256)

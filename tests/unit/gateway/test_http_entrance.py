@@ -50,6 +50,10 @@ class Queries:
         self.used: set[str] = set()
         self.gone = False
 
+    async def fetch(self, name: str, **_: object) -> list[object]:
+        assert name == "certificates.renewal_ages"
+        return []
+
     async def fetch_one(self, _: str, *, purpose: str, jti: str, expires_at_ms: int) -> object | None:
         if self.gone:
             raise Unavailable("the database does not answer", reason=Reason.DATABASE)

@@ -66,3 +66,14 @@ UPDATE node_certs c SET superseded_at = compute_now() FROM locked WHERE c.serial
 -- name: certificates.withdraw
 -- other: deletes an unused certificate, so that its request gets a new one; under the session row's lock
 DELETE FROM node_certs WHERE serial = :serial AND first_used_at IS NULL;
+
+-- name: certificates.renewal_ages
+-- other: read by a gateway; the first certificate of an identity comes from a join
+SELECT to_ms(compute_now()) - to_ms(c.issued_at) AS age_ms
+  FROM node_certs c
+ WHERE c.node_id = :node_id AND c.issued_at > compute_now() - ms(:within_ms)
+   AND EXISTS (SELECT FROM node_certs e
+                WHERE e.node_id = :node_id AND e.identity_generation = c.identity_generation
+                  AND e.issued_at < c.issued_at)
+ ORDER BY c.issued_at DESC
+ LIMIT :page_size;
