@@ -25,7 +25,7 @@ from websockets.uri import WebSocketURI
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.protocol import service, websocket
 from bettercompute.protocol.addresses import authority_of, plain_host
-from bettercompute.protocol.statuses import REASON_TRAILER, Status
+from bettercompute.protocol.statuses import PUSHBACK_TRAILER, REASON_TRAILER, Status, format_pushback
 from bettercompute.transport import https, tls
 from bettercompute.transport.calls import (
     FROM_PROXY,
@@ -40,12 +40,14 @@ from bettercompute.transport.grpc_call import GRPC_STATUS, MessageReader, prefix
 from bettercompute.transport.h2_connection import check_outbound
 from bettercompute.transport.inbox import Inbox
 from bettercompute.transport.limits import DEFAULT_LIMITS, STREAM_WINDOW_BYTES, TransportLimits
+from bettercompute.transport.retry_after import parse_retry_after_s
 from bettercompute.transport.tls_dial import TlsDial, dialing
 from bettercompute.transport.tls_errors import explain_tls_error
 from bettercompute.transport.websocket_bounds import FrameBudget, slices
 from bettercompute.world import World
 
 ALPN = "http/1.1"
+_RETRY_AFTER_STRETCH_MAX = 1.25
 _POST_PATHS = {call: path for path, call in websocket.POST_PATHS.items()}
 _STREAM_PATHS = {call: path for path, call in websocket.STREAM_PATHS.items()}
 
@@ -154,7 +156,7 @@ class WebSocketConnection:
         if answer.status_code == 200 and headers.get("content-type") == websocket.MESSAGE_TYPE:
             return bytes(answer.body)
         status, message = _refusal(answer)
-        raise CallRefused(status=status, message=message, trailers=headers)
+        raise CallRefused(status=status, message=message, trailers=_trailers(answer, self._world))
 
     def close(self) -> None:
         """Close the connection."""
@@ -199,6 +201,17 @@ def _explain(error: BaseException) -> tuple[DialKind, str]:
 
 def _fields(answer: Response) -> dict[str, str]:
     return {name.lower(): value for name, value in answer.headers.raw_items()}
+
+
+def _trailers(answer: Response, world: World) -> dict[str, str]:
+    """Return the headers of a refusal. `Retry-After` becomes the pushback if there is none, as in a proxy's answer."""
+    headers = _fields(answer)
+    pause_s = parse_retry_after_s(headers.get("retry-after", ""), now_ms=world.clock.now_ms())
+    if pause_s and PUSHBACK_TRAILER not in headers:
+        # A proxy names the same pause to every node, so they would all return at once.
+        stretch = world.dice.uniform(1, _RETRY_AFTER_STRETCH_MAX)
+        headers[PUSHBACK_TRAILER] = format_pushback(int(max(pause_s, 1) * stretch * 1000))
+    return headers
 
 
 def _refusal(answer: Response) -> tuple[int, str]:
@@ -359,7 +372,7 @@ class WebSocketClientCall(asyncio.Protocol):
         headers, failure = _fields(answer), self._protocol.handshake_exc
         if answer.status_code != 101:
             status, message = _refusal(answer)
-            self._end(status, message, headers)
+            self._end(status, message, _trailers(answer, self._world))
         elif failure is not None:
             self._lose(EndKind.PROTOCOL, f"the server did not open a WebSocket: {failure}")
         else:

@@ -2,7 +2,9 @@
 
 import asyncio
 import socket
+import time
 from dataclasses import replace
+from email.utils import formatdate
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +12,7 @@ from websockets.server import ServerProtocol
 from websockets.uri import parse_uri
 
 from bettercompute.protocol import websocket
-from bettercompute.protocol.statuses import REASON_TRAILER, Status
+from bettercompute.protocol.statuses import PUSHBACK_TRAILER, REASON_TRAILER, Status, parse_pushback
 from bettercompute.system import system_world
 from bettercompute.transport.calls import CallEnded, ServerCertificate
 from bettercompute.transport.grpc_call import prefix
@@ -96,3 +98,39 @@ async def test_a_flood_of_pings_ends_the_call():
         with pytest.raises(CallEnded, match="too many pings"):
             await call.receive()
     writer.close()
+
+
+@pytest.mark.parametrize(
+    ("headers", "bounds_ms"),
+    [
+        ("Retry-After: 120", (120_000, 150_000)),
+        ("Retry-After: {in_ten_minutes}", (500_000, 750_000)),
+        ("Retry-After: 999999999999", (900_000, 900_000)),
+        (f"Retry-After: 120\r\n{PUSHBACK_TRAILER}: 1500", (1_500, 1_500)),
+        ("Retry-After: 0", None),
+        ("Retry-After: -5", None),
+        ("Retry-After: soon", None),
+        ("Retry-After: Thu, 01 Jan 2015 00:00:00 GMT", None),
+        ("Server: proxy", None),
+    ],
+)
+async def test_retry_after_steers_the_redial_where_the_pushback_is_missing(headers, bounds_ms):
+    call = WebSocketClientCall(
+        parse_uri("ws://localhost/"),
+        {},
+        handshake=SimpleNamespace(request_headers=lambda _: {}),
+        closed=asyncio.Event(),
+        world=system_world(),
+        limits=DEFAULT_LIMITS,
+    )
+    client_sock, proxy_sock = socket.socketpair()
+    reader, writer = await asyncio.open_connection(sock=proxy_sock)
+    await asyncio.get_running_loop().create_connection(lambda: call, sock=client_sock)
+    call.send(b"hello")
+    await reader.readuntil(b"\r\n\r\n")
+    headers = headers.format(in_ten_minutes=formatdate(time.time() + 600, usegmt=True))
+    writer.write(f"HTTP/1.1 503 Service Unavailable\r\n{headers}\r\nContent-Length: 0\r\n\r\n".encode())
+    assert await call.receive() is None
+    writer.close()
+    pushback_ms = parse_pushback(call.trailers.get(PUSHBACK_TRAILER))
+    assert pushback_ms is None if bounds_ms is None else bounds_ms[0] <= pushback_ms <= bounds_ms[1]

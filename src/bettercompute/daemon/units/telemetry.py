@@ -10,7 +10,6 @@ import re
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from datetime import UTC
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote, urlsplit
 
@@ -22,6 +21,7 @@ from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.units.otlp import Gauge, Point, encode, rejection, status_message
 from bettercompute.daemon.units.unit import UnitParts
 from bettercompute.protocol import messages
+from bettercompute.transport.retry_after import parse_retry_after_s
 
 if TYPE_CHECKING:
     import httpx
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 INTERVAL_S: Final = 60.0
 TIMEOUT_S: Final = 10.0
 METRICS_PATH: Final = "/v1/metrics"
-RETRY_AFTER_S_MAX: Final = 86_400.0
 
 # The destinations allowed for log uploads, plus loopback and plain HTTP: a collector often runs on the host itself.
 _ALLOWED: Final = LogsSettings(allow_http=True, allow_networks=("127.0.0.0/8", "::1/128"))
@@ -78,7 +77,7 @@ class Telemetry:
         if answer.status in _UNAUTHORISED:
             self._headers_for = None  # the secret may have been replaced
         if answer.status in _OVERLOADED:
-            self._asked_pause_s = _retry_after_s(answer.retry_after, now_ms=self._parts.world.clock.now_ms())
+            self._asked_pause_s = parse_retry_after_s(answer.retry_after, now_ms=self._parts.world.clock.now_ms())
         why = self._quote(status_message(answer.body))
         raise SectionFailed("receiver-refused", f"{url} answered with status {answer.status}{why}")
 
@@ -153,20 +152,6 @@ async def _read_answer(response: httpx.Response) -> _Answer:
             if len(body) > _ANSWER_BYTES_MAX:
                 break
     return _Answer(status=response.status_code, retry_after=response.headers.get("retry-after", ""), body=body)
-
-
-def _retry_after_s(value: str, *, now_ms: int) -> float:
-    """Return the pause that a Retry-After header asks for, in seconds or as a date. 0: it asks for none."""
-    # Imported late to keep an idle daemon small.
-    from email.utils import parsedate_to_datetime
-
-    try:
-        if value.isdecimal():
-            return min(float(value), RETRY_AFTER_S_MAX)
-        date = parsedate_to_datetime(value)
-        return min(date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now_ms / 1000, RETRY_AFTER_S_MAX)
-    except (ValueError, OverflowError):
-        return 0
 
 
 def metrics_url(endpoint: str) -> str:
