@@ -141,7 +141,7 @@ class Site:
         assert process.returncode is not None
         return process.returncode, printed.decode(), told.decode()
 
-    async def join(self, node_id: str) -> Node:
+    async def join(self, node_id: str, *, start: bool = True) -> Node:
         token = (await self.ask("post", "/v1/tokens", {"node_id": node_id, "ttl_ms": 600_000}))["token"]
         home = self.folder / node_id
         root = home / "root"
@@ -154,7 +154,8 @@ class Site:
         node = Node(node_id, DaemonConfig(state_dir=home / "state", host_root=root, reboot=reboot), root)
         settings = JoinSettings(token=token, daemon_version="0.1.0")
         await join(IdentityStore(node.config.state_dir), settings, world=WORLD)
-        node.start()
+        if start:
+            node.start()
         self.nodes[node_id] = node
         return node
 

@@ -74,7 +74,8 @@ async def test_it_hands_gpus_over_and_backs_up_and_an_old_one_takes_only_plain_h
     await site.restart()
     host, gpus, old_gpus = MemoryHost(WORLD.clock), MemoryGpus(3, seed="new"), MemoryGpus(2, seed="old")
     daemon = await fake_host(site, "new", host, gpus=gpus)
-    old = await fake_host(site, "old", None, gpus=old_gpus, profile=N_MINUS_1)
+    old_profile = replace(N_MINUS_1, lacks_sections=frozenset({"devices"}))
+    old = await fake_host(site, "old", None, gpus=old_gpus, profile=old_profile)
     asked = {"gpus": 2, "ends_at": (datetime.now(UTC) + timedelta(days=1)).isoformat()}
 
     async def becomes(path, state):

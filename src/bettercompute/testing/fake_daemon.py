@@ -3,8 +3,8 @@
 It speaks the protocol as bcd does, follows its `FakeBehaviour`, and is small enough to run thousands in one process.
 
 Its session follows the production rules (`session.node.state_machine`): Hello and its nonces, waiting for Welcome,
-server time, heartbeats, events and their acks, timeouts, drain, back-off and pushback. `dial` chooses between sockets
-and memory. This table lists all differences from bcd.
+server time, heartbeats, events and their acks, timeouts, drain, back-off and pushback. `dial` chooses between gRPC,
+WebSocket and memory. This table lists all differences from bcd.
 
 | matter | bcd | FakeDaemon |
 | --- | --- | --- |
@@ -14,15 +14,18 @@ and memory. This table lists all differences from bcd.
 | RUNNING and final update | two frames | one frame, if there is no `delay_ms` and the gateway takes batches |
 | ids of finished commands | kept until acked, for 24 h, and until `not_after` + 5 min | the last 10,000 are kept |
 | desired state | verified, converged, kept | read; sections that the profile knows count as converged |
-| trust bundle | verified under the pinned key | its version is accepted unverified |
+| trust bundle | verified under the pinned key | its version and approver set are accepted unverified |
+| trust version and approver set | in the first report after a change | in every report |
+| Join | joins, and rejoins when its certificate has expired | never calls it: the test gives `dial` an identity |
 | certificate | renewed | used as given |
-| inventory | collected | `sections` as given |
+| WebSocket | needs command roots; uses proxies; proofs in server time | dials directly; proofs in the host's time |
+| inventory | collected | `sections` as given, without those that the profile lacks |
 | tunnels | programs and sockets | `levers.tunnel`, if `node_key` is given: see `fake_tunnels` |
 | instances | a runtime, disks and taps | the same worker and `instance.snapshot` on `host`, if given |
 | GPUs | NVML, resets and slices | the same part on `gpus`, if given: see `fake_host` |
 | status reports, attested results | signed | signed only with `host` or `gpus` |
 | secrets, tokens | asked for and answered | ignored |
-| load, conditions, pressure | measured and reported | none |
+| load, conditions, pressure | measured and reported | only `SectionUnsupported`, and those of `host` and `gpus` |
 | a frame that does not decode | ends the session | raises: a test has found a bug |
 """
 
@@ -36,6 +39,7 @@ from dataclasses import dataclass, replace
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.errors import BetterComputeError
+from bettercompute.pki.quorum import approver_set_of
 from bettercompute.protocol import messages, service
 from bettercompute.protocol.capabilities import TUNNEL
 from bettercompute.protocol.frames import encode_message
@@ -52,7 +56,7 @@ from bettercompute.session.fast_replace import fast_replace
 from bettercompute.session.node import clock
 from bettercompute.session.node import effects as node_effects
 from bettercompute.session.node import state_machine as node_state_machine
-from bettercompute.session.node.authority import UNRESTRICTED
+from bettercompute.session.node.authority import CommandAuthority
 from bettercompute.session.node.effects import DaemonEffect, Redial, WaitThenDial
 from bettercompute.session.node.inputs import (
     DaemonInput,
@@ -162,6 +166,8 @@ class FakeDaemon:
         host = None if "instances" in profile.lacks_sections else host
         if gpus is not None:
             self.sections.setdefault("gpus", inventory_of(gpus))
+        for name in profile.lacks_inventory:
+            self.sections.pop(name, None)
         if host is not None or gpus is not None:
             if node_key is None:
                 raise ValueError("a host signs its reports: give a node_key too")
@@ -387,8 +393,8 @@ class FakeDaemon:
     def _run_effect(self, effect: DaemonEffect) -> None:
         match effect:
             case node_effects.SendAgentFrame(frame):
-                if self.instances is not None and frame.HasField("status"):
-                    self.instances.complete(frame.status, self.state, at_ms=self._session_time_ms())
+                if frame.HasField("status"):
+                    self._complete(frame.status)
                 self._outgoing.send(frame)
             case node_effects.SendEvents():
                 self._send_events(effect)
@@ -402,7 +408,8 @@ class FakeDaemon:
                 self.events.renumber()
                 self._step(JournalRenewed(self._world.ids.uuid7(), self.events.last_seq))
             case node_effects.ApplyTrust(bundle):
-                self._step(TrustHeld(messages.TrustBundle.FromString(bundle.body).version, UNRESTRICTED))
+                trust = messages.TrustBundle.FromString(bundle.body)
+                self._step(TrustHeld(trust.version, CommandAuthority(approvers=approver_set_of(trust))))
             case node_effects.ApplyDesired(desired):
                 self._take_spec(desired)
             case node_effects.OpenTunnel(opening) if self.tunnels is not None and self._connection is not None:
@@ -416,6 +423,13 @@ class FakeDaemon:
                 self._outgoing.end()
             case _:
                 pass  # ignore journal writes and unsolicited answers
+
+    def _complete(self, report: messages.StatusReport) -> None:
+        approvers = self.state.authority.approvers
+        report.trust_version = self.state.advertised.trust_version
+        report.approver_set_epoch, report.approver_set_sha256 = approvers.epoch, approvers.sha256
+        if self.instances is not None:
+            self.instances.complete(report, self.state, at_ms=self._session_time_ms())
 
     def _take_spec(self, desired: messages.DesiredState) -> None:
         for part in (self.tunnels, self.instances):
@@ -458,7 +472,10 @@ class FakeDaemon:
     def _advertised(self, before: Advertised) -> Advertised:
         capabilities = self.profile.capabilities if self.tunnels is None else (*self.profile.capabilities, TUNNEL)
         advertised = replace(before, capabilities=capabilities, inventory_hashes=hashes_of(self.sections))
-        return advertised if self.instances is None else self.instances.advertise(advertised)
+        if self.instances is None:
+            return advertised
+        advertised, listed = self.instances.advertise(advertised), self.profile.host_capabilities
+        return advertised if listed is None else replace(advertised, capabilities=(*capabilities, *listed))
 
     def _session_time_ms(self) -> int:
         return clock.session_time(self.state.clock, now_ms=self._world.clock.monotonic_ms())

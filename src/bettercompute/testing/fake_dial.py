@@ -1,10 +1,13 @@
-"""How a FakeDaemon reaches a gateway: real HTTP/2 over TLS, or a stream pair in memory."""
+"""How a FakeDaemon reaches a gateway: real HTTP/2 over TLS, a WebSocket, or a stream pair in memory."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
+from bettercompute.daemon.config import WebSocketSettings
+from bettercompute.daemon.identity.store import LoadedIdentity
+from bettercompute.daemon.identity.websocket import NodeHandshake, by_websocket
 from bettercompute.testing.transport.memory import MemoryServer
 from bettercompute.transport import streams
 from bettercompute.transport.limits import HOST_LIMITS
@@ -29,6 +32,17 @@ def over_tls(target: DialTarget, *, world: World, limits: TransportLimits = HOST
             current_target = replace(current_target, serving_ca_pem=connection.serving_ca_pem)
             prepared = streams.prepare(current_target)
         return connection
+
+    return dial
+
+
+def over_websocket(settings: WebSocketSettings, identity: LoadedIdentity, *, world: World) -> Dial:
+    """Return a dial function for a gateway's WebSocket listener. It uses no proxy."""
+
+    async def dial() -> Connection:
+        handshake = NodeHandshake(identity, url=settings.url, server_time_ms=world.clock.now_ms, world=world)
+        pins = identity.trust.content.serving_ca_pins
+        return by_websocket(settings, serving_ca_pins=pins, environment={}, handshake=handshake, world=world)
 
     return dial
 

@@ -106,7 +106,12 @@ def read_desired(
             state.convergence = messages.SECTION_CONVERGENCE_CONVERGED
         sections.append(state)
     converged = all(state.convergence == messages.SECTION_CONVERGENCE_CONVERGED for state in sections)
-    return (
-        SpecHeld(body.generation, body.generation if converged else before, body.spec_sha256),
-        messages.StatusReport(sections=sections),
-    )
+    report = messages.StatusReport(sections=sections)
+    if not converged:
+        report.conditions.add(
+            type="SectionUnsupported",
+            status=messages.CONDITION_STATUS_TRUE,
+            reason=",".join(state.reason for state in sections if state.reason),
+            message=f"bcd {profile.daemon_version} does not support these sections of the desired state: upgrade it",
+        )
+    return SpecHeld(body.generation, body.generation if converged else before, body.spec_sha256), report

@@ -28,22 +28,23 @@ class Profile:
     lacks_kinds: frozenset[str] = frozenset()
     """Command kinds that it rejects as UNSUPPORTED."""
     lacks_sections: frozenset[str] = frozenset()
-    """Names of the spec sections that it does not apply. It reports them as UNSUPPORTED, by field number."""
+    """Names of the spec sections that it does not apply. It reports their numbers in `SectionUnsupported`."""
     lacks_fields: frozenset[str] = frozenset()
     """Fields of Hello and of StatusReport that it never sends."""
+    lacks_inventory: frozenset[str] = frozenset()
+    """Names of the inventory sections that it neither announces nor sends."""
+    host_capabilities: tuple[str, ...] | None = None
+    """What it claims as a host for instances or GPUs. None: all that its machine enforces."""
 
 
 CURRENT = Profile(daemon_version="0.5.0", capabilities=("reboot", "script"))
-N_MINUS_1 = Profile(
-    daemon_version="0.4.0",
-    lacks_kinds=frozenset({"logs.collect", SNAPSHOT_KIND}),
-    lacks_sections=frozenset({"devices"}),
-)
+N_MINUS_1 = Profile(daemon_version="0.4.0", lacks_kinds=frozenset({SNAPSHOT_KIND}))
 N_MINUS_2 = Profile(
     daemon_version="0.3.0",
     lacks_kinds=N_MINUS_1.lacks_kinds,
-    lacks_sections=N_MINUS_1.lacks_sections | {"daemon"},
-    lacks_fields=frozenset({"trust_version"}),
+    lacks_sections=frozenset({"daemon"}),
+    lacks_fields=frozenset({"trust_version", "approver_set_epoch", "approver_set_sha256"}),
+    host_capabilities=(),
 )
 BELOW_MINIMUM = Profile(daemon_version="0.1.0", proto_min=0, proto_max=0)
 

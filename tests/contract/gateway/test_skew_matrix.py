@@ -21,6 +21,7 @@ from bettercompute.delivery.spec_generations import SpecContext, compose
 from bettercompute.gateway.config import GatewayConfig
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import decode_message
+from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.versions import ProtocolRange
 from bettercompute.store import specs
 from bettercompute.store.database import Transaction
@@ -60,8 +61,7 @@ async def running(
     node = await rig.add_node("node-1")
     await publish_spec(rig, "node-1")
     await seed.add_command(rig.database, "node-1", "refresh")
-    # Its id is that of the recorded frames.
-    await seed.add_command(rig.database, "node-1", "snapshot", kind="logs.collect", lane=messages.LANE_BULK)
+    await seed.add_command(rig.database, "node-1", "snapshot", kind=SNAPSHOT_KIND, lane=messages.LANE_BULK)
     _, server = await rig.start_another(GatewayConfig(name="skewed", protocol=protocol))
     dial = in_memory(lambda: server, certificate_chain=node.chain)
     daemon = FakeDaemon(
@@ -104,7 +104,7 @@ async def test_a_line_on_a_gateway(rig: Rig, line: str, name: str) -> None:
 async def works(rig: Rig, daemon: FakeDaemon) -> None:
     """Its spec is applied as far as it knows it; what it does not know it says, and does the rest."""
     await rig.until_state("refresh", CommandState.SUCCEEDED)
-    lacks_kind = "logs.collect" in daemon.profile.lacks_kinds
+    lacks_kind = SNAPSHOT_KIND in daemon.profile.lacks_kinds
     await rig.until_state("snapshot", CommandState.FAILED if lacks_kind else CommandState.SUCCEEDED)
     [ended] = await rig.database.query("SELECT reason FROM commands WHERE id = 'snapshot'")
     assert ended["reason"] == ("rejected-unsupported" if lacks_kind else "")
@@ -184,6 +184,6 @@ async def test_what_a_line_said_is_understood_for_ever(rig: Rig, line: str) -> N
     assert (row["daemon_version"], row["proto_max"]) == (profile.daemon_version, profile.proto_max)
     if works_here:
         await rig.until_state("refresh", CommandState.SUCCEEDED)
-        lacks = "logs.collect" in profile.lacks_kinds
+        lacks = SNAPSHOT_KIND in profile.lacks_kinds
         await rig.until_state("snapshot", CommandState.FAILED if lacks else CommandState.SUCCEEDED)
         await rig.until_query(f"SELECT 1 FROM nodes WHERE observed_generation = {GENERATION}")

@@ -8,12 +8,15 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from bettercompute.delivery.commands import CommandState
 from bettercompute.gateway.config import GatewayConfig
 from bettercompute.pki import certificates
+from bettercompute.pki.quorum import approver_set_of
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Status
+from bettercompute.session.node.effects import ApplyTrust
 from bettercompute.store.database import Database
 from bettercompute.testing.fake_daemon import FakeDaemon
 from bettercompute.testing.fake_dial import in_memory
@@ -173,8 +176,37 @@ async def test_an_older_line_rejects_what_it_lacks(rig: Rig, start: Start) -> No
     daemon = start(await rig.add_node("n1"), profile=profile, levers=FakeBehaviour(rewrite=watch))
     await daemon.connected()
     assert sent[0].hello.daemon_version == "0.3.0"
-    await enqueue(rig, "c1", kind="logs.collect")
+    await enqueue(rig, "c1", kind="instance.snapshot")
     await rig.until_state("c1", CommandState.FAILED)
+
+
+async def test_a_profile_neither_announces_nor_sends_the_inventory_that_it_lacks(rig: Rig, start: Start) -> None:
+    profile = replace(N_MINUS_2, lacks_inventory=frozenset({"memory"}))
+    start(await rig.add_node("n1"), profile=profile, sections={"cpu": b"\x08\x01", "memory": b"\x08\x01"})
+    await rig.until_query("SELECT 1 FROM inventory_sections")
+    for table in ("inventory_hashes", "inventory_sections"):
+        assert [row["section"] for row in await rig.database.query(f"SELECT section FROM {table}")] == ["cpu"]
+
+
+async def test_every_report_has_the_trust_version_and_the_approver_set(rig: Rig, start: Start) -> None:
+    public_key = certificates.generate_key().public_key()
+    key = public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    bundle = messages.TrustBundle(version=7, approver_keys=[key], approver_threshold=1, approver_set_epoch=2)
+    bundle.quorum_tiers.append(messages.DESTRUCTIVE_TIER_NODE)
+    sent: list[messages.AgentFrame] = []
+
+    def watch(frame: messages.AgentFrame) -> bytes:
+        sent.append(frame)
+        return frame.SerializeToString()
+
+    daemon = start(await rig.add_node("n1"), levers=FakeBehaviour(rewrite=watch))
+    await daemon.connected()
+    daemon._run_effect(ApplyTrust(messages.SignedTrustBundle(body=bundle.SerializeToString())))
+    daemon._report_status()
+    daemon._report_status()
+    reports = [frame.status for frame in sent if frame.HasField("status")]
+    held = [(report.trust_version, report.approver_set_epoch, report.approver_set_sha256) for report in reports]
+    assert held == [(7, 2, approver_set_of(bundle).sha256)] * 2
 
 
 async def test_below_the_minimum_it_takes_upgrades_only(rig: Rig, start: Start) -> None:
