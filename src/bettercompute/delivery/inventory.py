@@ -1,8 +1,8 @@
 """Inventory sections are compared by their hashes, and only changed ones are sent.
 
 Hello and some heartbeats carry one hash per section. The gateway requests sections that are missing or have
-changed. The inventory is current once every stored section has the reported hash. See docs/delivery.md, "Inventory and
-desired state".
+changed. The inventory is current once every stored section has the reported hash. Labels do not wait for that, because
+each comes from one section. See docs/delivery.md, "Inventory and desired state".
 """
 
 from __future__ import annotations

@@ -33,3 +33,13 @@ async def test_labels_follow_the_inventory(database):
     await store(database, "cpu", messages.CpuInventory(online=16))
     assert await labels(database) == {"bc.dev/cpus": "16"}
     assert await inventory.unlabelled(database, page_size=10) == []
+
+
+async def test_a_section_that_never_arrives_holds_back_no_other_label(database):
+    async with database.transaction() as transaction:
+        node = JoinedNode(node_id="n1", site="default", role="node", tenant_controlled=False, attestor="test")
+        await nodes.insert_joined(transaction, node)
+    await inventory.record_hashes(database, {"n1": {"cpu": b"x" * 32, "gpus": b"y" * 32}})
+    await store(database, "cpu", messages.CpuInventory(online=8))
+    assert await inventory.disagreeing(database, node_id="n1") == ("gpus",)
+    assert await labels(database) == {"bc.dev/cpus": "8"}

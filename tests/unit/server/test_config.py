@@ -20,6 +20,9 @@ def test_the_example_is_complete_and_equals_the_defaults() -> None:
     ("values", "says"),
     [
         ({"gateway": {"prot": 1}}, "gateway.prot is not a known key; did you mean port?"),
+        ({"gateway": {"protocol_min": 2}}, "protocol_min is 2, above protocol_max 1"),
+        ({"gateway": {"protocol_min": 0}}, "gateway.protocol_min = 0"),
+        ({"gateway": {"max_pending_hellos": 0}}, "gateway.max_pending_hellos = 0"),
         ({"secrets": {"allow": ["vault://kv/fleet"]}}, "it matches no reference"),
         ({"secrets": {"vault": {"address": "vault.test:8200"}}}, "begins with https://"),
         ({"secrets": {"vault": {"address": "https://vault.test", "role_id_file": "a"}}}, "name token_file, or both"),
