@@ -2,21 +2,33 @@
 
 # Annotations are evaluated here, as in `auth`.
 import hashlib
+import hmac
 from collections.abc import Awaitable, Callable
-from typing import Annotated, TypeVar
+from typing import Annotated, Generic, TypeVar
 
 from fastapi import Depends, Header, Request
 from pydantic import BaseModel, StringConstraints
 
 from bettercompute.api.auth import authenticated
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Id
+from bettercompute.models.fields import Id
+from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import idempotency
 from bettercompute.store.database import Transaction
 
 __all__ = ["Once"]
 
+_SALT_BYTES = 32
+
 _Shape = TypeVar("_Shape", bound=BaseModel)
+
+
+class _SaltedAnswer(BaseModel, Generic[_Shape]):
+    """What is stored in place of an answer with a secret."""
+
+    answer: _Shape
+    salt: str
+    secret_sha256: str
 
 
 class _Once:
@@ -28,6 +40,7 @@ class _Once:
     ) -> None:
         self._request = request
         self._database = context.database
+        self._ids = context.world.ids
         self._key = idempotency_key
 
     async def __call__(self, shape: type[_Shape], work: Callable[[Transaction], Awaitable[_Shape]]) -> _Shape:
@@ -51,6 +64,39 @@ class _Once:
             return answer
 
         return await self._database.retrying(claimed)
+
+    async def with_secret(
+        self, shape: type[_Shape], work: Callable[[Transaction, bytes], Awaitable[_Shape]], *, size_bytes: int
+    ) -> tuple[_Shape, bytes]:
+        """Give `work` a new secret of up to 32 bytes. Return its answer, which must not contain it, and the secret.
+
+        A repeated request gets the same secret: a new one would let a delayed first request take away the secret that
+        its repetition has delivered. It is derived from a stored salt and the caller's bearer token, which is not
+        stored. So the database alone does not yield it, and nothing does once the key has expired.
+        """
+        bearer = self._request.headers["authorization"].partition(" ")[2].strip().encode()
+
+        def derive(salt: str) -> bytes:
+            # The bearer is not the key: HMAC replaces a long key by its SHA-256, which the database has.
+            return hmac.digest(bytes.fromhex(salt), bearer, "sha256")[:size_bytes]
+
+        salted = _SaltedAnswer[shape]  # type: ignore[valid-type] # pydantic needs the class at run time
+
+        async def salt_and_work(transaction: Transaction) -> _SaltedAnswer[_Shape]:
+            salt = self._ids.random_bytes(_SALT_BYTES).hex()
+            secret = derive(salt)
+            answer = await work(transaction, secret)
+            return salted(answer=answer, salt=salt, secret_sha256=hashlib.sha256(secret).hexdigest())
+
+        stored = await self(salted, salt_and_work)
+        secret = derive(stored.salt)
+        if hashlib.sha256(secret).hexdigest() != stored.secret_sha256:
+            raise refuse(
+                Reason.CONFLICT,
+                f"Idempotency-Key {self._key} was used in another session, and only that one gets the secret again: "
+                "revoke the token that it has created, and use a new key",
+            )
+        return stored.answer, secret
 
 
 Once = Annotated[_Once, Depends(_Once)]

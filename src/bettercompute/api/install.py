@@ -10,10 +10,10 @@ from typing import Annotated, Any, Final
 
 from fastapi import APIRouter, Depends, Query, Request
 from fastapi.responses import PlainTextResponse
-from pydantic import BaseModel
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
+from bettercompute.models.model import Model
 from bettercompute.pki.keyfiles import public_key_from_pem
 from bettercompute.protocol.addresses import is_gateway_url
 from bettercompute.protocol.statuses import Reason, refuse
@@ -45,7 +45,7 @@ class AnonymousQueue:
             yield
 
 
-class InstallShape(BaseModel):
+class InstallShape(Model):
     """How to install `bcd` on a machine. It has no secret: both forms read the join token from standard input."""
 
     script: str
@@ -55,11 +55,12 @@ class InstallShape(BaseModel):
     versions: dict[str, str]
     """The version of `bcd` for each platform."""
     allow_root: bool
+    """Whether operators may run programs as root on the machine."""
     release_keys: int
     """How many release keys the machine will pin."""
 
 
-@router.get("/v1/install")
+@router.get("/v1/install", operation_id="get_install_script")
 async def installer(
     context: Context,
     _: Annotated[Principal, Depends(require(Role.OPERATOR))],

@@ -5,15 +5,15 @@ from __future__ import annotations
 import re
 from typing import Annotated, Final
 
-from fastapi import APIRouter, Depends, Query, Request
-from pydantic import BaseModel
+from fastapi import APIRouter, Depends, Path, Query, Request
 from starlette.requests import ClientDisconnect
 
 from bettercompute.api.auth import LabelScope, Principal, Role, refuse_customer, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Id, Text
 from bettercompute.api.paging import Page
-from bettercompute.api.schemas import rfc3339
+from bettercompute.models.fields import Id, Text
+from bettercompute.models.model import Model, Time
+from bettercompute.models.times import rfc3339
 from bettercompute.pki.signatures import SIGNATURE_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import releases
@@ -28,17 +28,24 @@ _SIGNATURE: Final = re.compile(f"[0-9a-fA-F]{{{2 * SIGNATURE_BYTES}}}")
 
 router = APIRouter(prefix="/v1/releases", tags=["releases"])
 
+_Version = Annotated[Id, Path(description="A version of `bcd`, as `/v1/releases` lists it.")]
 
-class ReleaseShape(BaseModel):
+
+class ReleaseShape(Model):
     """One version of `bcd` for one platform."""
 
     version: str
+    """As `bcd --version` prints it."""
     platform: str
+    """The system and the processor that it runs on."""
     sha256: str
     """The digest of the archive, in hex."""
     size_bytes: int
+    """The size of the archive."""
     added_by: str
-    added_at: str | None
+    """The token or user that last uploaded it."""
+    added_at: Time | None
+    """When it was last uploaded."""
 
 
 async def _provider(caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]) -> Principal:
@@ -74,9 +81,20 @@ async def add_release(
         return _shape(await releases.add(context, file=file, signature=bytes.fromhex(signature), added_by=caller.name))
 
 
+@router.get("/{version}")
+async def get_release(
+    version: _Version, context: Context, _: Annotated[Principal, Depends(_provider)]
+) -> Page[ReleaseShape]:
+    """Show a version, with one item for each of its platforms."""
+    found = [release for release in await releases.newest_first(context.database) if release.version == version]
+    if not found:
+        raise refuse(Reason.NOT_FOUND, f"no release {version}: `releases list` shows all releases")
+    return Page(items=list(map(_shape, found)), next=None)
+
+
 @router.delete("/{version}", status_code=204)
 async def remove_release(
-    version: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
+    version: _Version, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
 ) -> None:
     """Remove a version for all platforms. Nodes that run it keep it, and a rollout of it halts."""
     await releases.remove(context, version=version, removed_by=caller.name)

@@ -6,14 +6,15 @@ import base64
 import binascii
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, Field
+from fastapi import APIRouter, Depends, Path, Query
+from pydantic import Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, Id, Text
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page
-from bettercompute.api.schemas import rfc3339
+from bettercompute.models.fields import Body, Id, Text
+from bettercompute.models.model import Model, Time
+from bettercompute.models.times import rfc3339
 from bettercompute.protocol.limits import MAX_LABELS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.secrets.stored import VALUE_BYTES_MAX, SecretStore
@@ -25,30 +26,38 @@ VALUE_CHARACTERS_MAX = VALUE_BYTES_MAX * 4 // 3 + 1024
 
 router = APIRouter(prefix="/v1/secrets", tags=["secrets"])
 
+_Name = Annotated[Id, Path(description="The secret's name.")]
+
 
 class SecretRequest(Body):
     """A secret and the nodes that may use it."""
 
     value: Annotated[str, Field(max_length=VALUE_CHARACTERS_MAX)]
-    """In base64."""
+    """The secret's bytes, in base64."""
     labels: Annotated[dict[Text, Text], Field(max_length=MAX_LABELS)] | None = None
     """Only nodes that carry all of these may use it. Empty: every node. Left out: the same nodes as before."""
 
 
-class SecretShape(BaseModel):
+class SecretShape(Model):
     """A secret without its value."""
 
     name: str
+    """Commands and specs refer to it as `secret://NAME`."""
     labels: dict[str, str]
-    created_at: str | None
-    updated_at: str | None
+    """Only nodes that carry all of these may use it. Empty: every node."""
+    created_at: Time | None
+    """When it was first set."""
+    updated_at: Time | None
+    """When it was last set."""
     updated_by: str
+    """The token or user that last set it."""
 
 
-class ResealedShape(BaseModel):
+class ResealedShape(Model):
     """How many secrets were re-encrypted with the first key of `secrets.key`."""
 
     resealed: int
+    """How many were under another key before."""
 
 
 @router.get("")
@@ -63,9 +72,20 @@ async def list_secrets(
     return Page(items=list(map(_shape, page)), next=page[-1].name if len(page) == limit else None)
 
 
+@router.get("/{name}")
+async def get_secret(
+    name: _Name, context: Context, _: Annotated[Principal, Depends(require(Role.OPERATOR))]
+) -> SecretShape:
+    """Show a secret without its value."""
+    stored = await secrets.get(context.database, name=name)
+    if stored is None:
+        raise refuse(Reason.NOT_FOUND, f"no secret {name}: `secrets list` shows all secrets")
+    return _shape(stored)
+
+
 @router.put("/{name}")
 async def put(
-    name: Id, request: SecretRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
+    name: _Name, request: SecretRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
 ) -> SecretShape:
     """Create or replace a secret. Running commands get the new value from now on."""
     try:
@@ -80,7 +100,7 @@ async def put(
 
 
 @router.delete("/{name}", status_code=204)
-async def delete(name: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]) -> None:
+async def delete(name: _Name, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]) -> None:
     """Delete a secret."""
     await _store(context).delete(context, name=name, deleted_by=caller.name)
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends
-from pydantic import BaseModel
+from fastapi import APIRouter, Depends, Path
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Id
-from bettercompute.api.schemas import rfc3339
+from bettercompute.models.api_tokens import LoginName, RoleName
+from bettercompute.models.fields import Id
+from bettercompute.models.model import Model, Time
+from bettercompute.models.times import rfc3339
 from bettercompute.services import api_sessions as services
 from bettercompute.store import api_sessions
 
@@ -23,38 +24,45 @@ router = APIRouter(prefix="/v1", tags=["sessions"])
 Caller = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
 
 
-class MeShape(BaseModel):
+class MeShape(Model):
     """The caller's token."""
 
     name: str
-    role: str
-    login: str
-    """The account on a node that the token may run programs as: none, user or root."""
+    """The caller's name in the audit log: a token's `actor`, or `user/NAME`."""
+    role: RoleName
+    """What the caller may do. Each role includes those before it."""
+    login: LoginName
+    """The account on a node that the token may run programs as."""
     labels: dict[str, str] | None
-    """Null: every node."""
+    """The caller reaches only nodes with all of these labels. Null: every node."""
     session_id: str | None
     """Null: this is an API token."""
-    expires_at: str | None
+    expires_at: Time | None
+    """The token is refused from then on. Null: it does not expire."""
     node_link: str
     """The address of a node's dashboard, with `{node}` for its id. Empty: there is none."""
     owner: str | None = None
     """The customer whose token this is. Null: it is the provider's."""
 
 
-class ApiSessionShape(BaseModel):
+class ApiSessionShape(Model):
     """A session without its secret."""
 
     session_id: str
+    """`DELETE /v1/sessions/ID` ends the session."""
     name: str
     """The name of the API token that created the session, or `user/NAME`."""
-    created_at: str | None
-    expires_at: str | None
+    created_at: Time | None
+    """The time of the sign-in."""
+    expires_at: Time | None
+    """Its token is refused from then on."""
 
 
 class NewSessionShape(ApiSessionShape):
     """A session with its secret, which is shown only here."""
 
     token: str
+    """The secret, to be sent as `Authorization: Bearer TOKEN`."""
 
 
 @router.get("/me")
@@ -87,7 +95,9 @@ async def list_sessions(context: Context, caller: Caller) -> list[ApiSessionShap
 
 
 @router.delete("/sessions/{session_id}", status_code=204)
-async def end_session(session_id: Id, context: Context, caller: Caller) -> None:
+async def end_session(
+    session_id: Annotated[Id, Path(description="The session's whole id.")], context: Context, caller: Caller
+) -> None:
     """End a session at once. Administrators may end any session, and other callers only their own."""
     await services.end(
         context, session_id=session_id, token_id=None if _sees_all(caller) else caller.token_id, ended_by=caller.name

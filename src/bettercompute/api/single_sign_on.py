@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import re
+from dataclasses import asdict
 from typing import Annotated
 from urllib.parse import urlsplit
 
 from fastapi import APIRouter, Response
-from pydantic import AfterValidator, BaseModel, StringConstraints
+from pydantic import AfterValidator, StringConstraints
 
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, Storable
-from bettercompute.api.schemas import rfc3339
 from bettercompute.api.sessions import NewSessionShape
+from bettercompute.models.fields import Body, Storable
+from bettercompute.models.model import Model
+from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.oidc.flows import BrowserSignIn, DeviceSignIn, SingleSignOn, Waiting
+from bettercompute.services.oidc.flows import SingleSignOn, Waiting
 from bettercompute.store.api_sessions import Session
 
 __all__ = ["router"]
@@ -32,33 +34,70 @@ def _check_redirect(url: str) -> str:
 _Code = Annotated[str, StringConstraints(min_length=1, max_length=8_192), Storable]
 
 
-class SingleSignOnShape(BaseModel):
+class SingleSignOnShape(Model):
     """Whether people can sign in with a company account."""
 
     issuer_host: str | None
-    """Null: only API tokens work here."""
+    """The host at which people sign in. Null: only API tokens work here."""
 
 
 class BrowserRequest(Body):
     """The first step has only `redirect`. The second adds the issuer's code, and what the first step has answered."""
 
     redirect: Annotated[str, AfterValidator(_check_redirect)]
+    """The console's address, to which the issuer sends the browser back."""
     code: _Code | None = None
+    """The code that the issuer has added to `redirect`."""
     nonce: _Code | None = None
+    """As the first step has answered it."""
     verifier: _Code | None = None
+    """As the first step has answered it."""
 
 
 class DeviceRequest(Body):
     """The first step is empty. The later ones send back what it has answered."""
 
     device_code: _Code | None = None
+    """As the first step has answered it."""
     verifier: _Code | None = None
+    """As the first step has answered it."""
 
 
-class WaitingShape(BaseModel):
+class BrowserSignIn(Model):
+    """Where the browser goes, and what it keeps until it is back."""
+
+    url: str
+    """The issuer's page on which the person signs in."""
+    state: str
+    """The issuer sends it back with the code. A code that comes with another one must be dropped."""
+    nonce: str
+    """Ties the issuer's answer to this sign-in. Send it in the second step."""
+    verifier: str
+    """The secret of PKCE (RFC 7636). Send it in the second step."""
+
+
+class DeviceSignIn(Model):
+    """Where the person confirms `user_code`, and with what the device asks for the result every `interval_s`."""
+
+    url: str
+    """The issuer's page on which the person confirms."""
+    user_code: str
+    """What the person types or compares there."""
+    device_code: str
+    """Identifies this sign-in. Send it in the later steps."""
+    verifier: str
+    """The secret of PKCE (RFC 7636). Send it in the later steps."""
+    interval_s: int
+    """How long to wait between requests for the result."""
+    expires_in_s: int
+    """How long the person has to confirm."""
+
+
+class WaitingShape(Model):
     """The person has not confirmed yet. After `slow_down`, wait 5 s longer between requests."""
 
     waiting: Waiting
+    """Why there is no session yet."""
 
 
 @router.get("")
@@ -75,7 +114,7 @@ async def sign_in_browser(
     """Begin a sign-in in a browser, or finish it. The page must compare `state` before it sends the code."""
     flows = _flows(context, response)
     if not (request.code or request.nonce or request.verifier):
-        return await flows.begin_browser(redirect=request.redirect)
+        return BrowserSignIn(**asdict(await flows.begin_browser(redirect=request.redirect)))
     if not (request.code and request.nonce and request.verifier):
         raise refuse(Reason.BAD_REQUEST, "code, nonce and verifier go together: send all three, or none")
     session, token = await flows.finish_browser(
@@ -91,7 +130,7 @@ async def sign_in_device(
     """Begin a sign-in that the person confirms in a browser elsewhere, or ask for its result."""
     flows = _flows(context, response)
     if not (request.device_code or request.verifier):
-        return await flows.begin_device()
+        return DeviceSignIn(**asdict(await flows.begin_device()))
     if not (request.device_code and request.verifier):
         raise refuse(Reason.BAD_REQUEST, "device_code and verifier go together: send both, or neither")
     result = await flows.finish_device(device_code=request.device_code, verifier=request.verifier)

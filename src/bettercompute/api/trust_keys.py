@@ -8,15 +8,16 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, Field
+from fastapi import APIRouter, Depends, Path, Query
+from pydantic import Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Body, Id
 from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page
-from bettercompute.api.schemas import rfc3339
-from bettercompute.pki.rotation import EXCEPTED_MAX, Purpose, TrustedKey
+from bettercompute.models.fields import Body, Id
+from bettercompute.models.model import Model, OneOf, Time
+from bettercompute.models.times import rfc3339
+from bettercompute.pki.rotation import EXCEPTED_MAX, KeyStage, Purpose, TrustedKey
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.rotation import RotationResult
 from bettercompute.store import approvers as stored_approvers
@@ -26,50 +27,69 @@ CERTIFICATE_CHARACTERS_MAX = 16 * 1024
 Hex = Annotated[str, Field(pattern=r"^([0-9a-f]{2})*$", max_length=CERTIFICATE_CHARACTERS_MAX)]
 ExceptNodes = Annotated[list[Id], Field(max_length=EXCEPTED_MAX)]
 KeySha256 = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+_Purpose = Annotated[Purpose, Path(description="Which key is rotated.")]
 
 router = APIRouter(prefix="/v1/pki", tags=["pki"])
 
 
-class KeyShape(BaseModel):
+class KeyShape(Model):
     """A key that is or was trusted. Only `current` is in use; `retired` is no longer trusted."""
 
-    purpose: str
+    purpose: Annotated[str, OneOf(Purpose)]
+    """What the key signs."""
     key_sha256: str
-    stage: str
+    """The digest of the public key, in hex."""
+    stage: Annotated[str, OneOf(KeyStage)]
+    """Where the key is in its rotation."""
     first_version: int
     """The first trust version that lists it; 0: none does."""
-    changed_at: str | None
+    changed_at: Time | None
+    """When it entered this stage."""
 
 
-class HoldersShape(BaseModel):
+class HoldersShape(Model):
     """How many nodes hold a trust version."""
 
     version: int
+    """The version of a trust bundle. 0: none."""
     connected: int
+    """How many of these nodes have a session."""
     nodes: int
+    """How many nodes last reported this version."""
 
 
-class TrustShape(BaseModel):
+class TrustShape(Model):
     """The current trust bundle, its keys, and how many nodes hold each version."""
 
     version: int
-    published_at: str | None
+    """It rises with each bundle that is published."""
+    published_at: Time | None
+    """When this version was signed."""
     bundle_bytes: int
+    """The size of the signed bundle."""
     approver_set_epoch: int
+    """The epoch of the approver set in force. 0: there is none."""
     keys: list[KeyShape]
+    """Every key that is or was trusted."""
     holders: list[HoldersShape]
+    """One item for each version that some node holds."""
 
 
-class NodeTrustShape(BaseModel):
+class NodeTrustShape(Model):
     """The trust state that a node last reported."""
 
     node_id: str
+    """The node that reported it."""
     connected: bool
+    """Whether it has a session now."""
     trust_version: int
+    """The version of its trust bundle. 0: it has none."""
     behind: bool
     """The node lacks the current trust bundle."""
     approver_set_epoch: int | None
+    """The epoch of the approver set that it enforces. Null: it has reported none."""
     approver_set_sha256: str | None
+    """The digest of that set, in hex. Null: it has reported none."""
     quorum_behind: bool
     """The node does not enforce the current approver set. `pki approvers` says what to do."""
 
@@ -78,6 +98,7 @@ class PrepareRequest(Body):
     """The public half of the new key, in hex: a certificate in DER; for join-signing a SubjectPublicKeyInfo in DER."""
 
     public_der: Hex
+    """The certificate or the public key, as DER in hex."""
     companion_der: Hex = ""
     """The join-encryption key that goes with a join-signing key."""
 
@@ -86,20 +107,25 @@ class SwitchRequest(Body):
     """The prepared key to switch to. Every node that needs the key must have it, apart from `except_nodes`."""
 
     key_sha256: KeySha256
+    """The digest of the prepared key, as `/v1/pki/trust` lists it."""
     except_nodes: ExceptNodes = Field(default_factory=list)
+    """Nodes that need not have the key. They will need a new join token."""
 
 
 class RetireRequest(Body):
     """Nodes to leave behind although they depend on the replaced key. They will need a new join token."""
 
     except_nodes: ExceptNodes = Field(default_factory=list)
+    """Nodes that do not block the step."""
 
 
-class RotatedShape(BaseModel):
+class RotatedShape(Model):
     """The state of the keys after a step, and the trust version that publishes it."""
 
     trust_version: int
+    """The version of the bundle that has these keys."""
     keys: list[KeyShape]
+    """The keys of this purpose."""
     left_behind: list[str]
     """The nodes in `except_nodes` that would have blocked the step."""
 
@@ -158,7 +184,7 @@ async def list_holders(
 
 @router.post("/keys/{purpose}/prepare")
 async def prepare(
-    purpose: Purpose,
+    purpose: _Purpose,
     request: PrepareRequest,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
@@ -175,7 +201,7 @@ async def prepare(
 
 @router.post("/keys/{purpose}/switch")
 async def switch(
-    purpose: Purpose,
+    purpose: _Purpose,
     request: SwitchRequest,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
@@ -189,7 +215,7 @@ async def switch(
 
 @router.post("/keys/{purpose}/retire")
 async def retire(
-    purpose: Purpose,
+    purpose: _Purpose,
     request: RetireRequest,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],

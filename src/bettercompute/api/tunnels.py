@@ -9,7 +9,6 @@ from typing import Annotated, Any, Final
 
 from fastapi import APIRouter, Depends, Query, Response, WebSocket
 from fastapi.responses import JSONResponse
-from pydantic import BaseModel
 from starlette.websockets import WebSocketDisconnect
 
 from bettercompute.api import label_scopes
@@ -19,8 +18,9 @@ from bettercompute.api.id_prefixes import FilteredNodeId, ScopedNodeId, TunnelId
 from bettercompute.api.instances import VisibleInstance
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.problems import problem
-from bettercompute.api.schemas import rfc3339
 from bettercompute.errors import Refused, Unavailable
+from bettercompute.models.model import Model, OneOf, Time
+from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import ProtocolError
 from bettercompute.protocol.statuses import Reason, refuse
@@ -60,33 +60,45 @@ CallerWithLogin = Annotated[Principal, Depends(_caller_with_login)]
 _Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
 
 
-class TunnelShape(BaseModel):
+class TunnelShape(Model):
     """A tunnel into a node or an instance, open or ended."""
 
     tunnel_id: str
+    """A UUID. Newer tunnels have higher ones."""
     node_id: str
-    state: str
-    """open or ended"""
+    """The node that it leads into, or the host of its instance."""
+    state: Annotated[str, OneOf(("open", "ended"))]
+    """Whether it still carries data."""
     opened_by: str
+    """The token or user that opened it."""
     why: str
+    """The reason that was given for the audit log. It may be empty."""
     op: str
     """The kind of tunnel: `exec`, `tcp`, `ssh` or `console`."""
     root: bool
+    """Whether its program runs as root."""
     request: dict[str, Any]
     """The remaining request fields. Environment variables appear by name only."""
-    started_at: str | None
-    ended_at: str | None
+    started_at: Time | None
+    """When it was opened."""
+    ended_at: Time | None
+    """Null: it is open."""
     end_asked_by: str | None
+    """The token or user that has asked to end it. Null: nobody has."""
     input_bytes: int
+    """How much the client has sent."""
     output_bytes: int
+    """How much the client was sent."""
     exit_code: int | None
-    """None: it is open, or ended without an exit code."""
+    """Null: it is open, or ended without an exit code."""
     reason: str
     """Why it ended without an exit code."""
     message: str
+    """A sentence about `reason`."""
     recording: str
     """The path of the terminal's recording on the host of the API."""
     recording_problem: str
+    """Why the recording is missing or not whole. Empty: it has no problem."""
     instance_id: str | None = None
     """Null: it leads into the node."""
     owner: str | None = None

@@ -84,7 +84,7 @@ def list_tokens(api: Api = None, json: Json = False, wide: Wide = False) -> None
         ),
         [
             (
-                token["name"],
+                token.get("actor", token["name"]),
                 token["role"],
                 _scope(token),
                 token["created_by"],
@@ -114,9 +114,10 @@ def revoke(
     output.console.print(f"{name}: revoked", markup=False)
     if revoked is None:  # an older control plane cancels nothing
         return
+    actor = revoked.get("actor", name)
     output.note(
         f"unsent commands cancelled: {revoked['commands_cancelled']}; unused join tokens revoked: "
-        f"{revoked['join_tokens_revoked']}. Specs that it has set stay: see `better-compute audit --actor {name}`"
+        f"{revoked['join_tokens_revoked']}. Specs that it has set stay: see `better-compute audit --actor {actor}`"
     )
     if revoked["api_tokens_left"]:
         output.note(f"API tokens that it has created are not revoked: {', '.join(revoked['api_tokens_left'])}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 from bettercompute import telemetry
@@ -28,11 +29,14 @@ async def create(
     created_by: str,
     login: Login | None = None,
     owner: str | None = None,
+    secret: bytes | None = None,
+    within: Transaction | None = None,
 ) -> tuple[ApiToken, str]:
     """Create an API token, limited to nodes with these labels. Return it with its secret, which is not stored.
 
-    `login` is the account that the token may run programs as. Its default depends on the role. Refuses a name that was
-    ever used, because the audit log identifies tokens by name. With `owner`, it is a customer's token.
+    `login` is the account that the token may run programs as. Its default depends on the role. With `owner`, it is a
+    customer's token. A revoked token's name gets a number, so that the new token has none of its work and history.
+    `secret` defaults to random bytes, and `within` to a transaction of its own.
     """
     owner = labels.get(OWNER_LABEL) if owner is None else owner
     if owner is not None:
@@ -51,13 +55,16 @@ async def create(
             Reason.BAD_REQUEST,
             f"a viewer runs no programs, so it cannot have login {login.name.lower()}: use role operator",
         )
-    secret = api_tokens.TOKEN_PREFIX + context.world.ids.random_bytes(SECRET_BYTES).hex()
-    async with context.database.transaction() as transaction:
+    text = token_text(secret or context.world.ids.random_bytes(SECRET_BYTES))
+    async with context.database.transaction() if within is None else nullcontext(within) as transaction:
+        former = await api_tokens.newest_named(transaction, name=name)
+        # While the former token is not revoked, its name makes the insertion fail.
+        actor = name if former is None else former.name if former.revoked_at_ms is None else former.successor_name
         created = await api_tokens.create(
             transaction,
             token_id=context.world.ids.uuid7(),
-            name=name,
-            sha256=api_tokens.sha256_of(secret),
+            name=actor,
+            sha256=api_tokens.sha256_of(text),
             role=role,
             created_by=created_by,
             lifetime_ms=lifetime_ms,
@@ -65,17 +72,22 @@ async def create(
             login=login,
         )
         if not created:
-            raise refuse(Reason.CONFLICT, f"the token name {name} is in use or was used before: choose another")
+            raise refuse(Reason.CONFLICT, f"the token name {name} is in use: choose another, or revoke that token")
         await context.record(
             transaction,
             actor=created_by,
             action="api-token.create",
-            target=f"api-token/{name}",
+            target=f"api-token/{actor}",
             details={"role": role, "login": login.name.lower(), "labels": labels},
         )
-    token = await api_tokens.find(context.database, sha256=api_tokens.sha256_of(secret))
-    assert token is not None, "the transaction committed"
-    return token, secret
+        token = await api_tokens.newest_named(transaction, name=actor)
+    assert token is not None, "it was just inserted"
+    return token, text
+
+
+def token_text(secret: bytes) -> str:
+    """Return the bearer token that has this secret."""
+    return api_tokens.TOKEN_PREFIX + secret.hex()
 
 
 def _check_customer(owner: str, *, role: str, labels: Mapping[str, str], login: Login | None) -> None:
@@ -96,6 +108,8 @@ class RevokedToken:
     join_tokens_revoked: int
     api_tokens_left: list[str]
     """The names of the API tokens that it has created and that are not revoked. They belong to other people."""
+    actor: str = ""
+    """The name that its audit entries have."""
 
 
 async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_work: bool = False) -> RevokedToken:
@@ -104,9 +118,12 @@ async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_wo
     `keep_work` leaves those as they are. Its tunnels end and its rollouts pause in either case.
     """
     async with context.database.transaction() as transaction:
-        if not await api_tokens.revoke(transaction, name=name):
+        token = await api_tokens.newest_named(transaction, name=name)
+        if token is None or not await api_tokens.revoke(transaction, name=token.name):
             raise refuse(Reason.NOT_FOUND, f"no token {name} is active: `api-token list` shows all tokens")
-        return await finish_revocation(context, transaction, name=name, revoked_by=revoked_by, keep_work=keep_work)
+        return await finish_revocation(
+            context, transaction, name=token.name, revoked_by=revoked_by, keep_work=keep_work
+        )
 
 
 async def finish_revocation(
@@ -128,7 +145,7 @@ async def finish_revocation(
     )
     tokens = await api_tokens.list_all(transaction)
     left = [token.name for token in tokens if token.created_by == name and token.revoked_at_ms is None]
-    return RevokedToken(commands_cancelled=cancelled, join_tokens_revoked=join_tokens, api_tokens_left=left)
+    return RevokedToken(commands_cancelled=cancelled, join_tokens_revoked=join_tokens, api_tokens_left=left, actor=name)
 
 
 async def _cancel_unsent(

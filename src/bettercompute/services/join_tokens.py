@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -19,7 +20,7 @@ from bettercompute.services.allowed_kinds import parse_allowed_kinds
 from bettercompute.services.attestors import discovery
 from bettercompute.services.context import JoinEndpoint, ServiceContext
 from bettercompute.store import tokens, trust
-from bettercompute.store.database import Queries
+from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.tokens import Token
 from bettercompute.world import Ids
 
@@ -40,13 +41,15 @@ async def create(
     labels: Mapping[str, str],
     created_by: str,
     allowed_kinds: Sequence[str] | None = None,
+    secret: bytes | None = None,
+    within: Transaction | None = None,
 ) -> tuple[Token, str]:
     """Create a token for `uses` machines. Return it with its text, which is not stored.
 
     Attestor `provisioned` takes the expected hardware identifiers in `machine`. Attestor `tpm` takes the digest of the
     TPM's endorsement key in `ek_sha256`, and `cloud-iid` takes the cloud account in `account`. The text of a `tpm` or
     `cloud-iid` token has no secret and is the same for all machines. The nodes that join are sent only commands of
-    `allowed_kinds`; None allows all.
+    `allowed_kinds`; None allows all. `secret` defaults to random bytes, and `within` to a transaction of its own.
     """
     if node_id is not None:
         check_node_id(node_id)
@@ -65,7 +68,7 @@ async def create(
         raise refuse(Reason.BAD_REQUEST, f"attestor {attestor} checks no serial, UUID or address: leave them out")
     if attestor in {"provisioned", "tpm"} and node_id is None:
         raise refuse(Reason.BAD_REQUEST, f"a token of attestor {attestor} is for one node: set node_id")
-    secret = context.world.ids.random_bytes(join_token.SECRET_BYTES)
+    secret = secret or context.world.ids.random_bytes(join_token.SECRET_BYTES)
     lookup_sha256 = bytes.fromhex(join_token.secret_sha256(secret))
     if attestor == "tpm" or ek_sha256:
         secret, lookup_sha256 = join_token.NO_SECRET, _parse_ek_sha256(attestor, ek_sha256)
@@ -73,8 +76,8 @@ async def create(
         account = _parse_account(attestor, account, node_id=node_id)
         secret, lookup_sha256 = join_token.NO_SECRET, cloud_documents.account_sha256(account)
     token_id = context.world.ids.uuid7()
-    text = await join_string(context.database, endpoint, secret=secret, attestor=attestor)
-    async with context.database.transaction() as transaction:
+    async with context.database.transaction() if within is None else nullcontext(within) as transaction:
+        text = await join_string(transaction, endpoint, secret=secret, attestor=attestor)
         if secret == join_token.NO_SECRET:
             await tokens.replace_expected(transaction, secret_sha256=lookup_sha256, replaced_by=created_by)
         if attestor == "tpm" and node_id is not None:
@@ -100,8 +103,8 @@ async def create(
             ),
         )
         await context.record(transaction, actor=created_by, action="token.create", target=f"token/{token_id}")
-    token = await tokens.get(context.database, token_id=token_id)
-    assert token is not None, "the transaction committed"
+        token = await tokens.get(transaction, token_id=token_id)
+    assert token is not None, "it was just inserted"
     return token, text
 
 

@@ -25,6 +25,8 @@ class Login(IntEnum):
     ROOT = 2
 
 
+LOGIN_NAMES: Final = tuple(login.name.lower() for login in Login)
+
 DEFAULT_LOGINS: Final[Mapping[str, Login]] = MappingProxyType(
     {"viewer": Login.NONE, "operator": Login.USER, "admin": Login.ROOT}
 )
@@ -42,6 +44,7 @@ class ApiToken:
 
     token_id: str
     name: str
+    """Work and audit entries name a token by this, so no two ever share it. The second token `ci` is `ci~2`."""
     role: str
     label_scope: Mapping[str, str] | None
     """Labels that a node must have. None: the token is valid for every node."""
@@ -50,6 +53,16 @@ class ApiToken:
     expires_at_ms: int | None
     revoked_at_ms: int | None
     login: Login = Login.NONE
+
+    @property
+    def given_name(self) -> str:
+        """Return the name that it was created with."""
+        return self.name.partition("~")[0]
+
+    @property
+    def successor_name(self) -> str:
+        """Return the name of the next token with the same given name."""
+        return f"{self.given_name}~{int(self.name.partition('~')[2] or 1) + 1}"
 
 
 async def create(
@@ -91,6 +104,17 @@ async def find(queries: Queries, *, sha256: bytes) -> ApiToken | None:
 async def list_all(queries: Queries) -> list[ApiToken]:
     """Return all tokens, ordered by name."""
     return [_token(row) for row in await queries.fetch("api_tokens.list")]
+
+
+async def list_page(queries: Queries, *, after: str, page_size: int | None) -> list[ApiToken]:
+    """Return the tokens after this name, in order. `page_size` None: all of them."""
+    return [_token(row) for row in await queries.fetch("api_tokens.page", after=after, page_size=page_size)]
+
+
+async def newest_named(queries: Queries, *, name: str) -> ApiToken | None:
+    """Return the last token that was given this name, or the one that a name such as `ci~2` means."""
+    row = await queries.fetch_one("api_tokens.newest_named", name=name)
+    return None if row is None else _token(row)
 
 
 async def revoke(queries: Queries, *, name: str) -> bool:

@@ -65,9 +65,9 @@ async def sign_in(transaction: Transaction, *, name: str, account: Account, righ
     )
 
 
-async def list_all(queries: Queries) -> list[User]:
-    """Return all users, ordered by name."""
-    return [_user(row) for row in await queries.fetch("users.list")]
+async def list_all(queries: Queries, *, after: str = "", page_size: int | None = None) -> list[User]:
+    """Return the users after a name, in order. `page_size` None: all of them."""
+    return [_user(row) for row in await queries.fetch("users.list", after=after, page_size=page_size)]
 
 
 async def end_sessions(queries: Queries, user: str | Account) -> None:

@@ -21,6 +21,19 @@ SELECT token_id, name, role, login, label_scope::text AS label_scope, to_ms(crea
        to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms
   FROM api_tokens ORDER BY name;
 
+-- name: api_tokens.page
+-- other: read
+SELECT token_id, name, role, login, label_scope::text AS label_scope, to_ms(created_at) AS created_at_ms, created_by,
+       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms
+  FROM api_tokens WHERE name > :after ORDER BY name LIMIT :page_size;
+
+-- name: api_tokens.newest_named
+-- other: read; a longer number is a higher one, and `:` follows the digits
+SELECT token_id, name, role, login, label_scope::text AS label_scope, to_ms(created_at) AS created_at_ms, created_by,
+       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms
+  FROM api_tokens WHERE name = :name OR (name > :name || '~' AND name < :name || '~:')
+ ORDER BY length(name) DESC, name DESC LIMIT 1;
+
 -- name: api_tokens.revoke
 -- other: requested by an administrator
 UPDATE api_tokens SET revoked_at = compute_now() WHERE name = :name AND revoked_at IS NULL RETURNING token_id;

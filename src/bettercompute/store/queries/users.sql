@@ -25,7 +25,7 @@ RETURNING name;
 -- other: read
 SELECT name, issuer, subject, role, login, label_scope::text AS label_scope, to_ms(signed_in_at) AS signed_in_at_ms,
        to_ms(revoked_at) AS revoked_at_ms
-  FROM users ORDER BY name;
+  FROM users WHERE name > :after ORDER BY name LIMIT :page_size;
 
 -- name: users.end_sessions
 -- other: the user was revoked, or has other rights now

@@ -1,0 +1,99 @@
+"""API tokens. See docs/access.md."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, Field
+
+from bettercompute.models.fields import AnyCase, Body, Text
+from bettercompute.models.model import Model, OneOf, Time
+
+__all__ = [
+    "LABELS_MAX",
+    "NAME",
+    "TTL_MS_MAX",
+    "ApiTokenRequest",
+    "ApiTokenShape",
+    "LoginName",
+    "NewApiTokenShape",
+    "RevokedToken",
+    "RoleName",
+]
+
+TTL_MS_MAX = 3_660 * 24 * 3_600_000
+LABELS_MAX = 16
+NAME = r"^[A-Za-z0-9][A-Za-z0-9._@-]{0,62}$"
+
+RoleName = Annotated[str, OneOf("store.api_tokens:DEFAULT_LOGINS")]
+LoginName = Annotated[str, OneOf("store.api_tokens:LOGIN_NAMES")]
+
+
+def _check_name(text: str) -> str:
+    name = text.strip()
+    if re.fullmatch(NAME, name) is None:
+        raise ValueError("write 1 to 63 letters, digits and any of . _ @ - that begin with a letter or digit")
+    return name
+
+
+class ApiTokenRequest(Body):
+    """A token for a person or a program."""
+
+    name: Annotated[str, AfterValidator(_check_name), Field(json_schema_extra={"pattern": NAME})]
+    """No other token may have it, unless that one is revoked."""
+    role: Annotated[Literal["viewer", "operator", "admin"], AnyCase] = "viewer"
+    """A viewer reads, an operator changes nodes and instances, and an admin also manages access and keys."""
+    ttl_ms: Annotated[int | None, Field(ge=60_000, le=TTL_MS_MAX)] = None
+    """How long it is valid. Null: until it is revoked."""
+    labels: Annotated[dict[Text, Text], Field(max_length=LABELS_MAX, default_factory=dict)]
+    """The token is valid only for nodes with all of these labels. Empty: every node."""
+    login: Annotated[Literal["none", "user", "root"] | None, AnyCase] = None
+    """The account on a node that the token may run programs as. Null: the role's default, see docs/access.md."""
+    owner: Text | None = None
+    """The token is valid only for the instances of this customer, see docs/customers.md."""
+
+
+class ApiTokenShape(Model):
+    """A token without its secret."""
+
+    name: str
+    """The name that it was created with. Revoked tokens may have had it before."""
+    role: RoleName
+    """What it may do. Each role includes those before it."""
+    labels: dict[str, str] | None
+    """It is valid only for nodes with all of these labels. Null: for every node."""
+    created_at: Time | None
+    """When it was created."""
+    created_by: str
+    """The token or user that created it."""
+    expires_at: Time | None
+    """It is refused from then on. Null: it does not expire."""
+    revoked_at: Time | None
+    """Null: it is not revoked."""
+    login: LoginName
+    """The account on a node that it may run programs as."""
+    owner: str | None = None
+    """The customer whose token it is. Null: it is the provider's."""
+    actor: str = ""
+    """Its name in the audit log and in `created_by`, which no other token has: `ci~2` for the second token `ci`."""
+
+
+class NewApiTokenShape(ApiTokenShape):
+    """A token with its secret, which is shown only once."""
+
+    token: Annotated[str, Field(repr=False)]
+    """The secret, to be sent as `Authorization: Bearer TOKEN`."""
+
+
+class RevokedToken(Model):
+    """What a revocation has ended, and what it has left."""
+
+    commands_cancelled: int
+    """How many of its commands were cancelled before they were sent."""
+    join_tokens_revoked: int
+    """How many of its join tokens could still have been used."""
+    api_tokens_left: list[str]
+    """The names of the API tokens that it has created and that are not revoked. They belong to other people."""
+    actor: str = ""
+    """The name that its entries in the audit log have."""
