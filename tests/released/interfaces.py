@@ -216,6 +216,8 @@ def _parameters(thing: Any) -> Members:
             return {}
     elif not inspect.isfunction(inspect.unwrap(thing) if callable(thing) else thing) and not inspect.ismethod(thing):
         return {}
+    if hasattr(thing, "model_rebuild"):  # a model has its signature only once it is built
+        thing.model_rebuild()
     if not thing.__module__.startswith("bettercompute"):
         return {}
     try:

@@ -10,7 +10,7 @@ import base64
 from typing import Annotated
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 from bettercompute.api.approvers import Base64, read_signature
 from bettercompute.api.auth import Principal, Role, require
@@ -18,7 +18,9 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import BatchId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import rfc3339
+from bettercompute.models.commands import ApprovalState
 from bettercompute.models.fields import Body, Text
+from bettercompute.models.model import Model, Time
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.services import scripts
@@ -32,55 +34,75 @@ from bettercompute.store.rollouts import StoredRollout
 router = APIRouter(prefix="/v1/approvals", tags=["approvers"])
 
 
-class PaceShape(BaseModel):
+class PaceShape(Model):
     """The limits of a rollout that needs approval. The control plane enforces them, and nobody can raise them."""
 
     max_concurrency: int
+    """The most nodes in progress at once."""
     max_failures: int
+    """The rollout halts when more nodes than this have failed."""
     canaries: int
+    """How many nodes go first."""
     soak_ms: int
+    """The delay between the canaries and the remaining nodes."""
     window: str
+    """The hours in which nodes are started. Empty: any."""
     pause_ms: int = 0
+    """The delay between the end of a node and the start of the next one in its place."""
     watch_ms: int = 0
+    """A node that disconnects within this time of its change keeps its place."""
 
 
-class ApprovalShape(BaseModel):
+class ApprovalShape(Model):
     """A batch that needs approval."""
 
     batch_id: str
+    """The id of the run or rollout."""
     kind: str
-    """The batch of a deployment or a wipe has several kinds, separated by commas."""
+    """The kind of its commands. The batch of a deployment or a wipe has several, separated by commas."""
     scope_root: str
     """The Merkle root of the batch's commands, in hex."""
     scope_size: int
     """The number of commands."""
-    not_after: str | None
+    not_after: Time
+    """Nodes accept the approval until this time."""
     not_after_ms: int
+    """`not_after` in Unix milliseconds, as approvers sign it."""
     trust_domain: str
-    state: str
-    """`waiting`, `approved`, `refused` or `expired`."""
+    """The name of this installation. Signatures cover it, so they are worthless in another one."""
+    state: ApprovalState
+    """Its commands are sent only while it is `approved`."""
     asked_by: str
-    asked_at: str | None
+    """The name of the API token or user that made the batch."""
+    asked_at: Time
+    """When the batch was made."""
     approved_by: list[str]
     """Names, or key ids, of the approvers who have signed."""
     approvals_required: int
-    decided_at: str | None
+    """How many approvers must sign in all."""
+    decided_at: Time | None
+    """When it was approved or refused. Null: it was neither."""
     decided_by: str | None
+    """The name of the API token or user whose request decided it. Null: none has."""
     why: str
+    """The explanation that was recorded with the batch or its refusal. It may be empty."""
     stepwise: bool
     """The approved commands are released in steps: by a rollout, or else by the requester, without limits."""
     pace: PaceShape | None = None
-    """Set for a rollout."""
-    expires_at: str | None = None
-    """While the batch is waiting: approvers must sign before this time."""
+    """The limits of its rollout. Null: it is a plain run."""
+    expires_at: Time | None = None
+    """Approvers must sign before this time. Null: it is decided."""
 
 
-class ScopeShape(BaseModel):
+class ScopeShape(Model):
     """One command of a batch. Its leaf in the Merkle tree is made of these fields."""
 
     command_id: str
+    """The id of the command. Leaves are in the order of these ids."""
     node_id: str
+    """The node that will run it."""
     kind: str
+    """What it does, such as `node.reboot`."""
     body: str
     """The serialized CommandBody that the node will get, in base64."""
     machine: str = ""
@@ -91,12 +113,14 @@ class ApproveRequest(Body):
     """A serialized Signature over the batch, purpose `batch-approval`, in base64."""
 
     signature: Base64
+    """A serialized `Signature` for the purpose `batch-approval`, in base64."""
 
 
 class RefuseRequest(Body):
     """The reason why the batch must not run."""
 
     reason: Annotated[Text, Field(min_length=1)]
+    """An explanation, for the requester and the audit log."""
 
 
 @router.get("")

@@ -11,12 +11,13 @@ from typing import Annotated
 
 from fastapi import APIRouter, Depends
 from google.protobuf.message import DecodeError
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.schemas import rfc3339
 from bettercompute.models.fields import Body, Text
+from bettercompute.models.model import Model, OneOf, Time
 from bettercompute.pki import certificates, quorum
 from bettercompute.pki.quorum import APPROVERS_MAX, UNBATCHED_PER_HOUR_MAX
 from bettercompute.protocol import messages
@@ -33,61 +34,81 @@ Base64 = Annotated[str, Field(max_length=SIGNATURE_CHARACTERS_MAX)]
 router = APIRouter(prefix="/v1/approvers", tags=["approvers"])
 
 
-class ApproverShape(BaseModel):
+class ApproverShape(Model):
     """An approver's name and public key."""
 
     name: Text = ""
+    """What lists and the audit log call this approver."""
     public_key: Base64
     """SubjectPublicKeyInfo in DER, base64."""
     kid: str = ""
     """The SHA-256 of the public key, in hex. Only in responses."""
 
 
-class SetShape(BaseModel):
+class SetShape(Model):
     """An approver set and its signers."""
 
     epoch: int
-    state: str
+    """Grows with each set. Signatures name it."""
+    state: Annotated[str, OneOf((stored.PROPOSED, stored.CURRENT, "replaced", "withdrawn"))]
+    """Only the `current` set approves batches."""
     approvers: list[ApproverShape]
+    """Those who may sign."""
     threshold: int
+    """How many of them must sign a batch, or the next set."""
     tiers: list[int]
     """The classes of destructive commands that need approval: 1 node, 2 disk, 3 fleet."""
     unbatched_per_hour: int
     """How many destructive commands each node runs per hour without approval."""
     sha256: str
+    """The digest of the set, in hex. Approvers compare it before they sign."""
     signed_by: list[str]
     """Key ids of the signers."""
     signatures_missing: int
     """How many approvers of the set in force must still sign this set."""
     proposed_by: str
-    proposed_at: str | None
+    """The name of the API token or user that proposed it."""
+    proposed_at: Time
+    """When it was proposed."""
     why: str
+    """The explanation given with the proposal. It may be empty."""
 
 
-class ApproversShape(BaseModel):
+class ApproversShape(Model):
     """The set in force, the proposed set, and the replaced sets, newest first."""
 
     trust_domain: str
+    """The name of this installation. Signatures cover it, so they are worthless in another one."""
     current: SetShape | None
+    """The set in force. Null: there has never been one."""
     proposed: SetShape | None
+    """The set that waits for signatures. Null: none does."""
     replaced: list[SetShape]
+    """Earlier sets, newest first."""
 
 
 class ProposeRequest(Body):
     """The complete new set. An empty set turns approvals off."""
 
     approvers: Annotated[list[ApproverShape], Field(max_length=APPROVERS_MAX)]
+    """All who may sign from then on."""
     threshold: Annotated[int, Field(ge=0, le=APPROVERS_MAX)]
+    """How many of them must sign a batch, or the next set."""
     tiers: Annotated[list[Annotated[int, Field(ge=1, le=100)]], Field(max_length=16)]
+    """The classes of destructive commands that need approval: 1 node, 2 disk, 3 fleet."""
     unbatched_per_hour: Annotated[int, Field(ge=0, le=UNBATCHED_PER_HOUR_MAX)] = 0
+    """How many destructive commands each node runs per hour without approval."""
     why: Text = ""
+    """An explanation, for the approvers and the audit log."""
 
 
 class SignRequest(Body):
     """An approver's signature of the set: a serialized Signature, made for the purpose `approver-set`, in base64."""
 
     epoch: Annotated[int, Field(ge=1)]
+    """Which set is signed: the proposed one, or the one in force."""
     signature: Base64
+    """A serialized `Signature` for the purpose `approver-set`, in base64."""
 
 
 @router.get("")

@@ -8,62 +8,18 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.id_prefixes import BatchId
-from bettercompute.models.fields import Body, Id, Text
+from bettercompute.models.commands import CancelBatchAnswer, CancelBatchRequest, StepAnswer, StepRequest, StopAnswer
 from bettercompute.rollouts.pace import OPEN
 from bettercompute.services import rollouts
 from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands import runs
-from bettercompute.services.commands.targets import BATCH_NODES_MAX
 from bettercompute.store import rollouts as stored_rollouts
 
 router = APIRouter(prefix="/v1/batches", tags=["commands"])
-
-
-class StepRequest(Body):
-    """The commands to send next."""
-
-    commands: Annotated[list[Id], Field(min_length=1, max_length=BATCH_NODES_MAX)]
-
-
-class StepAnswer(BaseModel):
-    """The state of the batch. Commands are released only while it is `approved`."""
-
-    batch_id: str
-    state: str
-    released: int
-    """How many commands this step released. Commands that were released before do not count."""
-
-
-class StopAnswer(BaseModel):
-    """How many commands were cancelled before their release."""
-
-    batch_id: str
-    cancelled: int
-
-
-class CancelBatchRequest(Body):
-    """Which commands of the batch to cancel, and why."""
-
-    reason: Text = ""
-    only_unacked: bool = False
-    """Cancel the commands that no node has acknowledged, and let the others continue."""
-
-
-class CancelBatchAnswer(BaseModel):
-    """The ids of the commands that were unfinished. Finished commands are not changed."""
-
-    batch_id: str
-    cancelled: list[str]
-    """Commands that were cancelled before they were sent."""
-    requested: list[str]
-    """Commands in flight, whose nodes are asked to stop them."""
-    rollout_cancelled: bool = False
-    """The batch belongs to a rollout that was open, and that starts no more nodes."""
 
 
 @router.post("/{batch_id}/steps")

@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import OrderedDict
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends, Query, Request
-from pydantic import BaseModel, StringConstraints
+from pydantic import StringConstraints
 
 from bettercompute.api.auth import LabelScope, Principal, Role, authenticated, require
 from bettercompute.api.commands import check_output_access
@@ -21,10 +21,11 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import BatchId
 from bettercompute.api.paging import AfterId, Page
 from bettercompute.api.programs import program_of
-from bettercompute.api.schemas import OutputShape, next_offset, output_shapes, progress_json, rfc3339
+from bettercompute.api.schemas import next_offset, output_shapes, progress_json, rfc3339
 from bettercompute.delivery.commands import TERMINAL
+from bettercompute.delivery.limits import BATCH_NODES_MAX
+from bettercompute.models.commands import Batch, BatchItem, BatchOutput, BatchSummary, CommandOutput
 from bettercompute.models.fields import Id
-from bettercompute.services.commands.targets import BATCH_NODES_MAX
 from bettercompute.services.commands.unknown import no_batch
 from bettercompute.store import commands, run_groups
 from bettercompute.store.api_tokens import Login
@@ -49,57 +50,6 @@ _CURSOR = re.compile(r"([0-9a-f-]{36})\.([0-9]{1,6})", re.ASCII)
 _ID_AND_OFFSET: Final = r"^[0-9a-f-]{36}:[0-9]{1,18}$"
 
 router = APIRouter(prefix="/v1/batches", tags=["commands"])
-
-
-class BatchSummary(BaseModel):
-    """A summary of a run."""
-
-    batch_id: str
-    kind: str
-    created_by: str
-    created_at: str | None
-    counts: dict[str, int]
-    """How many of its commands are in each state."""
-    program: str = ""
-    """The first line of its script, if the caller may see it."""
-    first_nodes: list[str] = []
-    """Up to 50 of its nodes."""
-
-
-class BatchItem(BaseModel):
-    """The status of one command in a batch."""
-
-    id: str
-    node_id: str
-    state: str
-    reason: str
-    message: str
-
-
-class Batch(BaseModel):
-    """The status of a batch: all commands, or only those that finished after a cursor."""
-
-    batch_id: str
-    open: int
-    """How many commands have not finished."""
-    items: list[BatchItem]
-    cursor: str
-    """Pass it as `since` to get only commands that finish later."""
-
-
-class CommandOutput(BaseModel):
-    """A command's output since the requested offset, and its progress."""
-
-    id: str
-    pieces: list[OutputShape]
-    next_offset: int
-    progress: dict[str, Any] | None
-
-
-class BatchOutput(BaseModel):
-    """The requested commands that have output or progress to show."""
-
-    items: list[CommandOutput]
 
 
 class BatchWatch:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.schemas import rfc3339
+from bettercompute.models.model import Model, OneOf, Time
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import certificates, controller_runs, nodes
 from bettercompute.store.certificates import StoredCertificate
@@ -21,25 +21,36 @@ SHOWN_MAX = 20
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
 
 
-class CertificateShape(BaseModel):
+class CertificateShape(Model):
     """A certificate: `unused`, `in-use`, `superseded`, `revoked` or `expired`."""
 
     serial: str
-    state: str
+    """The certificate's serial number, in hex."""
+    state: Annotated[str, OneOf(("unused", "in-use", "superseded", "revoked", "expired"))]
+    """`unused`: no session has shown it yet. `superseded`: the node has moved on to a newer one."""
     reason: str
-    """Why it was revoked."""
+    """Why it was revoked. Otherwise empty."""
     identity_generation: int
-    issued_at: str | None
-    first_used_at: str | None
-    not_after: str | None
+    """The generation of the node's identity that it belongs to."""
+    issued_at: Time | None
+    """When it was issued."""
+    first_used_at: Time | None
+    """When the node first showed it. Null: never."""
+    not_after: Time
+    """When it expires."""
+    allowed_kinds: list[str] | None = None
+    """The only kinds of command that a session with this certificate is sent. Null: all."""
 
 
-class CertificatesAnswer(BaseModel):
+class CertificatesAnswer(Model):
     """A node's newest certificates, and its current identity generation."""
 
     node_id: str
+    """The node that they were issued to."""
     identity_generation: int
+    """The present generation of the node's identity. Certificates name theirs."""
     items: list[CertificateShape]
+    """The newest 20, the newest first."""
 
 
 @router.get("/{node_id}/certificates")
@@ -70,6 +81,7 @@ def _shape(certificate: StoredCertificate, *, now_ms: int) -> CertificateShape:
         issued_at=rfc3339(certificate.issued_at_ms),
         first_used_at=rfc3339(certificate.first_used_at_ms),
         not_after=rfc3339(certificate.not_after_ms),
+        allowed_kinds=None if certificate.allowed_kinds is None else list(certificate.allowed_kinds),
     )
 
 

@@ -5,23 +5,33 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Header, Query
-from pydantic import BaseModel, Field, StringConstraints
+from pydantic import StringConstraints
 
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import CommandId, FilteredBatchId, FilteredNodeId
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, SelectorText, command_state
-from bettercompute.api.schemas import CommandShape, OutputShape, command_shape, message_json, next_offset, output_shapes
+from bettercompute.api.schemas import command_shape, message_json, next_offset, output_shapes
 from bettercompute.delivery import selectors
-from bettercompute.models.fields import Body, Id, JsonObject, LowerText, NodeId, Text
+from bettercompute.models.commands import (
+    Asked,
+    CancelAnswer,
+    CancelRequest,
+    CommandShape,
+    Output,
+    Preview,
+    RunAnswer,
+    RunRequest,
+)
+from bettercompute.models.fields import Id, LowerText, Text
 from bettercompute.protocol.kinds import BMC_CONSOLE_KIND, KINDS
-from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_BIGINT, MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
+from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import rollouts, scripts
 from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue, plan_run
-from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
+from bettercompute.services.commands.targets import Targets
 from bettercompute.services.commands.unknown import no_batch, no_command
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import commands, controller_runs, nodes
@@ -33,85 +43,6 @@ SELECTED_NODES_MAX = 500
 IdempotencyKey = Annotated[Id, StringConstraints(max_length=255)]
 
 router = APIRouter(prefix="/v1", tags=["commands"])
-
-
-class RunRequest(Body):
-    """The kind to run, on named nodes, on those that match a selector, or on all."""
-
-    kind: Text
-    payload: JsonObject = Field(default_factory=dict)
-    nodes: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
-    selector: SelectorText | None = None
-    all: bool = False
-    batch_id: Id | None = None
-    """Add the commands to this existing batch. It must have the same creator and the same kind."""
-    timeout_ms: Annotated[int, Field(ge=1, le=MAX_TIMEOUT_MS)] | None = None
-    not_before_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] = 0
-    """Send the commands this long from now at the earliest, by the database's clock. Less than `not_after_ms`."""
-    not_after_ms: Annotated[int, Field(ge=1, le=MAX_NOT_AFTER_MS)] = DEFAULT_NOT_AFTER_MS
-    unbatched: bool = False
-    """For a destructive kind: skip approval. This counts against each node's hourly allowance of such commands."""
-    stepwise: bool = False
-    """Send each command only when `POST /v1/batches/ID/steps` names it, and not before the run has its approvals."""
-
-
-class Made(BaseModel):
-    """A newly created command."""
-
-    id: str
-    node_id: str
-
-
-class RunAnswer(BaseModel):
-    """The commands of a run. After `gives_up_after_ms` none of them can still begin or run."""
-
-    batch_id: str
-    kind: str
-    gives_up_after_ms: int
-    commands: list[Made]
-    without_session: list[str]
-    """Nodes that were not connected at the request. Their commands wait for a connection until `not_after`."""
-    approvals_required: int = 0
-    """How many approvers must sign the batch before any command is sent. 0: it needs no approval."""
-
-
-class Output(BaseModel):
-    """Output chunks in order. Poll from `next_offset` while the command runs."""
-
-    items: list[OutputShape]
-    next_offset: int
-
-
-class CancelRequest(Body):
-    """The reason, for the node's log and the audit log."""
-
-    reason: Text = ""
-
-
-class CancelAnswer(BaseModel):
-    """The outcome of the request, and the state of the command after it."""
-
-    id: str
-    outcome: str
-    state: str
-
-
-class Asked(BaseModel):
-    """A node of the run, with its connection state."""
-
-    node_id: str
-    state: str
-
-
-class Preview(BaseModel):
-    """The nodes that would get a command."""
-
-    kind: str
-    nodes: list[Asked]
-    approvals_required: int = 0
-    """How many approvers would have to sign. 0: it needs no approval."""
-    destructive: bool = False
-    """The kind interrupts a node, or destroys data."""
 
 
 @router.post("/commands", status_code=201)

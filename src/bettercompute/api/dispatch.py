@@ -8,14 +8,15 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.node_locks import LOCK_TTL_MAX_MS, Why
 from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery.pauses import holding
 from bettercompute.models.fields import Body, Text
+from bettercompute.models.model import Model, Time
+from bettercompute.models.nodes import LOCK_TTL_MAX_MS, Why
 from bettercompute.services import dispatch_pauses as services
 from bettercompute.services.commands.enqueue import kind_named
 from bettercompute.store import dispatch_pauses
@@ -29,36 +30,42 @@ class PauseDispatch(Body):
     """What to hold back, why, and for how long."""
 
     kind: Text | None = None
-    """None: all kinds."""
+    """The kind of command to hold back. Null: all kinds."""
     reason: Why
+    """An explanation. Everybody whose command waits sees it."""
     ttl_ms: Annotated[int, Field(ge=1, le=LOCK_TTL_MAX_MS)] | None = None
-    """None: until it is resumed."""
+    """How long the pause lasts. Null: until it is resumed."""
 
 
 class ResumeDispatch(Body):
     """Which pause to lift."""
 
     kind: Text | None = None
-    """None: the pause of all kinds. Pauses of single kinds stay."""
+    """The kind whose pause to lift. Null: the pause of all kinds, while pauses of single kinds stay."""
 
 
-class PauseShape(BaseModel):
+class PauseShape(Model):
     """A pause that is in force."""
 
     kind: str | None
-    """None: all kinds."""
+    """The kind of command that is held back. Null: all kinds."""
     paused_by: str
+    """The name of the API token or user that paused."""
     reason: str
-    paused_at: str | None
-    ends_at: str | None
+    """The explanation that was given."""
+    paused_at: Time
+    """When the pause began."""
+    ends_at: Time | None
+    """When it ends by itself. Null: it lasts until it is resumed."""
     text: str
     """The pause as a sentence."""
 
 
-class DispatchShape(BaseModel):
+class DispatchShape(Model):
     """The pauses in force."""
 
     pauses: list[PauseShape]
+    """At most one for each kind, and one for all kinds. Empty: commands are sent."""
     heedless_gateways: list[str]
     """Gateways of an earlier release, which send commands in spite of a pause. Empty for a token with a label scope."""
 

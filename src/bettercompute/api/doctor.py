@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 import bettercompute
 from bettercompute.api.auth import Principal, Role, require
@@ -15,6 +15,7 @@ from bettercompute.api.context import Context
 from bettercompute.api.schemas import rfc3339
 from bettercompute.errors import BetterComputeError
 from bettercompute.models.fields import Text
+from bettercompute.models.model import Model, OneOf, Time
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.doctor.service import CHECK_S, CheckResult
 from bettercompute.store import doctor
@@ -29,39 +30,53 @@ NAMES_MAX = 100
 router = APIRouter(prefix="/v1/doctor", tags=["doctor"])
 
 
-class ConcernedShape(BaseModel):
+class ConcernedShape(Model):
     """A node affected by a finding."""
 
     node_id: str
+    """The node that needs attention."""
     about: str
     """Details for this node, if any."""
 
 
-class CheckShape(BaseModel):
+class CheckShape(Model):
     """A check's result, its remedy, and the first hundred affected nodes."""
 
     name: str
-    level: str
+    """Pass it as `check` to run only this one."""
+    level: Annotated[str, OneOf(LEVELS)]
+    """How serious the finding is."""
     exit_code: int
+    """What `better-compute doctor` exits with for this level: 0 ok, 4 warning, 1 failed."""
     sentence: str
+    """What the check has found, for people."""
     cure: str
+    """What to do about it. Empty if all is well."""
     nodes: list[ConcernedShape]
+    """The first hundred nodes that it concerns."""
     took_ms: int
+    """How long the check ran."""
 
 
-class Examination(BaseModel):
+class Examination(Model):
     """The results of the checks, and the worst level among them."""
 
-    at: str | None
-    level: str
+    at: Time
+    """When the checks ended."""
+    level: Annotated[str, OneOf(LEVELS)]
+    """The worst level among the checks."""
     exit_code: int
+    """What `better-compute doctor` exits with for this level: 0 ok, 4 warning, 1 failed."""
     checks: list[CheckShape]
+    """One result for each check that ran."""
     release: str = ""
     """The release of the api process that answers."""
     schema_version: int | None = Field(default=None, serialization_alias="schema")
-    """The newest applied migration. Like the next two, it is null if the database did not answer."""
+    """The newest applied migration. Null: the database did not answer."""
     postgresql: str | None = None
+    """The version of the database server. Null: it did not answer."""
     processes: list[Process] | None = None
+    """The running parts of the control plane. Null: the database did not answer."""
 
 
 @router.get("")

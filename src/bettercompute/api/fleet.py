@@ -14,13 +14,14 @@ from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Final, NamedTuple
 
 from fastapi import APIRouter, Depends, Header, Query, Request, Response
-from pydantic import BaseModel, StringConstraints
+from pydantic import Field, StringConstraints
 
 import bettercompute
 from bettercompute.api import hosts, label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext
 from bettercompute.models.fields import Storable
+from bettercompute.models.model import Model
 from bettercompute.store import booking_table, instance_views, nodes
 from bettercompute.store.nodes import FleetNode
 
@@ -45,18 +46,18 @@ CHANGES_LEVEL: Final = 1
 router = APIRouter(prefix="/v1/fleet", tags=["nodes"])
 
 
-class FleetDetailsShape(BaseModel):
+class FleetDetailsShape(Model):
     """What only some nodes have. A field that would say nothing new is left out."""
 
     hostname: str = ""
     """The host's name, if it is not the node's id."""
     peer_address: str = ""
     """Where its session came from, if that is not its address, as behind NAT or a load balancer."""
-    conditions: list[str] = []
+    conditions: list[str] = Field(default_factory=list)
     """The types of the conditions that hold."""
 
 
-class FleetShape(BaseModel):
+class FleetShape(Model):
     """The fleet, or what has changed since a tag."""
 
     tag: str
@@ -68,6 +69,7 @@ class FleetShape(BaseModel):
     gone: list[str]
     """Nodes that were deleted (`nodes forget`)."""
     labels: list[dict[str, str]]
+    """The distinct sets of labels. Nodes refer to them by index."""
     nodes: list[tuple[str, str, int, str, str, str, int, int]]
     """Id, state, since when (Unix ms), site, role, address, flags and the index of its labels in `labels`.
 
@@ -78,7 +80,7 @@ class FleetShape(BaseModel):
     """Whether a host is enabled for instances, or an instance exists."""
     has_gpus: bool = False
     """Whether a node with GPUs is enabled, or a booking exists."""
-    details: dict[str, FleetDetailsShape] = {}
+    details: dict[str, FleetDetailsShape] = Field(default_factory=dict)
     """By id, for those of `nodes` that have any."""
 
 
@@ -219,7 +221,7 @@ def _encoded(
     in_use: dict[str, bool],
     level: int,
 ) -> bytes:
-    label_indexes: dict[str, int] = {}
+    label_indexes: dict[str, int] = Field(default_factory=dict)
     rows, details = [], {}
     for node in fleet_nodes:
         host = known_hosts.get(node.node_id, _UNREPORTED)
@@ -234,7 +236,7 @@ def _encoded(
 
 
 def _details(node: FleetNode, host: _Host) -> dict[str, Any]:
-    details: dict[str, Any] = {}
+    details: dict[str, Any] = Field(default_factory=dict)
     if host.hostname not in {"", node.node_id}:
         details["hostname"] = host.hostname
     if host.address and node.address not in {"", host.address}:

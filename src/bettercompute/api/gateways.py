@@ -8,12 +8,13 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.schemas import rfc3339
 from bettercompute.models.fields import Id
+from bettercompute.models.model import Model, Time
 from bettercompute.services import gateways
 from bettercompute.store import leases
 from bettercompute.store.leases import GatewayLease
@@ -21,28 +22,42 @@ from bettercompute.store.leases import GatewayLease
 router = APIRouter(prefix="/v1/gateways", tags=["gateways"])
 
 
-class GatewayShape(BaseModel):
+class GatewayShape(Model):
     """A gateway, as of its last lease renewal."""
 
     gateway_id: str
+    """The name that the gateway has in its configuration."""
     live: bool
+    """Its lease has not run out."""
     draining: bool
+    """It is sending its sessions to other gateways."""
     advertise_url: str
+    """Where nodes reach it."""
     version: str
+    """The release that it runs."""
     sessions: int
+    """How many nodes it held at its last lease renewal."""
     sessions_max: int
+    """The most sessions that it accepts."""
     tunnels: int
-    drain_requested_at: str | None
+    """How many tunnels it carried at its last lease renewal."""
+    drain_requested_at: Time | None
+    """When an operator asked it to drain. Null: nobody has."""
     drain_requested_by: str | None
-    started_at: str | None
-    renewed_at: str | None
-    retired_at: str | None
+    """The name of the API token or user that asked it to drain. Null: nobody has."""
+    started_at: Time | None
+    """When its process took the lease."""
+    renewed_at: Time | None
+    """When it last renewed the lease."""
+    retired_at: Time | None
+    """When it stopped, or was given up for dead. Null: it is in service."""
 
 
 class GatewayDetail(GatewayShape):
     """A gateway and its connected nodes. The nodes are current; `sessions` may lag by one lease renewal."""
 
     nodes: int
+    """How many nodes it holds now."""
     node_ids: list[str]
     """The ids of the connected nodes. The list may be truncated; `nodes` is the full count."""
     refuses: bool

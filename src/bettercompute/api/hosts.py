@@ -9,8 +9,8 @@ from collections.abc import Collection, Mapping
 from typing import TypeVar
 
 from google.protobuf.message import DecodeError
-from pydantic import BaseModel
 
+from bettercompute.models.nodes import HostShape
 from bettercompute.protocol import messages
 from bettercompute.store import inventory
 from bettercompute.store.database import Queries
@@ -19,18 +19,6 @@ from bettercompute.store.inventory import StoredSection
 SECTIONS = ("network", "software", "system")
 
 Message = TypeVar("Message", bound=messages.ProtoMessage)
-
-
-class HostShape(BaseModel):
-    """Facts that a machine reports about itself. Unreported fields are empty."""
-
-    hostname: str
-    address: str
-    """The address of the default route's interface. Without a default route, the first address."""
-    os_name: str
-    os_id: str
-    os_version: str
-    kernel: str
 
 
 async def read(queries: Queries, node_ids: Collection[str]) -> Mapping[str, HostShape]:

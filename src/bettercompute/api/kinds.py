@@ -6,9 +6,9 @@ from typing import Annotated, Literal, cast
 
 from fastapi import APIRouter, Depends
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
-from pydantic import BaseModel
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.models.model import Model
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, CommandKind
 from bettercompute.protocol.versions import RELEASE_KINDS
@@ -20,10 +20,11 @@ FieldType = Literal["text", "number", "boolean", "list", "json"]
 router = APIRouter(prefix="/v1/kinds", tags=["commands"])
 
 
-class FieldShape(BaseModel):
+class FieldShape(Model):
     """A field of a payload."""
 
     name: str
+    """Its key in the payload."""
     type: FieldType
     """`list`: a list of strings or numbers. `json`: an object, or a list of objects."""
     takes: str
@@ -32,10 +33,11 @@ class FieldShape(BaseModel):
     """The allowed values of an enum or a boolean."""
 
 
-class KindShape(BaseModel):
+class KindShape(Model):
     """A kind of command."""
 
     kind: str
+    """The name to give as `kind` in a run or a rollout."""
     destructive: bool
     """It interrupts a node, or destroys data."""
     roles: list[str]
@@ -43,7 +45,9 @@ class KindShape(BaseModel):
     login: str
     """To run it, the caller's token needs access to this account on the node: none, user or root."""
     timeout_ms: int
+    """How long a command may run on its node, unless the request says otherwise."""
     fields: list[FieldShape]
+    """What its payload may contain."""
 
 
 @router.get("")

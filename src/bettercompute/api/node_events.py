@@ -10,7 +10,7 @@ import re
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, StringConstraints
+from pydantic import StringConstraints
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
@@ -18,6 +18,7 @@ from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, Limit
 from bettercompute.api.schemas import rfc3339
 from bettercompute.models.fields import Storable
+from bettercompute.models.model import Model, Time
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.unknown_node import no_node
@@ -36,34 +37,49 @@ Before = Annotated[
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
 
 
-class NodeEventShape(BaseModel):
+class NodeEventShape(Model):
     """A node's event. `at` uses the node's clock. `recovered`: resent after the node's journal was rolled back."""
 
     journal_id: str
+    """The journal of the daemon that recorded it."""
     seq: int
+    """Its position in that journal."""
     id: str
+    """A UUID that the node gave it."""
     type: str
-    at: str | None
-    received_at: str | None
+    """What happened, as a dotted name."""
+    at: Time
+    """When it happened, by the node's clock."""
+    received_at: Time
+    """When the control plane stored it."""
     recovered: bool
+    """It was sent again after the node's journal had been rolled back."""
     payload: dict[str, Any]
+    """The details. Their keys depend on `type`."""
 
 
-class EventGapShape(BaseModel):
+class EventGapShape(Model):
     """Events that the node's journal dropped before they could be sent."""
 
     journal_id: str
+    """The journal that dropped them."""
     first_seq: int
+    """The position of the first lost event."""
     last_seq: int
-    noticed_at: str | None
+    """The position of the last lost event."""
+    noticed_at: Time
+    """When the control plane learned of the loss."""
 
 
-class NodeEventPage(BaseModel):
+class NodeEventPage(Model):
     """Events, newest first, and the newest gaps. `next` is the cursor for older events, or None if none are kept."""
 
     items: list[NodeEventShape]
+    """The events of this page, newest first."""
     gaps: list[EventGapShape]
+    """The newest 100 ranges of lost events, the same on every page."""
     next: str | None
+    """Pass it as `before` for older events. Null: no more are kept."""
 
 
 @router.get("/{node_id}/events")

@@ -6,22 +6,21 @@ from collections.abc import Mapping
 from typing import Annotated
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
-from bettercompute.api.node_locks import LockRequest
-from bettercompute.api.nodes import LabelsRequest
-from bettercompute.api.paging import SelectorText
 from bettercompute.api.secret_labels import check_labels
 from bettercompute.delivery import selectors
-from bettercompute.models.fields import Body, NodeId
+from bettercompute.models.fields import Body
+from bettercompute.models.model import Model
+from bettercompute.models.nodes import LabelsRequest, LockRequest, NodeIds, Selector
 from bettercompute.pki.identity import ROLES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import node_groups
-from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets, choose_by_role
+from bettercompute.services.commands.targets import Targets, choose_by_role
 from bettercompute.session.node_locks import Lock
 from bettercompute.store.database import Queries, Transaction
 
@@ -33,9 +32,12 @@ router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
 class GroupRequest(Body):
     """Named nodes, those that match a selector, or all."""
 
-    nodes: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
-    selector: SelectorText | None = None
+    nodes: NodeIds | None = None
+    """The ids of the nodes. Give exactly one of `nodes`, `selector` and `all`."""
+    selector: Selector | None = None
+    """The nodes whose labels and fields match, as in `gpu=h100,site!=x`."""
     all: bool = False
+    """Every node in the caller's scope."""
     dry_run: bool = False
     """Check the request and return its nodes, without changing them."""
 
@@ -48,10 +50,11 @@ class GroupLockRequest(GroupRequest, LockRequest):
     """The nodes to lock, for how long, and why."""
 
 
-class GroupAnswer(BaseModel):
+class GroupAnswer(Model):
     """The nodes of the request, in the order of their ids."""
 
     nodes: list[str]
+    """The ids of all nodes that the request chose."""
     unchanged: list[str] = Field(default_factory=list)
     """Those of them that kept a lock that lasts at least as long or, for an unlock, that were not locked."""
     nodes_by_reason: dict[str, list[str]] = Field(default_factory=dict)

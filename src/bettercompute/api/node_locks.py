@@ -9,50 +9,18 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field
 
 from bettercompute.api import hosts
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import ScopedNodeId
-from bettercompute.api.schemas import NodeShape, node_fields
-from bettercompute.models.fields import Body, Text
+from bettercompute.api.schemas import node_fields
+from bettercompute.models.nodes import EndedAnswer, LockRequest, NodeShape, RevokeRequest, Why
 from bettercompute.services import nodes as services
 from bettercompute.store import controller_runs
 from bettercompute.store.nodes import Node
 
-# For longer periods, lock indefinitely or revoke.
-LOCK_TTL_MAX_MS = 366 * 86_400_000
-WHY_CHARACTERS_MAX = 1_000
-
-Why = Annotated[Text, Field(max_length=WHY_CHARACTERS_MAX)]
-
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
-
-
-class LockRequest(Body):
-    """The duration of a lock and its reason, which the node's log shows too."""
-
-    ttl_ms: Annotated[int, Field(ge=1, le=LOCK_TTL_MAX_MS)] | None = None
-    """None: until it is unlocked."""
-    reason: Why = ""
-
-
-class RevokeRequest(Body):
-    """The reason, for the node's log and the audit log."""
-
-    reason: Why = ""
-
-
-class EndedAnswer(BaseModel):
-    """The certificates and commands affected by revoking or forgetting a node."""
-
-    node_id: str
-    revoked_serials: list[str]
-    commands_cancelled: int
-    """Commands that had not been sent."""
-    commands_failed: int
-    """Commands that were in flight. Their outcome on the node is unknown."""
 
 
 @router.post("/{node_id}/lock")

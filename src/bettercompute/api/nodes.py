@@ -9,22 +9,24 @@ from typing import Annotated, Any, Literal
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 from bettercompute.api import hosts, label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page, SelectorText
-from bettercompute.api.schemas import Label, NodeDetail, NodeShape, labels_of, node_detail, node_fields
+from bettercompute.api.schemas import labels_of, node_detail, node_fields
 from bettercompute.api.secret_labels import check_labels
 from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import NODE_FIELDS, Requirement
 from bettercompute.models.fields import AnyCase, Body, LowerText, Storable, Text
+from bettercompute.models.model import Model
+from bettercompute.models.nodes import LabelsAnswer, LabelsRequest, NodeDetail, NodeShape
 from bettercompute.pki.identity import UNREADABLE, check_role
-from bettercompute.protocol.limits import MAX_LABELS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import nodes as services
+from bettercompute.services.allowed_kinds import parse_allowed_kinds
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import attestation, conditions, controller_runs, inventory, nodes
 
@@ -37,34 +39,30 @@ class ProvisionRequest(Body):
     """A certificate request for provisioning a node identity."""
 
     csr_pem: Annotated[str, Field(max_length=CSR_PEM_CHARACTERS_MAX), Storable]
+    """A PKCS #10 certificate request for the node's key, in PEM."""
     site: LowerText | None = None
+    """The site of the node. Null: the site of the control plane."""
     role: LowerText = "node"
+    """What the daemon will be: `node`, `site` or `ramdisk`."""
     replace: bool = False
     """Replace the identity of an existing node: its certificates are revoked and its session ends."""
+    allowed_kinds: Annotated[list[Text], Field(max_length=64)] | None = None
+    """The only kinds of command that the node is sent. Null: all. Tunnels and specs are not limited."""
 
 
-class ProvisionAnswer(BaseModel):
+class ProvisionAnswer(Model):
     """The data that `nodes provision` writes to disk next to the key."""
 
     node_id: str
+    """The node that the certificate names."""
     chain_pem: str
+    """The node's certificate, followed by its issuer's."""
     serving_ca_pem: str
+    """The authority by which the node recognizes gateways."""
     trust_bundle_base64: str
+    """The signed trust bundle, with which the node verifies commands and specs."""
     identity: dict[str, Any]
-
-
-class LabelsRequest(Body):
-    """The labels to set or remove. Other labels are kept."""
-
-    set: Annotated[dict[Text, Text], Field(max_length=MAX_LABELS)] = Field(default_factory=dict)
-    remove: Annotated[list[Text], Field(max_length=MAX_LABELS)] = Field(default_factory=list)
-
-
-class LabelsAnswer(BaseModel):
-    """A node's labels as they are now."""
-
-    node_id: str
-    labels: list[Label]
+    """The content of the daemon's identity file. Write it as JSON, unchanged."""
 
 
 def _node_filters(**wanted: str | None) -> tuple[Requirement, ...]:
@@ -171,6 +169,7 @@ async def provision(
         csr_der=csr.public_bytes(Encoding.DER),
         asked_by=caller.name,
         replace=request.replace,
+        allowed_kinds=parse_allowed_kinds(request.allowed_kinds),
     )
     return ProvisionAnswer(
         node_id=identity.node_id,

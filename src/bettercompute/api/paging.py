@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 from fastapi import Query
-from pydantic import AfterValidator, BaseModel, StringConstraints
+from pydantic import AfterValidator
 
 from bettercompute.delivery.commands import CommandState
-from bettercompute.delivery.selectors import SELECTOR_CHARACTERS_MAX
-from bettercompute.models.fields import Id, Storable
+from bettercompute.models.fields import Id
+from bettercompute.models.nodes import Selector
+from bettercompute.models.pages import Page
 from bettercompute.pki.identity import is_node_id
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import shown
+
+__all__ = ["PAGE_ROWS", "PAGE_ROWS_MAX", "AfterId", "AfterNode", "Limit", "Page", "SelectorText", "command_state"]
 
 PAGE_ROWS_MAX = 500
 PAGE_ROWS = 100
@@ -37,24 +40,13 @@ def _check_after_node(text: str) -> str:
 
 
 SelectorText = Annotated[
-    str,
-    StringConstraints(max_length=SELECTOR_CHARACTERS_MAX),
-    Storable,
+    Selector,
     Query(description="Which nodes: gpu=h100,site!=x; also in (a,b), notin (a,b), key, !key."),
 ]
 
 _AFTER = Query(description="The previous page's `next`.")
 AfterId = Annotated[Annotated[Id, AfterValidator(_check_after_id)] | None, _AFTER]
 AfterNode = Annotated[Annotated[Id, AfterValidator(_check_after_node)] | None, _AFTER]
-
-Item = TypeVar("Item")
-
-
-class Page(BaseModel, Generic[Item]):
-    """One page. `next` is the cursor for the following page, or None on the last page."""
-
-    items: list[Item]
-    next: str | None
 
 
 def command_state(name: str) -> CommandState:

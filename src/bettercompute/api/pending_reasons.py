@@ -5,13 +5,15 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.id_prefixes import CommandId
-from bettercompute.delivery.pending_reasons import decide
+from bettercompute.delivery.pending_reasons import WaitingFor, decide
+from bettercompute.models.commands import CommandState
 from bettercompute.models.fields import Body, Text
+from bettercompute.models.model import Model, OneOf
 from bettercompute.services.commands import cancel
 from bettercompute.services.commands.unknown import no_command
 from bettercompute.store import pending_reasons
@@ -19,20 +21,26 @@ from bettercompute.store import pending_reasons
 router = APIRouter(prefix="/v1/commands", tags=["commands"])
 
 
-class ReasonShape(BaseModel):
+class ReasonShape(Model):
     """One reason why a command waits."""
 
-    code: str
+    code: Annotated[str, OneOf(WaitingFor)]
+    """What the command waits for, for programs."""
     sentence: str
+    """The same for people, with what can be done about it."""
 
 
-class WhyAnswer(BaseModel):
+class WhyAnswer(Model):
     """The reasons why a command waits, the decisive one first."""
 
     id: str
+    """The whole id of the command."""
     node_id: str
-    state: str
+    """The node that is to run it."""
+    state: CommandState
+    """How far the command has come."""
     reasons: list[ReasonShape]
+    """All that holds it up, the decisive reason first."""
     credit_holders: list[str]
     """The other commands that occupy the node's concurrency slots (credits) in the same lane."""
 
@@ -41,14 +49,18 @@ class AbandonRequest(Body):
     """The reason, for the audit log and the command's message."""
 
     reason: Annotated[Text, Field(min_length=1)]
+    """An explanation, for the audit log and the command's message."""
 
 
-class AbandonAnswer(BaseModel):
+class AbandonAnswer(Model):
     """The abandoned command."""
 
     id: str
-    state: str
+    """The whole id of the command."""
+    state: CommandState
+    """Always `failed`, although the node may still carry it out."""
     reason: str
+    """The code that marks it as abandoned."""
 
 
 @router.get("/{command_id}/why")

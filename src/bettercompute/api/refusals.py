@@ -3,18 +3,9 @@
 from __future__ import annotations
 
 from google.protobuf.message import DecodeError
-from pydantic import BaseModel
 
+from bettercompute.models.nodes import RefusalShape
 from bettercompute.protocol import messages
-
-
-class RefusalShape(BaseModel):
-    """How often a daemon process refused a message relayed by a gateway."""
-
-    what: str
-    """The type of message."""
-    reason: str
-    count: int
 
 
 def refusals_of(report: bytes) -> list[RefusalShape]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Header, Query
-from pydantic import BaseModel, BeforeValidator, Field
 
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
@@ -13,185 +12,31 @@ from bettercompute.api.batches import WAIT_MS_MAX
 from bettercompute.api.commands import IdempotencyKey
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import RolloutId
-from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page, SelectorText
+from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page
 from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import rfc3339
 from bettercompute.api.spec_json import read_parts
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
-from bettercompute.models.fields import Body, Id, JsonObject, NodeId, Text
+from bettercompute.models.fields import Text
+from bettercompute.models.rollouts import ExcludeNode, NewRollout, NodeCounts, ResumeRollout, RolloutNode, RolloutShape
 from bettercompute.protocol import messages
-from bettercompute.protocol.limits import MAX_BIGINT, MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
+from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import OPEN, RolloutState
 from bettercompute.rollouts.waiting import NodeSnapshot, NodeWaitsFor, RolloutSnapshot, why_waits
 from bettercompute.rollouts.workflows import INSTALLS_RELEASE, WorkflowState, WorkflowType
 from bettercompute.services import rollouts as services
 from bettercompute.services.approvals import pace as approved_pace
-from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
+from bettercompute.services.commands.targets import Targets
 from bettercompute.services.specs import with_sections
 from bettercompute.services.workflow_types.work import RolloutRequest
 from bettercompute.store import approvers, channels, followers, machine_workflows, rollout_watch, rollouts, run_groups
 from bettercompute.store.rollouts import NEWEST, NodeOfRollout, StoredRollout
 
-Share = Annotated[Text, BeforeValidator(lambda value: str(value) if type(value) is int else value)]
-"""A number of nodes, or a percentage such as `10%`."""
-
 _ABOUT_SESSIONS = frozenset({NodeWaitsFor.AWAY, NodeWaitsFor.LOCKED, NodeWaitsFor.UPGRADE_ONLY})
 
 router = APIRouter(prefix="/v1/rollouts", tags=["rollouts"])
-
-
-class NewRollout(Body):
-    """The change and its target nodes. A change is a command (`kind`, `payload`), spec sections or a `bcd` version."""
-
-    kind: Text | None = None
-    payload: JsonObject = Field(default_factory=dict)
-    sections: JsonObject | None = None
-    """Instead of `kind`: spec sections, or parts of one such as `host.telemetry`, by name. Others are unchanged."""
-    version: Id | None = None
-    """Instead of `kind`: a version listed by `/v1/releases`. Each node gets the release for its platform."""
-    nodes: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
-    selector: SelectorText | None = None
-    all: bool = False
-    max_concurrency: Share = "1"
-    """The maximum number of nodes in progress at once."""
-    max_failures: Share = "0"
-    """The rollout halts when more nodes than this have failed."""
-    canary: Share = ""
-    """The nodes that go first: a number, a percentage or a selector. A single canary failure halts the rollout."""
-    soak_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] = 0
-    """The delay between the canaries and the remaining nodes."""
-    pause_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] = 0
-    """The delay between the end of a node and the start of the next one in its place."""
-    watch_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] | None = None
-    """A node that disconnects within this time of its change keeps its place, and fails if it stays offline.
-
-    Default: 5 minutes, or 0 for a kind that only reads.
-    """
-    window: Text = ""
-    """Nodes are started only within these hours: `Mon-Fri 22:00-05:00 Europe/Berlin`."""
-    timeout_ms: Annotated[int, Field(ge=1, le=MAX_TIMEOUT_MS)] | None = None
-    not_before_ms: Annotated[int, Field(ge=0, le=MAX_NOT_AFTER_MS)] = 0
-    not_after_ms: Annotated[int, Field(ge=1, le=MAX_NOT_AFTER_MS)] | None = None
-    """How long to wait for offline nodes. Default: one day, or 7 days with a window."""
-    unbatched: bool = False
-    """For a destructive kind: skip approval. This counts against each node's hourly allowance of such commands."""
-    why: Text = ""
-    follow: bool = False
-    """With `sections`: do not end, and give a turn to each node that matches `selector` or `all` later."""
-
-
-class ResumeRollout(Body):
-    """Options for resuming a rollout."""
-
-    retry_failed: bool = False
-    """Retry the nodes that have failed."""
-    max_concurrency: Share | None = None
-    max_failures: Share | None = None
-
-
-class ExcludeNode(Body):
-    """The node to take out of a rollout."""
-
-    node_id: NodeId
-
-
-class NodeCounts(BaseModel):
-    """How many nodes are in each state."""
-
-    total: int
-    waiting: int = 0
-    away: int | None = None
-    """How many waiting nodes have no session. Omitted in lists."""
-    running: int = 0
-    succeeded: int = 0
-    failed: int = 0
-    cancelled: int = 0
-    skipped: int = 0
-
-
-class RolloutShape(BaseModel):
-    """The status of a rollout. Its commands are the batch with the same id."""
-
-    rollout_id: str
-    type: str
-    """`command`, `spec` or `upgrade`. With `inspect`, `deploy` and `wipe`, its nodes are machines."""
-    kind: str
-    sections: list[str]
-    version: str
-    image: str = ""
-    """The image that it deploys."""
-    state: str
-    """`running`, `paused`, `halted`, `succeeded`, `failed` or `cancelled`."""
-    waits_for: str
-    """Why a running rollout is not starting any node right now."""
-    waits_until: str | None
-    reason: str
-    message: str
-    nodes: NodeCounts
-    max_concurrency: int
-    max_failures: int
-    failures_left: int | None = None
-    """How many more nodes may fail without halting it. Omitted in lists."""
-    pace_binding: bool = False
-    """It needs approval, so its limits can only be lowered, and resuming it forgives no failure."""
-    canaries: int
-    canaries_left: bool | None = None
-    """Canaries have yet to finish, and one failure of theirs halts it. Omitted in lists."""
-    soak_ms: int
-    pause_ms: int = 0
-    watch_ms: int = 0
-    offline_after_change: list[str] | None = None
-    """The nodes that disconnected after their change, and keep their places. Omitted in lists."""
-    step_error: str = ""
-    """Why the control plane keeps failing to take this rollout's next step. Empty: it works."""
-    window: str
-    timeout_ms: int
-    not_before: str | None
-    not_after: str | None
-    approvals_required: int
-    """How many approvers must sign before the first node starts. 0: none, or enough have signed."""
-    why: str
-    created_by: str
-    created_at: str | None
-    leader: str
-    """The name of the API token that last began, paused or resumed it."""
-    changed_at: str | None
-    ended_at: str | None
-    revision: int
-    """Pass it as `since` to wait for the next change."""
-    program: str = ""
-    """The first line of its script, if the caller may see it. Only in lists."""
-    first_nodes: list[str] = Field(default_factory=list)
-    """Up to 50 of its nodes. Only in lists."""
-    follows: str | None = None
-    """The selector that it follows, which is empty for all nodes. Null: its nodes were chosen once."""
-
-
-class RolloutNode(BaseModel):
-    """The status of one node in a rollout."""
-
-    node_id: str
-    state: str
-    """`waiting`, `running`, `succeeded`, `failed`, `cancelled`, or `skipped` where there was nothing to do."""
-    reason: str
-    message: str
-    command_id: str | None
-    canary: bool
-    tries: int
-    started_at: str | None
-    ended_at: str | None
-    step: str = ""
-    """For a machine: `prepare`, `boot`, `wipe`, `write` or `start`. It stays when the work has ended."""
-    boot_step: str = ""
-    """What a machine has fetched last: `dhcp`, `script`, `kernel`, `ramdisk` or `secret`."""
-    boots: int = 0
-    """How many ramdisks a machine was given."""
-    differences: list[str] = Field(default_factory=list)
-    """How a machine's hardware differs from its last inspection."""
-    wipes: bool = False
-    """A machine's work has the step `wipe`. A deployment may leave that out."""
 
 
 @router.post("", status_code=201)
@@ -373,7 +218,7 @@ async def cancel(
     return await read(context, rollout_id)
 
 
-@router.post("/{rollout_id}/exclude")
+@router.post("/{rollout_id}/exclude", operation_id="exclude_from_rollout")
 async def exclude(
     rollout_id: RolloutId,
     request: ExcludeNode,

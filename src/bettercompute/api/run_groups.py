@@ -10,7 +10,6 @@ from itertools import accumulate, groupby
 from typing import Annotated, Final, NamedTuple
 
 from fastapi import APIRouter, Depends, Query, Request
-from pydantic import BaseModel
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
@@ -20,6 +19,8 @@ from bettercompute.api.programs import program_of
 from bettercompute.api.rollouts import snapshot_of
 from bettercompute.delivery.commands import CommandState
 from bettercompute.models.fields import Id, LowerText
+from bettercompute.models.model import Model
+from bettercompute.models.rollouts import WorkflowState
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.waiting import NodeWaitsFor, why_waits
@@ -47,22 +48,26 @@ _OF_COMMANDS: Final = {"pending": "waiting", "dispatched": "running", "acked": "
 router = APIRouter(prefix="/v1/batches", tags=["commands"])
 
 
-class NodeGroup(BaseModel):
+class NodeGroup(Model):
     """Nodes of a run that have something in common."""
 
     group: str
     """Pass it to `/v1/batches/ID/nodes` for all of them."""
-    state: str
-    """`waiting`, `running`, `succeeded`, `failed`, `cancelled` or `skipped`."""
+    state: WorkflowState
+    """The state that these nodes share. A command in flight counts as `running`, an expired one as `failed`."""
     count: int
+    """How many nodes are in the group."""
     first_nodes: list[str]
+    """The first 20 of their ids."""
 
 
 class ReasonGroup(NodeGroup):
     """Nodes that are in one state for the same reason."""
 
     reason: str
+    """The cause, as a code for programs. It may be empty."""
     message: str
+    """The cause, as a sentence for people. Rare ones are merged as `other messages`."""
 
 
 class OutputGroup(NodeGroup):
@@ -72,25 +77,28 @@ class OutputGroup(NodeGroup):
     """A command that has this result."""
 
 
-class RunGroups(BaseModel):
+class RunGroups(Model):
     """A whole run. Failures come first, and then the larger groups."""
 
     program: str
     """The first line of its script, if the caller may see it."""
     first_nodes: list[str]
+    """Up to 50 of its nodes."""
     reasons: list[ReasonGroup]
+    """Its nodes, grouped by state and cause."""
     outputs: list[OutputGroup]
-    """Empty unless it is a script that the caller may see."""
+    """Its nodes, grouped by what they wrote. Empty unless it is a script that the caller may see."""
     more_outputs: int
     """How many groups of outputs are past `limit`."""
     not_compared: int
     """How many results are in no group yet, because they are large. Each request compares more."""
 
 
-class RunNodes(BaseModel):
+class RunNodes(Model):
     """Nodes of a run, in the order of their ids."""
 
     nodes: list[str]
+    """The ids of all that match. A run has at most 20,000."""
 
 
 class _Group(NamedTuple):

@@ -1,20 +1,32 @@
-"""The response models of nodes, commands and tokens. Clients may rely on them. Times are RFC 3339 in UTC."""
+"""Turns stored nodes, commands and join tokens into the models that the API answers with."""
 
 from __future__ import annotations
 
 import base64
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Annotated, Any
 
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import DecodeError
-from pydantic import BaseModel
 
 from bettercompute.api import hosts
-from bettercompute.api.hosts import HostShape
-from bettercompute.api.refusals import RefusalShape, refusals_of
+from bettercompute.api.refusals import refusals_of
 from bettercompute.delivery.commands import TERMINAL, CommandState
+from bettercompute.models.commands import CommandShape, OutputShape
+from bettercompute.models.model import Model, OneOf, Time
+from bettercompute.models.nodes import (
+    ConditionShape,
+    DriverShape,
+    HostShape,
+    Label,
+    LoadShape,
+    LockShape,
+    NodeDetail,
+    RevocationShape,
+    SectionShape,
+    SessionShape,
+)
+from bettercompute.models.times import rfc3339 as rfc3339  # noqa: PLC0414 - most routes import it from here
 from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import DRIVER_LABEL_PREFIX
 from bettercompute.protocol.frames import ProtocolError
@@ -31,216 +43,44 @@ from bettercompute.store.nodes import Node
 from bettercompute.store.tokens import Token
 
 
-def rfc3339(moment_ms: int | None) -> str | None:
-    """Return Unix milliseconds as RFC 3339 in UTC."""
-    if moment_ms is None:
-        return None
-    moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=moment_ms)  # exact, even in the year 9999
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
 def message_json(message: messages.ProtoMessage) -> dict[str, Any]:
     """Return a message as protobuf's JSON, with the field names used in the .proto files."""
     return MessageToDict(message, preserving_proto_field_name=True)
 
 
-class Label(BaseModel):
-    """A label and its owner."""
-
-    key: str
-    value: str
-    source: str
-
-
-class SessionShape(BaseModel):
-    """The node's present session, or its last one."""
-
-    gateway_id: str | None
-    session_id: str | None
-    epoch: int
-    boot_id: str | None
-    journal_id: str | None
-    daemon_version: str | None
-    trust_version: int
-    capabilities: list[str]
-    upgrade_only: bool
-    """The daemon is too old for this control plane, and gets no command but an upgrade."""
-    peer_address: str | None
-    connected_at: str | None
-    last_seen_at: str | None
-    last_seen_age_ms: int | None
-    disconnected_at: str | None
-
-
-class LockShape(BaseModel):
-    """An active lock. `until` is None if it lasts until the node is unlocked."""
-
-    by: str
-    reason: str
-    since: str | None
-    until: str | None
-
-
-class RevocationShape(BaseModel):
-    """Why a node was revoked or quarantined. `by` is None for a quarantine, which the control plane imposes."""
-
-    by: str | None
-    reason: str
-    at: str | None
-
-
-class NodeShape(BaseModel):
-    """A node as listings show it."""
-
-    node_id: str
-    site: str
-    role: str
-    state: str
-    state_reason: str
-    state_changed_at: str | None
-    joined_at: str | None
-    tenant_controlled: bool
-    """A tenant controls the machine, so it gets no secrets and no workload tokens."""
-    spec_generation: int
-    observed_generation: int
-    applied_generation: int
-    lock: LockShape | None
-    revoked: RevocationShape | None
-    quarantined: RevocationShape | None
-    labels: list[Label]
-    session: SessionShape
-    host: HostShape | None
-    """Null until the first inventory has come."""
-
-
-class ConditionShape(BaseModel):
-    """A condition of a node, and whether it is true."""
-
-    type: str
-    status: str
-    reason: str
-    message: str
-    changed_at: str | None
-
-
-class SectionShape(BaseModel):
-    """The status of an inventory section."""
-
-    sha256: str
-    received_at: str | None
-    agrees: bool
-    """Whether the stored section matches the hash that the node last reported."""
-
-
-class LoadShape(BaseModel):
-    """The host's load at the session's last heartbeat. 0 means unknown."""
-
-    load1: float
-    load5: float
-    load15: float
-    available_memory_bytes: int
-    uptime_ms: int
-    running_commands: int
-    pending_events: int
-    """Events that the node has not delivered."""
-    journal_bytes: int
-
-
-class DriverShape(BaseModel):
-    """A driver of the node."""
-
-    name: str
-    version: str
-    methods: list[str]
-    """Methods that `driver.invoke` may call."""
-    destructive_methods: list[str]
-    """Methods that only `driver.invoke.destructive` may call."""
-
-
-class NodeDetail(NodeShape):
-    """A node with all its details."""
-
-    conditions: list[ConditionShape]
-    inventory: dict[str, Any]
-    inventory_sections: dict[str, SectionShape]
-    attestation: str
-    """`none`, `verified`, `unsigned` or `forged`: the result of checking the signature in the last status report."""
-    attestation_reason: str
-    attested_at: str | None
-    """The time of the newest status report with a valid signature."""
-    refusals: list[RefusalShape]
-    load: LoadShape | None
-    """The load as of `session.last_seen_at`. None: the session has had no heartbeat."""
-    drivers: list[DriverShape] = []
-
-
-class CommandShape(BaseModel):
-    """A command and its outcome."""
-
-    id: str
-    node_id: str
-    kind: str
-    lane: str
-    state: str
-    reason: str
-    message: str
-    overdue: bool
-    """The command was sent, and is still unfinished after `not_after`."""
-    batch_id: str | None
-    payload: dict[str, Any]
-    """Listings truncate the long strings of a script. `GET /v1/commands/ID` returns them in full."""
-    result: dict[str, Any] | None
-    withheld: bool
-    """Payload, result and output are hidden, because this is a script that the caller's token may not run."""
-    attestation: str
-    """`none`, `expected`, `verified`, `unsigned` or `forged`: whether the node's own key signed the outcome."""
-    attestation_reason: str
-    progress: dict[str, Any] | None
-    attempt: int
-    age_ms: int
-    created_at: str | None
-    created_by: str
-    not_before: str | None
-    """The earliest time at which it may be sent. A back-off or a pending approval postpones it."""
-    asked_not_before: str | None
-    """The earliest send time that its creator requested. Null: immediately."""
-    not_after: str | None
-    timeout_ms: int
-    cancel_requested_at: str | None
-    dispatched_at: str | None
-    acked_at: str | None
-    running_at: str | None
-    started_at: str | None
-    finished_at: str | None
-
-
-class OutputShape(BaseModel):
-    """A piece of a command's output. `dropped_bytes` counts the bytes just before it that are lost for good."""
-
-    offset: int
-    data_base64: str
-    dropped_bytes: int
-
-
-class TokenShape(BaseModel):
+class TokenShape(Model):
     """A join token without its secret."""
 
     token_id: str
-    state: str
+    """A UUID that names the token in lists and in the audit log. It lets nobody join."""
+    state: Annotated[str, OneOf(("unused", "partly-used", "used", "expired", "revoked"))]
+    """Machines can join with it while it is `unused` or `partly-used`."""
     role: str
+    """The role that a machine gets by joining with it."""
     site: str
+    """The site that a machine joins with it."""
     node_id: str | None
+    """The only id that a machine may take with it. Null: any free id."""
     used_node_id: str | None
-    created_at: str | None
+    """The node that has used it up. Null: none has."""
+    created_at: Time
+    """When it was made."""
     created_by: str
-    expires_at: str | None
-    used_at: str | None
+    """The name of the API token or user that made it."""
+    expires_at: Time | None
+    """No machine joins with it after this time."""
+    used_at: Time | None
+    """When it was used up. Null: it has uses left."""
     uses: int
     """How many machines may join with it."""
     uses_left: int
+    """How many more machines may join with it."""
     labels: dict[str, str]
+    """The labels that a machine gets by joining with it."""
     account: str | None = None
     """The cloud account whose instances may join with this token."""
+    allowed_kinds: list[str] | None = None
+    """The only kinds of command that its nodes are sent. Null: all."""
 
 
 def labels_of(node: Node) -> list[Label]:
@@ -473,4 +313,5 @@ def token_shape(token: Token) -> TokenShape:
         uses_left=token.uses_left,
         labels=dict(token.labels),
         account=token.account,
+        allowed_kinds=None if token.allowed_kinds is None else list(token.allowed_kinds),
     )

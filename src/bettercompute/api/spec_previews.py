@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field
 
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.paging import SelectorText
 from bettercompute.api.spec_json import read_parts, spec_json
 from bettercompute.delivery import selectors
-from bettercompute.models.fields import Body, JsonObject, NodeId
+from bettercompute.models.fields import Body
+from bettercompute.models.messages import GivenSpec, Spec
+from bettercompute.models.model import Model
+from bettercompute.models.nodes import NodeIds, Selector
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import spec_previews
-from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
+from bettercompute.services.commands.targets import Targets
 
 __all__ = ["router"]
 
@@ -26,25 +27,32 @@ router = APIRouter(prefix="/v1/specs", tags=["rollouts"])
 class SpecPreviewRequest(Body):
     """The sections and nodes of a spec rollout, as for `POST /v1/rollouts`."""
 
-    sections: JsonObject
-    nodes: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
-    selector: SelectorText | None = None
+    sections: GivenSpec
+    """The sections to set, or parts of one such as `host.telemetry`, by name."""
+    nodes: NodeIds | None = None
+    """The ids of the nodes. Give exactly one of `nodes`, `selector` and `all`."""
+    selector: Selector | None = None
+    """The nodes whose labels and fields match, as in `gpu=h100,site!=x`."""
     all: bool = False
+    """Every node in the caller's scope that can take the change."""
 
 
-class SpecPreviewGroup(BaseModel):
+class SpecPreviewGroup(Model):
     """Nodes on which the affected sections are equal, with these sections before and after the change."""
 
     nodes: list[str]
-    before: dict[str, Any]
-    after: dict[str, Any]
+    """The ids of the nodes in this group."""
+    before: Spec
+    """The affected sections as they are."""
+    after: Spec
+    """The affected sections as they would be."""
 
 
-class SpecPreviewAnswer(BaseModel):
+class SpecPreviewAnswer(Model):
     """What a spec rollout would change."""
 
     groups: list[SpecPreviewGroup]
-    """At most 20."""
+    """Nodes that would change in the same way. At most 20 groups are shown."""
     other_nodes: list[str]
     """The nodes of further groups."""
     removed: dict[str, list[str]]

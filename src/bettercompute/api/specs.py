@@ -7,10 +7,10 @@ keeps two people from undoing each other's work. See docs/desired-state.md.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
@@ -21,7 +21,9 @@ from bettercompute.api.spec_json import read_parts, read_spec, spec_json
 from bettercompute.delivery.desired_state import GENERATION_MAX, overtaken_by
 from bettercompute.delivery.spec_generations import SECTIONS
 from bettercompute.delivery.spec_parts import HOSTED_SECTIONS
-from bettercompute.models.fields import Body, JsonObject, Text
+from bettercompute.models.fields import Body, Text
+from bettercompute.models.messages import GivenSpec, Spec
+from bettercompute.models.model import Model, OneOf, Time
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.secrets.rules import check_unit_rights
@@ -32,75 +34,108 @@ from bettercompute.store import specs
 from bettercompute.store.specs import Generation, NewestSpec
 
 Number = Annotated[int, Field(ge=0, le=GENERATION_MAX)]
-_CONVERGENCE_PREFIX: Final = "SECTION_CONVERGENCE_"
+_CONVERGENCES: Final = {
+    number: name.removeprefix("SECTION_CONVERGENCE_").lower() for name, number in messages.SectionConvergence.items()
+}
 
 router = APIRouter(prefix="/v1/nodes/{node_id}/spec", tags=["spec"])
 
 
-class SectionStateShape(BaseModel):
+class SectionStateShape(Model):
     """The status of one section on the node, as of `generation`."""
 
     section: str
+    """Its key in the spec. Empty: the daemon is too old to know it."""
     field_number: int
-    convergence: str
+    """Its field number in the message `NodeSpec`, which identifies it even without a name."""
+    convergence: Annotated[str, OneOf(_CONVERGENCES.values())]
+    """Whether the node is as the section says. `unsupported`: its daemon does not know the section."""
     reason: str
+    """Why it has not converged, as a code for programs. It may be empty."""
     message: str
+    """Why it has not converged, as a sentence for people. It may be empty."""
     generation: int
+    """The generation of the spec that this status is about."""
 
 
-class SpecShape(BaseModel):
+class SpecShape(Model):
     """A spec generation. The newest one includes the status that the node reports."""
 
     node_id: str
+    """The node that the spec is for."""
     generation: int
-    """0: this node has never had a spec."""
-    spec: dict[str, Any]
+    """Grows with each change. 0: this node has never had a spec."""
+    spec: Spec
+    """The desired state, by section."""
     spec_sha256: str
+    """The digest of the serialized spec, in hex."""
     signed: bool
-    issued_at: str | None
+    """Whether the control plane has signed this generation."""
+    issued_at: Time | None
+    """When this generation was made. Null: the node has never had a spec."""
     issued_by: str
+    """The name of the API token, user or controller that made this generation."""
     why: str
+    """The explanation given for this generation. It may be empty."""
     newest_generation: int
+    """The generation that the node should have now."""
     observed_generation: int
+    """The newest generation that the node has read."""
     applied_generation: int
-    state: str
+    """The newest generation that the node has applied in full."""
+    state: Annotated[str, OneOf(("none", "pending", "converging", "parked", "applied", "replaced"))]
     """`none`, `pending` (not read yet), `converging`, `parked` (it cannot be applied), `applied`, or `replaced`."""
     sections: list[SectionStateShape]
-    reported_at: str | None
+    """What the node reports about each section. Empty for a replaced generation."""
+    reported_at: Time | None
+    """When the node last reported. Null: never, or the generation is replaced."""
     set_generation: int = 0
     """The newest generation that somebody has set, which `state` is about. Later ones only carry instances."""
-    hosted_sections: list[str] = []
+    hosted_sections: list[str] = Field(default_factory=list)
     """The sections that the control plane writes for this node. A request must leave them out, or as they are."""
 
 
-class GenerationShape(BaseModel):
+class GenerationShape(Model):
     """A generation as history lists it."""
 
     generation: int
+    """Pass it to `/v1/nodes/ID/spec` to read the spec as it was."""
     changed: list[str]
-    issued_at: str | None
+    """The sections that differ from the generation before."""
+    issued_at: Time | None
+    """When it was made."""
     issued_by: str
+    """The name of the API token, user or controller that made it."""
     why: str
+    """The explanation given for it. It may be empty."""
     spec_sha256: str
+    """The digest of the serialized spec, in hex."""
     signed: bool
+    """Whether the control plane has signed it."""
     patch_base_generation: int | None
+    """A node that has that generation gets only the difference. Null: every node gets it whole."""
     body_bytes: int
+    """The size of the serialized generation."""
 
 
-class History(BaseModel):
+class History(Model):
     """Generations, newest first. `next` is the cursor for older ones, or None if none are kept."""
 
     items: list[GenerationShape]
+    """The generations of this page, newest first."""
     next: int | None
+    """Pass it as `before` for older generations. Null: no more are kept."""
 
 
 class SetRequest(Body):
     """All of a node's spec."""
 
-    spec: JsonObject
+    spec: GivenSpec
+    """The desired state, by section. Sections that are left out are removed, except `access` and hosted ones."""
     expected_generation: Number | None = None
     """Refuse if somebody has set the spec since this generation. 0: refuse if it was ever set."""
     why: Text = ""
+    """An explanation, for the history and the audit log."""
     dry_run: bool = False
     """Validate and report what would change, without publishing."""
 
@@ -108,23 +143,33 @@ class SetRequest(Body):
 class ChangeRequest(Body):
     """Some sections of a node's spec; null removes a section, and the others stay as they are."""
 
-    sections: JsonObject
+    sections: GivenSpec
+    """The sections to replace, or parts of one such as `host.telemetry`, by name. Null removes one."""
     expected_generation: Number | None = None
+    """Refuse if somebody has set the spec since this generation. 0: refuse if it was ever set."""
     why: Text = ""
+    """An explanation, for the history and the audit log."""
     dry_run: bool = False
+    """Validate and report what would change, without publishing."""
 
 
-class SetAnswer(BaseModel):
+class SetAnswer(Model):
     """The result of the request. If no section changed, no generation was created."""
 
     node_id: str
+    """The node that the spec is for."""
     generation: int
+    """The newest generation after this request."""
     before_generation: int
+    """The newest generation before this request."""
     changed: list[str]
+    """The sections that differ from before."""
     dry_run: bool
-    spec: dict[str, Any]
+    """Nothing was published: the answer says what would be."""
+    spec: Spec
+    """The whole spec with the change."""
     approval_batch_id: str | None = None
-    """The batch that approvers must sign before the node applies the new values."""
+    """The batch that approvers must sign before the node applies the new values. Null: none."""
 
 
 @router.get("")
@@ -298,14 +343,10 @@ def _state(newest: NewestSpec, report: messages.StatusReport) -> str:
 
 
 def _section(state: messages.SectionState) -> SectionStateShape:
-    try:
-        convergence = messages.SectionConvergence.Name(state.convergence).removeprefix(_CONVERGENCE_PREFIX).lower()
-    except ValueError:
-        convergence = str(int(state.convergence))
     return SectionStateShape(
         section=state.section,
         field_number=state.field_number,
-        convergence=convergence,
+        convergence=_CONVERGENCES.get(state.convergence, str(int(state.convergence))),
         reason=state.reason,
         message=state.message,
         generation=state.generation,

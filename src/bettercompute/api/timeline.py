@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, StringConstraints
+from pydantic import StringConstraints
 
 from bettercompute import telemetry
 from bettercompute.api.audit import details_for, sentence_for
@@ -21,6 +21,7 @@ from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery.event_sentences import describe_event
 from bettercompute.models.fields import Storable
+from bettercompute.models.model import Model, Time
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.unknown_node import no_node
@@ -42,17 +43,19 @@ Source = Literal["event", "command", "audit", "node"]
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
 
 
-class TimelineEntry(BaseModel):
+class TimelineEntry(Model):
     """Something that happened to a node."""
 
-    at: str | None
-    """Events that the node reported use the node's clock."""
+    at: Time | None
+    """When it happened. Events that the node reported use the node's clock."""
     source: Source
     """`event`: an event of the control plane. `node`: an event that the node reported."""
     type: str
+    """The type of the event, the kind of the command, or the action of the audit entry."""
     text: str
     """A readable description."""
     details: dict[str, Any]
+    """More facts. Their keys depend on `source` and `type`."""
 
 
 class _Cursor(NamedTuple):

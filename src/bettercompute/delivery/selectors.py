@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from bettercompute.delivery.limits import SELECTOR_CHARACTERS_MAX
 from bettercompute.errors import Refused
 from bettercompute.pki.identity import check_role, check_site
 from bettercompute.protocol.statuses import Reason, refuse
@@ -21,8 +22,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 SYSTEM_PREFIX: Final = "bc.dev/"
 # The label scope of a customer's token. It matches no node, so routes that know nothing of customers fail closed.
 OWNER_LABEL: Final = SYSTEM_PREFIX + "owner"
-# A request's whole query string is limited to 8 KiB.
-SELECTOR_CHARACTERS_MAX: Final = 4_096
+NODE_STATES: Final = ("joined", "connected", "disconnected", "unreachable")
 REQUIREMENTS_MAX: Final = 32
 # A DNS name, a slash and a name: the width of the column.
 KEY_CHARACTERS_MAX: Final = 317
@@ -53,9 +53,7 @@ class NodeField:
 NODE_FIELDS: Final[Mapping[str, NodeField]] = {
     "site": NodeField(sql="n.site", check=lambda text: check_site(text.lower()), is_lower_case=True),
     "role": NodeField(sql="n.role", check=lambda text: check_role(text.lower()), is_lower_case=True),
-    "state": NodeField(
-        sql="n.state", values=("joined", "connected", "disconnected", "unreachable"), is_lower_case=True
-    ),
+    "state": NodeField(sql="n.state", values=NODE_STATES, is_lower_case=True),
 }
 
 

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from typing import overload
 
 __all__ = ["rfc3339"]
 
 
+@overload
+def rfc3339(moment_ms: int) -> str: ...
+@overload
+def rfc3339(moment_ms: int | None) -> str | None: ...
 def rfc3339(moment_ms: int | None) -> str | None:
     """Return Unix milliseconds as RFC 3339 in UTC."""
     if moment_ms is None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from bettercompute.delivery.limits import BATCH_NODES_MAX
 from bettercompute.rollouts.workflows import NOT_UPGRADED, UNCHANGED, WorkflowState
-from bettercompute.services.commands.targets import BATCH_NODES_MAX
 from bettercompute.store import rollouts
 from bettercompute.store.database import Queries
 from bettercompute.store.rollouts import StoredRollout

@@ -24,6 +24,7 @@ APPROVED = "approved"
 REFUSED = "refused"
 EXPIRED = "expired"
 """Shown for a waiting batch past its deadline. It is computed on reading and never stored."""
+SHOWN_STATES = (WAITING, APPROVED, REFUSED, EXPIRED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

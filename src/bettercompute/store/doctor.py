@@ -69,9 +69,11 @@ class Process:
     """A role of a running process of the control plane."""
 
     role: str
+    """`api`, `gateway` or `worker`."""
     name: str
+    """A gateway's id, or a name that tells the process from the others of its role."""
     release: str | None
-    """None: an api or a worker of a release before 0.2.0."""
+    """The version that it runs. None: an api or a worker of a release before 0.2.0."""
     address: str | None
     """What a gateway advertises, or where an api or a worker connects from. None: the database's own host."""
 

@@ -12,8 +12,8 @@ from bettercompute.api import bounds
 from bettercompute.api.app import create_app
 from bettercompute.api.auth import Principal, Role
 from bettercompute.api.bounds import RequestLimitsMiddleware
+from bettercompute.delivery.limits import BATCH_NODES_MAX
 from bettercompute.server.http import HttpServer, listen
-from bettercompute.services.commands.targets import BATCH_NODES_MAX
 
 BEARER = [(b"authorization", b"Bearer secret-operator")]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from bettercompute.delivery.limits import BATCH_NODES_MAX
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.pki.identity import ROLE_RAMDISK, role_of
 from bettercompute.protocol.kinds import CommandKind
@@ -15,8 +16,6 @@ from bettercompute.store import nodes
 from bettercompute.store.database import Queries
 from bettercompute.store.nodes import SelectedNode
 
-# The most nodes in a run. One transaction inserts all its commands; a larger fleet is run in several batches.
-BATCH_NODES_MAX = 20_000
 PAGE_ROWS = 1_000
 
 
