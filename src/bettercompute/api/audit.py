@@ -11,7 +11,7 @@ from pydantic import AwareDatetime
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
-from bettercompute.models.audit import AuditShape
+from bettercompute.models.audit import AuditFeed, AuditShape
 from bettercompute.models.fields import Text
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.copy_scripts import describe_copy
@@ -63,6 +63,12 @@ _POWER_PHRASES = {
     "cycle": "asked to switch machine {} off and on",
 }
 
+_TARGETS_MAX = 100
+
+_Actor = Annotated[Text | None, Query(description="Only what the API token or the user with this name did.")]
+_Action = Annotated[Text | None, Query(description="Only this action, such as `node.lock`.")]
+_Since = Annotated[AwareDatetime | None, Query(description="Only entries since this time.")]
+
 router = APIRouter(prefix="/v1/audit", tags=["audit"])
 
 
@@ -72,10 +78,10 @@ async def list_audit(
     caller: Annotated[Principal, Depends(require(Role.VIEWER))],
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
-    actor: Text | None = None,
-    action: Text | None = None,
-    target: Text | None = None,
-    since: Annotated[AwareDatetime | None, Query(description="Only entries since this time.")] = None,
+    actor: _Actor = None,
+    action: _Action = None,
+    target: Annotated[Text | None, Query(description="Only entries about this, as KIND/NAME: `node/web-7`.")] = None,
+    since: _Since = None,
     until: Annotated[AwareDatetime | None, Query(description="Only entries before this time.")] = None,
 ) -> Page[AuditShape]:
     """List audit entries, the newest first. The target `node/web-7` also finds the runs that include the node."""
@@ -90,22 +96,57 @@ async def list_audit(
         since_ms=None if since is None else int(since.timestamp() * 1000),
         until_ms=None if until is None else int(until.timestamp() * 1000),
     )
-    return Page(
-        items=[
-            AuditShape(
-                id=entry.id,
-                at=rfc3339(entry.at_ms),
-                actor=entry.actor,
-                action=entry.action,
-                target=entry.target,
-                why=entry.why,
-                outcome=entry.outcome,
-                details=details_for(entry, caller),
-                text=sentence_for(entry, caller),
-            )
-            for entry in page
-        ],
-        next=page[-1].id if len(page) == limit else None,
+    return Page(items=[_shape(entry, caller) for entry in page], next=page[-1].id if len(page) == limit else None)
+
+
+@router.get("/feed")
+async def read_audit_feed(
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER))],
+    after: AfterId = None,
+    limit: Limit = PAGE_ROWS,
+    actor: _Actor = None,
+    action: _Action = None,
+    target: Annotated[
+        list[Text] | None,
+        Query(max_length=_TARGETS_MAX, description="Only entries about one of these, as KIND/NAME. May be repeated."),
+    ] = None,
+    since: _Since = None,
+    from_now: Annotated[bool, Query(description="Without `after`: begin at the end, not at the first entry.")] = False,
+) -> AuditFeed:
+    """Read the audit log forwards, for a SIEM. `after` takes the id of any entry, and each later entry comes once.
+
+    An entry appears about a second after its commit, and only while a worker runs.
+    """
+    if from_now and after is None:
+        return AuditFeed(items=[], next=None, resume_after=await audit.last_id(context.database))
+    page = await audit.read_feed(
+        context.database,
+        after=after,
+        page_size=limit,
+        targets=target or (),
+        actor=actor,
+        action=action,
+        since_ms=None if since is None else int(since.timestamp() * 1000),
+    )
+    return AuditFeed(
+        items=[_shape(entry, caller) for entry in page.entries],
+        next=page.last_id if page.more else None,
+        resume_after=page.last_id,
+    )
+
+
+def _shape(entry: Entry, caller: Principal) -> AuditShape:
+    return AuditShape(
+        id=entry.id,
+        at=rfc3339(entry.at_ms),
+        actor=entry.actor,
+        action=entry.action,
+        target=entry.target,
+        why=entry.why,
+        outcome=entry.outcome,
+        details=details_for(entry, caller),
+        text=sentence_for(entry, caller),
     )
 
 

@@ -7,23 +7,26 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from itertools import chain, groupby, islice
 from operator import itemgetter
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from bettercompute.cli import output
+from bettercompute.cli import audit_feed, output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.node_names import unfold
-from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.cli.options import Api, Csv, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import local, parse_past
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason
+from bettercompute.text.terminal import json_line
 
 # The default of --limit.
 SHOWN = 50
 # Each node takes a request of its own.
 NODES_MAX = 100
+_CSV_FIELDS = ("id", "at", "actor", "action", "target", "why", "outcome", "text")
 
 
 def audit(
@@ -31,7 +34,8 @@ def audit(
     action: Annotated[str | None, typer.Option(help="Only this action, such as node.lock.")] = None,
     target: Annotated[str | None, typer.Option(help="Only actions on this target: a node, or KIND/NAME.")] = None,
     limit: Annotated[
-        int | None, typer.Option(min=1, help=f"How many recent entries to show. Default: {SHOWN}; with --json all.")
+        int | None,
+        typer.Option(min=1, help=f"How many recent entries. Default: {SHOWN}; with --json or --csv all."),
     ] = None,
     api: Api = None,
     json: Json = False,
@@ -42,8 +46,32 @@ def audit(
         list[str] | None,
         typer.Option(help="Only actions on a node, a,b,c or web-[1-40], with their runs; may be repeated."),
     ] = None,
+    csv: Csv = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="Keep printing new entries, the oldest first, until Ctrl-C.")
+    ] = False,
+    after: Annotated[
+        str | None, typer.Option(metavar="ID", help="Only entries after the one with this id, the oldest first.")
+    ] = None,
+    cursor_file: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Note there how far it has printed, and go on from there the next time."),
+    ] = None,
 ) -> None:
-    """List who changed what, the newest first."""
+    """List who changed what, the newest first.
+
+    \b
+    Examples:
+      better-compute audit --node web-7 --since 24h
+      better-compute audit --follow --json --cursor-file audit.cursor >> audit.jsonl
+    """
+    output.check_one_format(json=json, csv=csv)
+    forwards = follow or after is not None or cursor_file is not None
+    if forwards and (until is not None or limit is not None):
+        output.fail(
+            "--follow, --after and --cursor-file print every later entry: leave --until and --limit out",
+            code=output.EXIT_USAGE,
+        )
     if node and target is not None:
         output.fail("--node and --target both name the target: leave one out", code=output.EXIT_USAGE)
     if target is not None and "/" not in target:
@@ -53,15 +81,32 @@ def audit(
     now = datetime.now().astimezone()
     times = {"since": since, "until": until}
     period = output.run(lambda: {name: parse_past(text, now=now).isoformat() for name, text in times.items() if text})
-    filters = {"actor": actor, "action": action, **period}
-    entries = output.each(
-        _of_nodes(client, nodes, filters) if nodes else client.pages("/v1/audit", target=target, **filters)
-    )
-    found = islice(entries, None if json and limit is None else limit or SHOWN)
+    filters: dict[str, Any] = {"actor": actor, "action": action, **period}
+    if forwards:
+        filters["target"] = [f"node/{node}" for node in nodes] or target
+        found = output.each(audit_feed.entries(client, filters, after=after, cursor_file=cursor_file, follow=follow))
+    else:
+        entries = _of_nodes(client, nodes, filters) if nodes else client.pages("/v1/audit", target=target, **filters)
+        found = islice(output.each(entries), None if (json or csv) and limit is None else limit or SHOWN)
     if json:
         for entry in found:
             output.print_json(entry)
-        return
+    elif csv:
+        rows = ([*(entry.get(name) for name in _CSV_FIELDS), _details(entry)] for entry in found)
+        output.print_table((*_CSV_FIELDS, "details"), rows, empty="", csv=True)
+    elif forwards:
+        for entry in found:
+            at = local(entry["at"]) if output.on_terminal() else entry["at"]
+            output.console.print(f"{at}  {output.one_line(entry['text'])}", markup=False)
+    else:
+        _print_table(found, wide=wide)
+
+
+def _details(entry: dict[str, Any]) -> str:
+    return json_line(entry["details"]) if entry["details"] else ""
+
+
+def _print_table(found: Iterator[Any], *, wide: bool) -> None:
     output.print_table(
         (
             Column(name="at", show=local),

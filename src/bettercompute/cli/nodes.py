@@ -66,11 +66,21 @@ def list_nodes(
         typer.Option(help="Only nodes with these labels: gpu=h100,site!=x; also in (a,b), notin, key, !key."),
     ] = None,
     wide: Wide = False,
+    ansible: Annotated[
+        bool, typer.Option("--ansible", help="Print a dynamic inventory for Ansible, which connects through tunnels.")
+    ] = False,
 ) -> None:
     """List nodes with their state, their host details, and when they were last seen."""
+    output.check_one_format(json=json, ansible=ansible)
     filters = {"state": state, "site": site, "selector": selector}
     client = output.run(lambda: ApiClient.from_environment(api))
     nodes = output.each(client.pages("/v1/nodes", **filters))
+    if ansible:
+        # Imported late, because it brings the tunnel client.
+        from bettercompute.cli.ansible_inventory import inventory
+
+        output.print_json(inventory(nodes, api=api))
+        return
     if json:
         for node in nodes:
             output.print_json(node)

@@ -13,6 +13,7 @@ Api = Annotated[
     typer.Option("--api", metavar="URL", help=API_HELP),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON, one object per line.")]
+Csv = Annotated[bool, typer.Option("--csv", help="Print CSV for a spreadsheet, with every column and row.")]
 Wide = Annotated[bool, typer.Option("--wide", help="Show every column, even those that do not fit the terminal.")]
 
 # What `run` and `script` have in common.

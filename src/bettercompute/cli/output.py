@@ -82,14 +82,20 @@ def print_table(
     empty: str | Callable[[], str],
     order: Sequence[str] = (),
     wide: bool = False,
+    csv: bool = False,
 ) -> None:
     """Print a table. A terminal gets the columns that fit; a pipe gets all columns, separated by tabs.
 
     `order` lists the columns by importance. `wide` shows all of them, even on a terminal. `empty` is the sentence
-    printed on standard error when there is nothing to list.
+    printed on standard error when there is nothing to list. `csv` prints all columns as CSV, with a header even if
+    there is no row.
     """
     table, rest = Table(columns, order=order), iter(rows)
     first = next(rest, None)
+    if csv:
+        for record in table.comma_separated(() if first is None else chain([first], rest)):
+            sys.stdout.write(printable(record, keep="\t\r\n") if on_terminal() else record)
+        return
     if first is None:
         error_console.print(empty if isinstance(empty, str) else empty(), markup=False)
         return
@@ -100,6 +106,12 @@ def print_table(
         return
     for text in table.fitted(all_rows, room=None if wide else console.width):
         console.print(text)
+
+
+def check_one_format(**chosen: bool) -> None:
+    """End the command if several of these options, such as `json` and `csv`, were given."""
+    if len(names := [f"--{name}" for name, is_given in chosen.items() if is_given]) > 1:
+        fail(f"{' and '.join(names)} each choose the format: leave one out", code=EXIT_USAGE)
 
 
 def print_facts(facts: Mapping[str, object], *, title: str = "") -> None:

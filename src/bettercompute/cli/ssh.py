@@ -28,7 +28,7 @@ SUFFIX: Final = ".bc"
 """Appended to a node id, it forms a host name that ssh, scp and similar tools route through a tunnel."""
 
 # The control plane has authenticated the node behind the tunnel, so its host key can be trusted on first use.
-_HOST_KEY_CHECKING: Final = "accept-new"
+HOST_KEY_CHECKING: Final = "accept-new"
 
 CONFIG: Final = """\
 # Nodes by their ids, as in web-7{suffix}, for ssh, scp, rsync, git and ansible.
@@ -55,7 +55,7 @@ def run(options: argparse.Namespace) -> int:
     """Print the configuration, act as ssh's ProxyCommand, or start ssh."""
     proxy = proxy_command(options, "ssh")
     if options.config:
-        sys.stdout.write(CONFIG.format(suffix=SUFFIX, proxy=proxy, host_key_checking=_HOST_KEY_CHECKING))
+        sys.stdout.write(CONFIG.format(suffix=SUFFIX, proxy=proxy, host_key_checking=HOST_KEY_CHECKING))
         sys.stdout.flush()
         return 0
     if not options.words:
@@ -73,7 +73,7 @@ def settings_for(target: str, *, proxy: str, host_key_alias: str) -> dict[str, s
     return {
         "ProxyCommand": f"{proxy} {shlex.quote(target).replace('%', '%%')}",
         "HostKeyAlias": host_key_alias,
-        "StrictHostKeyChecking": _HOST_KEY_CHECKING,
+        "StrictHostKeyChecking": HOST_KEY_CHECKING,
     }
 
 

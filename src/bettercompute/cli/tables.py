@@ -6,6 +6,8 @@ wrap. Widths are in terminal cells, of which a wide character takes two.
 
 from __future__ import annotations
 
+import csv
+import io
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,6 +25,8 @@ TEXT_CELLS_MIN: Final = 16
 
 # Matches text that a spreadsheet would treat as a formula. Numbers and a lone dash do not match.
 _FORMULA = re.compile(r"[=+\-@](?![\d.]*$).")
+# In CSV, numbers are known by their type. Spreadsheets skip blanks, and some take the wide forms of these signs too.
+_FORMULA_IN_CSV = re.compile(r"[\t\r\n]|\s*[=+\-@\uff1d\uff0b\uff0d\uff20].", re.DOTALL)
 
 _STATE_COLOURS: Final[Mapping[str, str]] = {
     **dict.fromkeys(("connected", "succeeded", "ok", "approved", "ready"), "green"),
@@ -87,6 +91,15 @@ class Table:
         yield "\t".join(column.name for column in self._columns)
         for row in rows:
             yield "\t".join(_escape_formula(printable(_plain(value), keep="")) for value in row)
+
+    def comma_separated(self, rows: Iterable[Sequence[object]]) -> Iterator[str]:
+        """Yield a header and each row as records of RFC 4180, with their line ends."""
+        for row in chain([[column.name for column in self._columns]], rows):
+            record = io.StringIO()
+            csv.writer(record).writerow(
+                f"'{value}" if isinstance(value, str) and _FORMULA_IN_CSV.match(value) else value for value in row
+            )
+            yield record.getvalue()
 
     def fitted(self, rows: Iterable[Sequence[object]], *, room: int | None) -> Iterator[Text]:
         """Yield a header and each row fitted to a line width of `room`. If it is None, show all columns.

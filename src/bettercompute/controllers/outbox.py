@@ -1,11 +1,11 @@
-"""The outbox controller: gives committed events their position in the event stream that the API serves.
+"""The outbox controller: gives committed events and audit entries their positions, in which the API serves them.
 
 See docs/gateway.md, "Controllers".
 """
 
 from __future__ import annotations
 
-from bettercompute.store import outbox
+from bettercompute.store import audit, outbox
 from bettercompute.store.database import Database
 
 NAME = "outbox"
@@ -24,4 +24,6 @@ class OutboxController:
 
     async def reconcile(self) -> bool:
         """Assign positions to one batch. Return whether there may be more."""
-        return await outbox.assign_positions(self._database) >= outbox.PUBLISH_BATCH
+        events = await outbox.assign_positions(self._database)
+        entries = await audit.assign_positions(self._database, batch_size=outbox.PUBLISH_BATCH)
+        return max(events, entries) >= outbox.PUBLISH_BATCH

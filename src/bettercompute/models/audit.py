@@ -6,7 +6,7 @@ from typing import Any
 
 from bettercompute.models.model import Model, Time
 
-__all__ = ["AuditShape"]
+__all__ = ["AuditFeed", "AuditShape"]
 
 
 class AuditShape(Model):
@@ -30,3 +30,14 @@ class AuditShape(Model):
     """Further facts, which depend on `action`. Null if the caller may not see them."""
     text: str = ""
     """The entry as a sentence."""
+
+
+class AuditFeed(Model):
+    """Audit entries in the order in which they became readable, so that a late commit is never passed over."""
+
+    items: list[AuditShape]
+    """The entries, the oldest first. With a filter, a page may be empty although more pages follow."""
+    next: str | None
+    """Pass it as `after` for the next page. Null if there is nothing more for now."""
+    resume_after: str | None
+    """Keep it, and pass it as `after` at any later time. Null only while the log is empty."""

@@ -6,11 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.store import json_columns
-from bettercompute.store.database import Queries
+from bettercompute.store.database import Database, Queries, Row, Transaction
 
 # Sorts after every id.
 NEWEST = "\uffff"
+# The most positions that one page of the feed scans.
+_SPAN_POSITIONS = 20_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,6 +47,16 @@ class Entry:
     why: str
     outcome: str
     details: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FeedPage:
+    """Entries in the order of their positions."""
+
+    entries: Sequence[Entry]
+    last_id: str | None
+    """The last entry that was looked at, whether or not it passed the filters."""
+    more: bool
 
 
 async def record(queries: Queries, entry: NewEntry) -> None:
@@ -106,6 +119,63 @@ async def list_page(
         rows = await queries.fetch("audit.list_of_target", target=target, **filters)
     else:
         rows = await queries.fetch("audit.list", **filters)
+    return _entries(rows)
+
+
+async def assign_positions(database: Database, *, batch_size: int) -> int:
+    """Number the next committed entries, and return how many. An id is no order to follow: it is drawn too early."""
+    [waiting] = await database.fetch("audit.any_unnumbered")
+    if not waiting["found"]:
+        return 0
+
+    async def work(transaction: Transaction) -> int:
+        await transaction.fetch("outbox.lock_publisher")
+        return len(await transaction.fetch("audit.assign", batch_size=batch_size))
+
+    return await database.retrying(work)
+
+
+async def last_id(queries: Queries) -> str | None:
+    """Return the id of the entry with the highest position."""
+    row = await queries.fetch_one("audit.last_up_to", position=MAX_BIGINT)
+    return None if row is None else row["id"]
+
+
+async def read_feed(
+    queries: Queries,
+    *,
+    after: str | None,
+    page_size: int,
+    targets: Sequence[str] = (),
+    actor: str | None = None,
+    action: str | None = None,
+    since_ms: int | None = None,
+) -> FeedPage:
+    """Return the entries that follow the one with the id `after`. A target `node/ID` also finds the node's runs.
+
+    The cursor is an id because a restored database gives the same positions to other entries.
+    """
+    position = 0 if after is None else (await queries.fetch("audit.position_of", id=after))[0]["position"]
+    end = None if position is None else await queries.fetch_one("audit.last_up_to", position=position + _SPAN_POSITIONS)
+    if end is None or end["position"] <= position:
+        return FeedPage(entries=(), last_id=after, more=False)
+    rows = await queries.fetch(
+        "audit.read_span",
+        after_position=position,
+        last_position=end["position"],
+        targets=list(targets) or None,
+        node_ids=[target.removeprefix("node/") for target in targets if target.startswith("node/")],
+        actor=actor,
+        action=action,
+        since_ms=since_ms,
+        page_size=page_size,
+    )
+    if len(rows) == page_size:
+        return FeedPage(entries=_entries(rows), last_id=rows[-1]["id"], more=True)
+    return FeedPage(entries=_entries(rows), last_id=end["id"], more=end["position"] == position + _SPAN_POSITIONS)
+
+
+def _entries(rows: Sequence[Row]) -> list[Entry]:
     return [
         Entry(
             **{name: row[name] for name in Entry.__dataclass_fields__ if name != "details"},

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Annotated, Any
 
@@ -15,7 +15,7 @@ from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import booking_options as booked
 from bettercompute.cli.instances.changes import polls, post
 from bettercompute.cli.instances.options import NoWait, Wait, expand, given
-from bettercompute.cli.options import Api, Json, Selector, Wide
+from bettercompute.cli.options import Api, Csv, Json, Selector, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, local, parse_future
 from bettercompute.errors import Unavailable
@@ -87,6 +87,7 @@ def list_bookings(
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
+    csv: Csv = False,
 ) -> None:
     """List bookings by their start.
 
@@ -94,6 +95,7 @@ def list_bookings(
     Example:
       better-compute bookings list --owner acme --from 2031-03-01 --until 2031-04-01
     """
+    output.check_one_format(json=json, csv=csv)
     times = booked.moments(start, until)
     filters = given({"owner": owner, "node_id": node, "state": state, "from": times.get("starts_at")})
     filters |= given({"until": times.get("ends_at")})
@@ -102,6 +104,9 @@ def list_bookings(
     if json:
         for booking in ordered:
             output.print_json(booking)
+        return
+    if csv:
+        _print_csv(ordered)
         return
     columns: list[str | Column] = ["id", Column(name="state", state=True), Column(name="notes", text=True), "owner"]
     output.print_table(
@@ -115,6 +120,20 @@ def list_bookings(
         ),
         wide=wide,
         empty="no booking matches" if filters else "no bookings: `better-compute bookings create` makes one",
+    )
+
+
+def _print_csv(bookings: Iterable[_Booking]) -> None:
+    """Print what a bill needs. The table rounds times and shortens lists."""
+    fields = ("booking_id", "state", "owner", "gpus", "model", "starts_at", "ends_at")
+    output.print_table(
+        (*fields, "nodes", "node_ids", "notes"),
+        (
+            [*(one[name] for name in fields), len(one["node_ids"]), " ".join(one["node_ids"]), ", ".join(_notes(one))]
+            for one in bookings
+        ),
+        empty="",
+        csv=True,
     )
 
 

@@ -10,7 +10,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.cli.options import Api, Csv, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import shown
@@ -45,6 +45,7 @@ def usage(
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
+    csv: Csv = False,
 ) -> None:
     """Print running time, processor time and traffic of each instance in a period.
 
@@ -54,6 +55,7 @@ def usage(
     Example, for November:
       better-compute instances usage --owner acme --from 2026-11 --until 2026-12 --json
     """
+    output.check_one_format(json=json, csv=csv)
     if first and until and first >= until:
         raise typer.BadParameter(f"--until {until} must be after --from {first}, because that day does not count")
     client = ApiClient.from_environment(api)
@@ -79,11 +81,13 @@ def usage(
         "sent_bytes": Column(name="sent", show=format_size),
         "instance_id": "id",
     }
+    for_people = output.on_terminal() and not csv
     output.print_table(
         # A pipe gets plain numbers, so its titles say their units.
-        [column if output.on_terminal() or name not in _COUNTERS else name for name, column in columns.items()],
+        [column if for_people or name not in _COUNTERS else name for name, column in columns.items()],
         ([row[name] for name in columns] for row in rows),
         wide=wide,
+        csv=csv,
         empty="no usage in this period: hosts report it every 5 minutes",
     )
 

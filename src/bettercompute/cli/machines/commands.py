@@ -14,7 +14,7 @@ from bettercompute.cli.instances.changes import remove_each, send_each
 from bettercompute.cli.instances.options import expand, given
 from bettercompute.cli.machines import adding, bmc, workflows
 from bettercompute.cli.node_names import fold
-from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.cli.options import Api, Csv, Json, Wide
 from bettercompute.cli.rollout_watch import describe_step
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, local, relative
@@ -41,8 +41,10 @@ def list_machines(
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
+    csv: Csv = False,
 ) -> None:
     """List machines with their state, their step, and what they fetched last from the site agent."""
+    output.check_one_format(json=json, csv=csv)
     if unknown and (selector, state) != (None, None):
         raise typer.BadParameter("unknown machines have no labels and no state: leave --selector and --state out")
     client = ApiClient.from_environment(api)
@@ -55,12 +57,12 @@ def list_machines(
         for machine in found:
             output.print_json(machine)
     elif unknown:
-        _print_unknown(found, wide=wide)
+        _print_unknown(found, wide=wide, csv=csv)
     else:
-        _print_machines(found, wide=wide, filtered=(selector, site, state) != (None,) * 3)
+        _print_machines(found, wide=wide, csv=csv, filtered=(selector, site, state) != (None,) * 3)
 
 
-def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, filtered: bool) -> None:
+def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, csv: bool, filtered: bool) -> None:
     output.print_table(
         (
             "name",
@@ -108,6 +110,7 @@ def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, filtered:
             "labels",
         ),
         wide=wide,
+        csv=csv,
         empty="no machine matches" if filtered else "no machines: `better-compute machines add --file LIST` adds them",
     )
 
@@ -117,7 +120,7 @@ def _step(machine: dict[str, Any]) -> str:
     return f"waits to {workflow['type']}" if workflow and workflow["state"] == "waiting" else str(machine["step"])
 
 
-def _print_unknown(machines: Iterable[dict[str, Any]], *, wide: bool) -> None:
+def _print_unknown(machines: Iterable[dict[str, Any]], *, wide: bool, csv: bool) -> None:
     output.print_table(
         ("mac", "uuid", "firmware", "site", "agent", Column(name="seen", show=relative)),
         (
@@ -126,6 +129,7 @@ def _print_unknown(machines: Iterable[dict[str, Any]], *, wide: bool) -> None:
         ),
         order=("mac", "seen", "uuid", "site", "firmware", "agent"),
         wide=wide,
+        csv=csv,
         empty="no site agent has heard an unknown machine: switch one on, and let it boot from the network",
     )
 
@@ -235,8 +239,9 @@ def cancel(machine: _Machines, api: Api = None, json: Json = False) -> None:
 
 
 @app.command()
-def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide = False) -> None:
+def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide = False, csv: Csv = False) -> None:
     """List the wipes of a machine, also of one that was removed. --json has the signatures."""
+    output.check_one_format(json=json, csv=csv)
     records = ApiClient.from_environment(api).pages(path_of("machines", machine.lower(), "erasures"))
     if json:
         for record in records:
@@ -260,6 +265,7 @@ def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide 
         ),
         order=("ended", "disk", "level", "tenant", "signature", "method", "by", "model"),
         wide=wide,
+        csv=csv,
         empty=f"no wipe of {machine} is recorded",
     )
 

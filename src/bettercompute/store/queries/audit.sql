@@ -39,3 +39,39 @@ SELECT id, to_ms(at) AS at_ms, actor, action, target, why, outcome, details::tex
    AND at >= coalesce(at_ms(:since_ms::bigint), '-infinity') AND at < coalesce(at_ms(:until_ms::bigint), 'infinity')
  ORDER BY id DESC
  LIMIT :page_size;
+
+-- name: audit.any_unnumbered
+-- other: the publisher checks this before it takes its turn
+SELECT min(id) IS NOT NULL AS found FROM audit_log WHERE position IS NULL;
+
+-- name: audit.assign
+-- other: the publisher, holding outbox.lock_publisher; no entry is ever deleted, so the highest position is the counter
+WITH waiting AS (
+  SELECT id FROM audit_log WHERE position IS NULL ORDER BY id LIMIT :batch_size FOR NO KEY UPDATE),
+numbered AS (
+  SELECT id, (SELECT coalesce(max(position), 0) FROM audit_log) + row_number() OVER (ORDER BY id) AS position
+    FROM waiting)
+UPDATE audit_log a SET position = numbered.position FROM numbered WHERE a.id = numbered.id
+RETURNING a.position;
+
+-- name: audit.position_of
+-- other: read; an entry that a restore has lost stands just before the first that is younger; NULL: nothing follows yet
+SELECT CASE WHEN EXISTS (SELECT FROM audit_log WHERE id = :id) THEN (SELECT position FROM audit_log WHERE id = :id)
+            ELSE (SELECT min(position) - 1
+                    FROM (SELECT position FROM audit_log WHERE id > :id ORDER BY id LIMIT 1000) younger)
+       END AS position;
+
+-- name: audit.last_up_to
+-- other: read
+SELECT id, position FROM audit_log WHERE position <= :position ORDER BY position DESC LIMIT 1;
+
+-- name: audit.read_span
+-- other: read, oldest first; the range limits the cost of a filter that few entries pass
+SELECT id, to_ms(at) AS at_ms, actor, action, target, why, outcome, details::text AS details
+  FROM audit_log
+ WHERE position > :after_position AND position <= :last_position
+   AND (:actor::text IS NULL OR actor = :actor) AND (:action::text IS NULL OR action = :action)
+   AND (:targets::text[] IS NULL OR target = ANY (:targets::text[]) OR node_ids && :node_ids::text[])
+   AND at >= coalesce(at_ms(:since_ms::bigint), '-infinity')
+ ORDER BY position
+ LIMIT :page_size;

@@ -1,0 +1,77 @@
+"""Nodes as a dynamic inventory of Ansible, which reaches them through tunnels. See docs/integrations.md."""
+
+from __future__ import annotations
+
+import argparse
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
+
+from bettercompute.cli import output, ssh
+from bettercompute.cli.ca_file import chosen_ca_file
+
+__all__ = ["inventory"]
+
+# The settings of ssh belong to this group and not to `all`, which also has the hosts of the user's other inventories.
+_FLEET: Final = "better_compute"
+# A node must not get the tasks that a play delegates to the controller, nor stand for a group of Ansible's own.
+_RESERVED: Final = frozenset({"localhost", "127.0.0.1", "all", "ungrouped"})
+_NOT_IN_A_GROUP: Final = re.compile(r"[^A-Za-z0-9_]")
+
+
+def inventory(nodes: Iterable[Mapping[str, Any]], *, api: str | None) -> dict[str, Any]:
+    """Return what an inventory script prints for `--list`."""
+    hosts: dict[str, Any] = {}
+    members: dict[str, dict[str, None]] = defaultdict(dict)
+    meanings: dict[str, set[str]] = defaultdict(set)
+    for node in nodes:
+        # No node id has an underscore, so the other name is free.
+        name = node["node_id"] + ("_node" if node["node_id"] in _RESERVED else "")
+        hosts[name] = _variables(node)
+        for group, meaning in _groups(node):
+            members[group][name] = None
+            meanings[group].add(meaning)
+    for group, meant in sorted(meanings.items()):
+        if len(meant) > 1:
+            output.note(f"the group {group} mixes {' and '.join(sorted(meant))}: rename one to tell them apart")
+    return {
+        _FLEET: {"hosts": list(hosts), "vars": _as_text(_connection(api))},
+        **{group: {"hosts": list(names)} for group, names in sorted(members.items())},
+        "_meta": {"hostvars": _as_text(hosts)},
+    }
+
+
+def _groups(node: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield each group of a node, and what it stands for."""
+    named = [(f"{field}_{node[field]}", f"{field}={node[field]}") for field in ("site", "role", "state")]
+    for key, value in _labels(node).items():
+        named.append((f"label_{key}_{value}" if value else f"label_{key}", f"{key}={value}"))
+    return ((_NOT_IN_A_GROUP.sub("_", name), meaning) for name, meaning in named)
+
+
+def _labels(node: Mapping[str, Any]) -> dict[str, str]:
+    return {label["key"]: label["value"] for label in node["labels"]}
+
+
+def _variables(node: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "ansible_host": node["node_id"] + ssh.SUFFIX,
+        **{f"bc_{field}": node[field] for field in ("node_id", "site", "role", "state")},
+        "bc_labels": _labels(node),
+        "bc_host": node.get("host") or {},
+    }
+
+
+def _connection(api: str | None) -> dict[str, str]:
+    proxy = ssh.proxy_command(argparse.Namespace(api=api, ca_file=chosen_ca_file(), why=""), "ssh")
+    options = ["-o", f"ProxyCommand={proxy} %n", "-o", f"StrictHostKeyChecking={ssh.HOST_KEY_CHECKING}"]
+    return {"ansible_connection": "ssh", "ansible_ssh_common_args": shlex.join(options)}
+
+
+def _as_text(value: Any) -> Any:
+    """Keep Jinja from evaluating strings. A node chooses its host name, and a template can run programs here."""
+    if isinstance(value, Mapping):
+        return {key: _as_text(item) for key, item in value.items()}
+    return {"__ansible_unsafe": value} if isinstance(value, str) and "{" in value else value

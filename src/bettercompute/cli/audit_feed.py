@@ -1,0 +1,119 @@
+"""Read the audit log forwards, each entry once, for `audit --follow`, `--after` and `--cursor-file`."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import re
+import signal
+import stat
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from bettercompute.cli import output
+from bettercompute.cli.client import PAGE_ROWS, ApiClient
+from bettercompute.errors import Unavailable
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text import files
+
+__all__ = ["entries"]
+
+_POLL_S: Final = 1.0
+_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+def entries(
+    client: ApiClient, filters: Mapping[str, Any], *, after: str | None, cursor_file: Path | None, follow: bool
+) -> Iterator[Any]:
+    """Yield entries, the oldest first. The caller prints each before it asks for the next.
+
+    A cursor file that has an id wins over `after`, so that a service can keep one command line.
+    """
+    if after is not None and not _ID.fullmatch(after):
+        raise refuse(Reason.BAD_REQUEST, "--after is not the id of an audit entry: `audit --json` shows them as `id`")
+    if cursor_file is not None:
+        after = _load(cursor_file) or after
+        _save(cursor_file, after)  # a file that cannot be written must fail before anything is printed
+    from_now = after is None and cursor_file is None and "since" not in filters
+    # A first request that fails ends the command: the address may be wrong.
+    page = client.get("/v1/audit/feed", **filters, after=after, from_now=from_now or None, limit=PAGE_ROWS)
+    while True:
+        with _uninterrupted() if cursor_file else contextlib.nullcontext():
+            yield from page["items"]
+            sys.stdout.flush()
+            if cursor_file is not None and page["resume_after"] != after:
+                _sync_output()
+                _save(cursor_file, page["resume_after"])
+        after = page["resume_after"]
+        if page["next"] is None:
+            if not follow:
+                return
+            time.sleep(_POLL_S)
+        page = _next_page(client, filters, after=after, patient=follow)
+
+
+def _next_page(client: ApiClient, filters: Mapping[str, Any], *, after: str | None, patient: bool) -> Any:
+    """Return the next page. If `patient`, wait for an API that is away, however long."""
+    is_away = False
+    while True:
+        try:
+            page = client.get("/v1/audit/feed", **filters, after=after, limit=PAGE_ROWS)
+        except Unavailable as error:
+            if not patient:
+                raise
+            if not is_away:
+                output.note(f"{error.message}; trying again until it answers")
+            is_away = True
+            time.sleep(_POLL_S)
+            continue
+        if is_away:
+            output.note("the API answers again")
+        return page
+
+
+@contextlib.contextmanager
+def _uninterrupted() -> Iterator[None]:
+    """Hold back the signals that stop a service, so that the cursor never lags behind what was printed."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGHUP})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _sync_output() -> None:
+    """After a power cut, the cursor must not be ahead of a file that the entries went to."""
+    with contextlib.suppress(io.UnsupportedOperation):
+        if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
+            os.fsync(sys.stdout.fileno())
+
+
+def _load(path: Path) -> str | None:
+    if not path.exists():
+        return None
+    try:
+        text = files.read(path, limit_bytes=1024).strip().lower() if path.is_file() else None
+    except ValueError:
+        text = None
+    if text is None or (text and not _ID.fullmatch(text)):
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"{path} is not a cursor file, which holds the id of one audit entry: name a file that does not exist yet",
+        )
+    return text or None
+
+
+def _save(path: Path, after: str | None) -> None:
+    partial = path.resolve().with_name(f".{path.name}.new")
+    try:
+        with partial.open("w", encoding="ascii") as file:
+            file.write(f"{after}\n" if after else "")
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(path.resolve())
+    except OSError as error:
+        raise refuse(Reason.BAD_REQUEST, f"the cursor file {path} cannot be written: {error.strerror}") from None
