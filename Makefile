@@ -22,7 +22,7 @@ PYTEST := $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo terminal wheel release test test-system test-long test-tpm rack-setup test-rack sim check format golden proto fuzz mutation bench docs pictures lock clean
+.PHONY: help setup demo terminal wheel release test test-system test-long test-tpm api-tools rack-setup test-rack sim check format golden proto fuzz mutation bench docs pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -67,19 +67,22 @@ release: terminal  ## a new dist/: that wheel, the archive of bcd, .deb and .rpm
 test: $(VENV)/.dev $(VENV)/.terminal  ## the tests that run in process, and a smoke test of each capability: 5 minutes on 2 cores
 	$(PYTEST) --suite quick
 
-test-system: $(VENV)/.dev $(VENV)/.terminal  ## real processes, kills, the browser, hosts and the linters
+test-system: $(VENV)/.dev $(VENV)/.terminal build/schemathesis/.installed  ## real processes, kills, the browser, hosts and the linters
 	$(PYTEST) --suite system
 
-test-long: $(VENV)/.dev $(VENV)/.terminal  ## the exhaustive runs
+test-long: $(VENV)/.dev $(VENV)/.terminal api-tools  ## the exhaustive runs
 	$(BIN)/python -m pytest -n $(JOBS) -m long --timeout 3600
 
 test-tpm: $(VENV)/.dev  ## nodes whose keys are in a TPM, in a Debian 13 root that the first run makes; needs root
 	VENV=$(VENV) tests/tpm/run
 
-build/sushy/.installed: $(VENV)/.uv requirements/sushy.lock
-	$(UV) venv --quiet --allow-existing --python $(BIN)/python build/sushy
-	$(UV) pip install --quiet --python build/sushy --require-hashes -r requirements/sushy.lock
+# Others' programs that tests run, each in an environment of its own.
+build/%/.installed: requirements/%.lock $(VENV)/.uv
+	$(UV) venv --quiet --allow-existing --python $(BIN)/python $(@D)
+	$(UV) pip install --quiet --python $(@D) --require-hashes -r $<
 	@touch $@
+
+api-tools: build/schemathesis/.installed build/generator/.installed  ## the programs that test the API against its document
 
 rack-setup: $(VENV)/.dev build/sushy/.installed  ## install the programs of test-rack, and build its ramdisk and image; needs root
 	$(BIN)/python -m tests.rack.builds --install
@@ -135,6 +138,8 @@ lock:  ## recompile the hash locks from the ranges in pyproject.toml
 	$$compile pyproject.toml --group dev -o requirements/dev.lock; \
 	$$compile requirements/fuzz.in -o requirements/fuzz.lock; \
 	$$compile requirements/sushy.in -o requirements/sushy.lock; \
+	$$compile requirements/schemathesis.in -o requirements/schemathesis.lock; \
+	$$compile requirements/generator.in -o requirements/generator.lock; \
 	$$compile requirements/mutation.in --constraint requirements/dev.lock -o requirements/mutation.lock
 
 clean:  ## remove the environment and all caches
