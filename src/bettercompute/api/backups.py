@@ -5,15 +5,14 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Depends
-from pydantic import Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Body, Id, Text
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import VisibleInstance, WorkflowShape, workflow_shape
+from bettercompute.api.instances import VisibleInstance, workflow_shape
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
-from bettercompute.protocol.limits import MAX_BIGINT
+from bettercompute.models.fields import Id
+from bettercompute.models.instances import BackupRequest, WorkflowShape
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.instances import backups, workflows
 from bettercompute.store import instance_workflows
@@ -26,15 +25,6 @@ router = APIRouter(prefix="/v1", tags=["instances"])
 
 _Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]
 _Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
-
-
-class BackupRequest(Body):
-    """A new backup."""
-
-    name: Text | None = None
-    """The name of its image. Null: the instance's name with the time."""
-    keep: Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)] | None = None
-    """When it has succeeded, remove all but this many of the instance's backups, the oldest first."""
 
 
 @router.post("/instances/{instance_id}/backup", status_code=202)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel
 
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Id
+from bettercompute.models.fields import Id
+from bettercompute.models.model import Model
 from bettercompute.store import booking_table
 
 __all__ = ["router"]
@@ -25,12 +25,13 @@ _Moment = Annotated[int, Query(ge=0, le=_MOMENT_MS_MAX, description="Unix ms.")]
 router = APIRouter(prefix="/v1", tags=["bookings"])
 
 
-class BookingTable(BaseModel):
+class BookingTable(Model):
     """A row for each node of each booking."""
 
     next: str | None
     """Pass it as `after` for the next page."""
     device_sets: list[list[str]]
+    """Each distinct set of GPUs that `rows` refer to."""
     rows: list[tuple[str, str, str, int, int, str, bool, int]]
     """Booking, owner, node, start and end (Unix ms), state, at risk, and the index of its GPUs in `device_sets`."""
 

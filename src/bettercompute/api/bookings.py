@@ -9,13 +9,12 @@ from functools import partial
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import AwareDatetime, BaseModel, Field
+from pydantic import AwareDatetime
 from starlette.requests import HTTPConnection
 
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, authenticated, check_provider, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import AnyCase, Body, Id, LowerText, NodeId, Storable, Text
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import scope_of
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
@@ -24,8 +23,17 @@ from bettercompute.capacity.booking_states import Allocation, State, cause_of, i
 from bettercompute.capacity.calendar import BookingDemand
 from bettercompute.capacity.room import Host
 from bettercompute.delivery import selectors
+from bettercompute.models.bookings import (
+    BookingAllocationShape,
+    BookingMoveShape,
+    BookingRepairRequest,
+    BookingRepairShape,
+    BookingRequest,
+    BookingShape,
+    ExtendRequest,
+)
+from bettercompute.models.fields import AnyCase, Id, NodeId, Text
 from bettercompute.protocol.assignments import KUBERNETES, cdi_name, slice_of
-from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.bookings import lifecycle
 from bettercompute.store import bookings, capacity
@@ -34,137 +42,9 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Scope
 from bettercompute.text.quoting import printable
 
-__all__ = ["BookingRequest", "BookingShape", "router"]
+__all__ = ["booking_demand", "router"]
 
 router = APIRouter(prefix="/v1/bookings", tags=["bookings"])
-
-# The rules of `calendar` refuse what is out of range, and name the option and the cure.
-_Number = Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)]
-_NodeIds = Annotated[list[NodeId], Field(max_length=10_000)]
-
-
-class BookingRequest(Body):
-    """A new booking. Its numbers are for each node."""
-
-    gpus: _Number
-    ends_at: AwareDatetime | None = None
-    duration_ms: _Number | None = None
-    """In place of `ends_at`: its length. From now, it counts from the beginning of the present second."""
-    starts_at: AwareDatetime | None = None
-    """Null, or a time in the past: now."""
-    nodes: _Number | None = None
-    """Null: as many as `node_ids` names, or one."""
-    model: Text | None = None
-    """A GPU's name or a part of it, such as `H100`, or a MIG profile, such as `1g.10gb`."""
-    vcpus: _Number = 0
-    memory_bytes: _Number = 0
-    binding: LowerText = ""
-    """`node`: the whole machine. `kubernetes`: all its GPUs, for the kubelet."""
-    owner: Text | None = None
-    selector: Annotated[str, Field(max_length=selectors.SELECTOR_CHARACTERS_MAX), Storable] | None = None
-    node_ids: _NodeIds = Field(default_factory=list)
-    """Choose only among these."""
-
-    def demand(self, caller: Principal) -> BookingDemand:
-        """Return what the request asks for, on the nodes that the caller's token reaches."""
-        if (self.ends_at is None) == (self.duration_ms is None):
-            raise refuse(Reason.BAD_REQUEST, "a booking needs one end: give either `ends_at` or `duration_ms`")
-        node_ids = tuple(dict.fromkeys(self.node_ids))
-        return BookingDemand(
-            gpus=self.gpus,
-            starts_at_ms=0 if self.starts_at is None else _ms(self.starts_at),
-            ends_at_ms=0 if self.ends_at is None else _ms(self.ends_at),
-            length_ms=self.duration_ms,
-            nodes=(len(node_ids) or 1) if self.nodes is None else self.nodes,
-            model=self.model or "",
-            vcpus=self.vcpus,
-            memory_bytes=self.memory_bytes,
-            binding=self.binding,
-            selector=selectors.parse(self.selector) if self.selector else (),
-            scope=label_scopes.requirements(caller),
-            node_ids=node_ids,
-        )
-
-
-class ExtendRequest(Body):
-    """The new end of a booking."""
-
-    ends_at: AwareDatetime
-
-
-class BookingRepairRequest(Body):
-    """Which nodes a booking leaves, and where it goes."""
-
-    dry_run: bool = False
-    replace: _NodeIds = Field(default_factory=list)
-    """The nodes to leave. Empty: those that are offline or at risk."""
-    node_id: NodeId | None = None
-    """The node to go to. Null: the best one."""
-
-
-class BookingAllocationShape(BaseModel):
-    """The part of a booking that is on one node."""
-
-    allocation_id: str
-    node_id: str
-    state: State
-    reason: str
-    message: str
-    """It may name other customers' bookings and processes, so it is empty for a customer's token."""
-    risk: str
-    """Why the node may not keep the booking. Empty: nothing is known."""
-    replaced_by: str | None
-    """The allocation that a repair has put in its place."""
-    starts_at: str | None
-    ends_at: str | None
-    device_ids: list[str]
-    slice: str | None
-    """The systemd slice for the customer's processes. Null: the node's daemon is too old to make one."""
-    cdi_names: list[str]
-    docker_run: str | None
-    """A command that runs a container with these GPUs, once an image is added to it."""
-
-
-class BookingShape(BaseModel):
-    """A booking. Its numbers are for each node, and a limit of 0 is none."""
-
-    booking_id: str
-    owner: str
-    starts_at: str | None
-    ends_at: str | None
-    state: State
-    state_since: str | None
-    reason: str
-    message: str
-    at_risk: bool
-    gpus: int
-    model: str
-    vcpus: int
-    memory_bytes: int
-    binding: str
-    node_ids: list[str]
-    created_at: str | None
-    created_by: str | None
-    """A customer's token gets null."""
-    allocations: list[BookingAllocationShape]
-
-
-class BookingMoveShape(BaseModel):
-    """One node of a booking, and the node that takes its place."""
-
-    from_node_id: str
-    node_id: str
-    device_ids: list[str]
-
-
-class BookingRepairShape(BaseModel):
-    """What a repair has done, or would do."""
-
-    dry_run: bool
-    moves: list[BookingMoveShape]
-    loses: list[str]
-    """What it costs the customer, a sentence for each thing."""
-    booking: BookingShape
 
 
 async def _visible(booking_id: Id, context: Context, request: HTTPConnection) -> Booking:
@@ -216,7 +96,7 @@ async def create_booking(request: BookingRequest, context: Context, caller: _Cre
     work = partial(
         lifecycle.create,
         context,
-        demand=request.demand(caller),
+        demand=booking_demand(request, caller),
         owner=request.owner or "",
         selector=request.selector or "",
         asked_by=caller.name,
@@ -284,6 +164,27 @@ async def repair_booking(
         )
 
     return await once(BookingRepairShape, work)
+
+
+def booking_demand(request: BookingRequest, caller: Principal) -> BookingDemand:
+    """Return what the request asks for, on the nodes that the caller's token reaches."""
+    if (request.ends_at is None) == (request.duration_ms is None):
+        raise refuse(Reason.BAD_REQUEST, "a booking needs one end: give either `ends_at` or `duration_ms`")
+    node_ids = tuple(dict.fromkeys(request.node_ids))
+    return BookingDemand(
+        gpus=request.gpus,
+        starts_at_ms=0 if request.starts_at is None else _ms(request.starts_at),
+        ends_at_ms=0 if request.ends_at is None else _ms(request.ends_at),
+        length_ms=request.duration_ms,
+        nodes=(len(node_ids) or 1) if request.nodes is None else request.nodes,
+        model=request.model or "",
+        vcpus=request.vcpus,
+        memory_bytes=request.memory_bytes,
+        binding=request.binding,
+        selector=selectors.parse(request.selector) if request.selector else (),
+        scope=label_scopes.requirements(caller),
+        node_ids=node_ids,
+    )
 
 
 def _ms(moment: datetime) -> int:

@@ -7,23 +7,27 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final
 
 from fastapi import APIRouter, Depends, Query, Request
-from pydantic import AwareDatetime, BaseModel, Field, StringConstraints
+from pydantic import AwareDatetime, Field, StringConstraints
 
 from bettercompute.api import fleet, label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
-from bettercompute.api.bookings import BookingRequest
+from bettercompute.api.bookings import booking_demand
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, LowerText, NodeId, Storable, Text
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import PlacingRequest
+from bettercompute.api.instances import instance_demand
 from bettercompute.api.node_locks import Why
-from bettercompute.api.paging import Page, SelectorText
+from bettercompute.api.paging import Page
 from bettercompute.api.schemas import rfc3339
 from bettercompute.capacity import calendar, gpus, placement
 from bettercompute.capacity.gpus import Device
 from bettercompute.capacity.room import SIZE_BYTES_MAX, VCPU_FACTOR_MAX, Amounts, Host, Terms
 from bettercompute.delivery import selectors
+from bettercompute.models.bookings import BookingRequest
+from bettercompute.models.fields import Body, LowerText, NodeId, Storable, Text
+from bettercompute.models.instances import PlacingRequest
+from bettercompute.models.model import Model, Time
+from bettercompute.models.nodes import Selector
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse
@@ -55,7 +59,9 @@ class HostsRequest(Body):
     """Nodes by their ids, or by a selector."""
 
     node_ids: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
-    selector: SelectorText | None = None
+    """The ids of the nodes. Give these or `selector`."""
+    selector: Selector | None = None
+    """The labels of the nodes, such as `site=fra,gpu=h100`."""
 
 
 class EnableRequest(HostsRequest):
@@ -66,42 +72,50 @@ class EnableRequest(HostsRequest):
     keep_memory_bytes: _Size | None = None
     """What the host keeps for itself; the default is 4 GiB."""
     keep_disk_bytes: _Size | None = None
-    """The default is 20 GiB."""
+    """The disk space that the host keeps for itself; the default is 20 GiB."""
 
 
 class LostRequest(Body):
     """What happened to the host, for the audit log."""
 
     why: Annotated[Why, Field(min_length=1)]
+    """A few words, such as `burnt with rack r7`."""
 
 
 class PreviewRequest(PlacingRequest):
     """An instance or, with `ends_at`, a booking. A booking has no vCPUs and no memory unless they are given."""
 
     gpus: _Count = 0
+    """How many GPUs, on each node of a booking."""
     model: Text | None = None
     """Of the GPUs. For an instance it is the same as `gpu_model`."""
     ends_at: AwareDatetime | None = None
+    """The booking's end, with a time zone."""
     duration_ms: _Count | None = None
     """In place of `ends_at`: the booking's length."""
     starts_at: AwareDatetime | None = None
+    """The booking's start. Null: now."""
     nodes: _Count | None = None
+    """How many nodes the booking has. Null: as many as `node_ids` names, or one."""
     binding: LowerText | None = None
+    """Of a booking. `node`: the whole machine. `kubernetes`: all its GPUs, for the kubelet."""
     node_ids: Annotated[list[NodeId], Field(max_length=calendar.NODES_MAX)] | None = None
+    """Choose the booking's nodes only among these."""
 
     def given(self) -> dict[str, Any]:
         """Return the fields that the caller has set to something else than nothing."""
         return {name: value for name in sorted(self.model_fields_set) if (value := getattr(self, name))}
 
 
-class GpuShape(BaseModel):
+class GpuShape(Model):
     """A GPU, or a MIG part of one."""
 
     device_id: str
     """The PCI address of a GPU, or the UUID of a part."""
     model: str
+    """The name of the GPU, or the MIG profile of a part."""
     uuid: str
-    """Empty: NVIDIA's driver does not see it."""
+    """NVIDIA's id of it. Empty: NVIDIA's driver does not see it."""
     parent_id: str
     """Of a part: the PCI address of its GPU."""
     not_clean: str
@@ -109,42 +123,55 @@ class GpuShape(BaseModel):
     allocation_id: str | None
     """The allocation of the booking or the instance that has it now, or else of the booking that waits for it."""
     booking_id: str | None
+    """The booking of `allocation_id`. Null: it is none's."""
     instance_id: str | None
+    """The instance of `allocation_id`. Null: it is none's."""
 
 
-class AmountsShape(BaseModel):
+class AmountsShape(Model):
     """Room for instances and bookings."""
 
     vcpus: int
+    """Virtual processors: the host's logical ones times `vcpu_factor`."""
     memory_bytes: int
+    """Memory, without what the host keeps for itself."""
     huge_bytes: int
     """Memory in huge pages, which `memory_bytes` does not include."""
     disk_bytes: int
+    """Space for disks, without what the host keeps for itself."""
     devices: int = 0
     """GPUs and MIG parts. One is free if it is clean and nobody has or awaits it now, even if booked for later."""
 
 
-class CapacityShape(BaseModel):
+class CapacityShape(Model):
     """The room of one node."""
 
     node_id: str
+    """The node that is the host."""
     enabled: bool
+    """New instances and bookings may be placed on it."""
     reason: str
     """The first reason why it takes no instance at all; with GPUs and no runtime, no booking. Empty: there is none."""
     booking_reason: str = ""
     """The first reason why it takes no booking at all."""
     draining: bool = False
+    """Its instances are being moved away."""
     lost: bool = False
     """It was declared lost and has not returned. Its amounts are those of its last report, with nothing sold."""
-    away_since: str | None
+    away_since: Time | None
+    """When its session ended. Null: it is connected."""
     rack: str | None
-    """Its label `rack`."""
+    """Its label `rack`. Null: it has none."""
     runtimes: list[str]
-    """The default first."""
+    """What it can run guests with, the default first."""
     vcpu_factor: int
+    """How many vCPUs are sold for each logical processor."""
     keep_memory_bytes: int
+    """The memory that the host keeps for itself."""
     keep_disk_bytes: int
+    """The disk space that the host keeps for itself."""
     instances: int
+    """How many instances have room on it."""
     bookings: int = 0
     """Those that count on it, now or ahead."""
     shortage: str
@@ -154,6 +181,7 @@ class CapacityShape(BaseModel):
     free: AmountsShape
     """Of vCPUs and memory: what no instance has, and no booking at any time ahead."""
     gpus: list[GpuShape] = Field(default_factory=list)
+    """Its GPUs and MIG parts, with their holders."""
 
 
 class CapacityList(Page[CapacityShape]):
@@ -167,27 +195,29 @@ class CapacityList(Page[CapacityShape]):
     """Hosts that were deleted (`nodes forget`)."""
 
 
-class ChangedHosts(BaseModel):
+class ChangedHosts(Model):
     """The hosts of a request, as they are after it."""
 
     items: list[CapacityShape]
+    """Each host that was named or selected."""
     approval_batch_id: str | None = None
     """The batch that approvers must sign before the hosts take instances."""
 
 
-class RefusedHostsShape(BaseModel):
+class RefusedHostsShape(Model):
     """The nodes that one reason speaks against."""
 
     count: int
+    """How many nodes they are."""
     node_ids: list[str]
     """The first 10,000."""
 
 
-class PlacementPreview(BaseModel):
+class PlacementPreview(Model):
     """Where an instance or a booking would go now."""
 
     node_id: str | None
-    """Null: a create would be refused."""
+    """The host, or a booking's first node. Null: a create would be refused."""
     text: str
     """The choice or the refusal in one line."""
     fits: int
@@ -199,7 +229,8 @@ class PlacementPreview(BaseModel):
     device_ids: dict[str, list[str]] = Field(default_factory=dict)
     """The GPUs that it would get, by node."""
     model: str | None = None
-    next_free_at: str | None = None
+    """The model of those GPUs. Null: it would get none."""
+    next_free_at: Time | None = None
     """Of a booking that does not fit: the earliest start at which it does with the same length. Null: there is none."""
 
 
@@ -325,7 +356,7 @@ async def preview_placement(
         raise refuse(Reason.BAD_REQUEST, f"an instance cannot have {request.gpus} GPUs: ask for 1 or more, or for none")
     request.gpu_model = request.model or request.gpu_model
     await label_scopes.check_nodes(context.database, caller, [request.node_id] if request.node_id else [])
-    outcome = await room.preview(context.database, await request.demand(context, caller))
+    outcome = await room.preview(context.database, await instance_demand(request, context, caller))
     exhausted = await networks.why_exhausted(context.database, request.network) if outcome.fits else ""
     chosen = () if exhausted else outcome.fits[:1]
     return PlacementPreview(
@@ -376,7 +407,7 @@ async def _preview_booking(queries: Queries, caller: Principal, request: Preview
         raise refuse(Reason.BAD_REQUEST, f"only an instance has `{min(extra)}`: leave that out, or leave out the end")
     asked = BookingRequest(**given | {"gpus": request.gpus, "nodes": request.nodes})
     await label_scopes.check_nodes(queries, caller, asked.node_ids)
-    demand = calendar.checked(asked.demand(caller), now_ms=await controller_runs.now_ms(queries))
+    demand = calendar.checked(booking_demand(asked, caller), now_ms=await controller_runs.now_ms(queries))
     outcome = await preview_booking(queries, demand)
     return PlacementPreview(
         node_id=outcome.chosen[0].node_id if outcome.chosen else None,

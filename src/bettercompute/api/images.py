@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Literal
+from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import AnyCase, Body, Id, LowerText, Storable, Text
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import VolumeShape, scope_of
+from bettercompute.api.instances import scope_of
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page
 from bettercompute.api.schemas import rfc3339
-from bettercompute.capacity.images import URL_CHARACTERS_MAX, without_query
-from bettercompute.protocol.limits import MAX_BIGINT
+from bettercompute.capacity.images import without_query
+from bettercompute.models.fields import Id
+from bettercompute.models.images import ImageRequest, ImageShape
+from bettercompute.models.instances import VolumeShape
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.instances import images, lookup
 from bettercompute.services.machines.requests import RAMDISK_IMAGE
@@ -30,51 +30,6 @@ __all__ = ["router"]
 _SHA256 = re.compile("[0-9a-f]{64}")
 
 router = APIRouter(prefix="/v1/images", tags=["images"])
-
-
-class ImageRequest(Body):
-    """A file on a web server. The API does not fetch it: `better-compute images add` finds its hash and format."""
-
-    name: Text
-    url: Annotated[str, Field(max_length=URL_CHARACTERS_MAX), Storable]
-    sha256: LowerText
-    """The digest of the file, in hex."""
-    format: Annotated[Literal["qcow2", "raw", "ramdisk"], AnyCase]
-    """`ramdisk` is the system that machines boot from the network. Only an administrator may change it."""
-    firmware: Annotated[Literal["bios", "uefi"], AnyCase] = "bios"
-    owner: Text = ""
-    """The only customer who may use it. Empty: all."""
-    disk_bytes: Annotated[int, Field(ge=1, le=MAX_BIGINT)] | None = None
-    """The size of the disk in it. With it, a create whose disk is too small is refused at once."""
-    replace: bool = False
-    """Replace an image of this name and owner. Existing instances are not affected."""
-    mdadm: bool = False
-    """Its initramfs has mdadm, so that a machine boots it from a mirror."""
-
-
-class ImageShape(BaseModel):
-    """An image."""
-
-    name: str
-    url: str | None
-    """Without its query, which may be a signature. A customer's token gets null."""
-    sha256: str
-    format: str
-    firmware: str
-    owner: str
-    disk_bytes: int | None
-    created_at: str | None
-    created_by: str | None
-    """A customer's token gets null."""
-    backup_of: str | None = None
-    """The id of the instance that it is a backup of."""
-    backup_of_name: str | None = None
-    """That instance's name, for as long as the instance is known."""
-    size_bytes: int | None = None
-    """What a backup takes in the store."""
-    volumes: list[VolumeShape] = Field(default_factory=list)
-    """The volumes that a backup has."""
-    mdadm: bool = False
 
 
 @router.get("")

@@ -9,19 +9,19 @@ from __future__ import annotations
 from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel
 
 from bettercompute.api import label_scopes
 from bettercompute.api.audit import describe_entry, details_for
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Id
 from bettercompute.api.instances import VisibleInstance
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import rfc3339
 from bettercompute.api.timeline import TimelineEntry
 from bettercompute.capacity import entries
 from bettercompute.capacity.states import State
+from bettercompute.models.fields import Id
+from bettercompute.models.model import Model
 from bettercompute.protocol import messages
 from bettercompute.store import audit, instance_views
 from bettercompute.store.instance_views import Change, Listed
@@ -48,7 +48,7 @@ _Row = tuple[str, str, str, str, str, str, list[str], str, int, int, int, bool]
 router = APIRouter(prefix="/v1", tags=["instances"])
 
 
-class InstanceTable(BaseModel):
+class InstanceTable(Model):
     """The instances, or those that have changed since a tag. One may come again although it has not changed."""
 
     tag: str
@@ -58,7 +58,7 @@ class InstanceTable(BaseModel):
     next: str | None
     """Pass it as `after`, with the same `since`, for the next page."""
     gone: list[str]
-    """Instances that were deleted."""
+    """The ids of instances that were deleted."""
     instances: list[_Row]
     """Id, name, owner, state, reason, node, addresses, image, vCPUs, memory in bytes, all disks in bytes, suspended."""
     hosts_away: dict[str, str | None]

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import base64
-import binascii
 from collections.abc import Awaitable, Callable
 from datetime import date
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import AfterValidator, BaseModel, Field
 from starlette.requests import HTTPConnection
 
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, authenticated, check_provider, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import AnyCase, Body, Id, LowerText, NodeId, Storable, Text
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import rfc3339
@@ -25,11 +22,22 @@ from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.placement import Demand
 from bettercompute.capacity.states import State
 from bettercompute.delivery import selectors
+from bettercompute.models.fields import AnyCase, Id, LowerText, NodeId, Text
+from bettercompute.models.instances import (
+    InstanceRequest,
+    InstanceShape,
+    PasswordShape,
+    PlacingRequest,
+    RebuildRequest,
+    RescueRequest,
+    SettingsRequest,
+    UsageShape,
+    VolumeShape,
+    WorkflowShape,
+)
 from bettercompute.pki.passwords import new_password
-from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.rollouts.workflows import WorkflowState
-from bettercompute.services.instances import backups, copies, lifecycle, lookup, networks
+from bettercompute.services.instances import backups, copies, lifecycle, lookup
 from bettercompute.services.instances.lifecycle import Asker, Placing
 from bettercompute.store import instance_workflows, instances
 from bettercompute.store.database import Queries, Transaction
@@ -37,11 +45,8 @@ from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance, Scope
 
 __all__ = [
-    "InstanceRequest",
-    "InstanceShape",
-    "PlacingRequest",
     "VisibleInstance",
-    "WorkflowShape",
+    "instance_demand",
     "instance_shape",
     "router",
     "scope_of",
@@ -52,219 +57,6 @@ __all__ = [
 
 router = APIRouter(prefix="/v1/instances", tags=["instances"])
 usage_router = APIRouter(prefix="/v1/usage", tags=["instances"])
-
-_GPUS_MAX: Final = 16
-# The rules of `entries` refuse what is out of range, and name the option and the cure.
-_Number = Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)]
-_Lines = Annotated[str, Storable]
-
-
-def _check_base64(text: str) -> str:
-    try:
-        base64.b64decode("".join(text.split()), validate=True)
-    except (binascii.Error, ValueError):
-        raise ValueError("is not base64: send what `base64 FILE` prints") from None
-    return text
-
-
-_Base64 = Annotated[str, AfterValidator(_check_base64)]
-
-
-class PlacingRequest(Body):
-    """The size of a new instance, and where it may go."""
-
-    vcpus: _Number = 1
-    memory_bytes: _Number = entries.DEFAULT_MEMORY_BYTES
-    disk_bytes: _Number | None = None
-    """Null: 10 GiB, or what the image needs if that is more."""
-    volumes: list[_Number] = Field(default_factory=list)
-    """The sizes of further disks."""
-    network: Text = networks.DEFAULT
-    dedicated: bool = False
-    huge_pages: bool = False
-    runtime: Text | None = None
-    """Null: the host's default."""
-    node_id: NodeId | None = None
-    selector: Annotated[str, Field(max_length=selectors.SELECTOR_CHARACTERS_MAX), Storable] | None = None
-    gpus: Annotated[int, Field(ge=0, le=_GPUS_MAX, strict=True)] = 0
-    """Whole GPUs, which are passed through. The instance then boots by UEFI."""
-    gpu_model: Text | None = None
-    """Words of their model's name, such as `H100`. Null: any."""
-
-    def settings(self) -> Settings:
-        """Return what the request sets in the entry."""
-        return Settings(**self.model_dump(include=set(Settings.__dataclass_fields__)), add_volumes=self.volumes)
-
-    def placing(self, caller: Principal) -> Placing:
-        """Return where the request and the caller's token let the instance go."""
-        return Placing(
-            network=self.network,
-            dedicated=self.dedicated,
-            huge_pages=self.huge_pages,
-            runtime=self.runtime or "",
-            node_id=self.node_id,
-            selector=selectors.parse(self.selector) if self.selector else (),
-            scope=label_scopes.requirements(caller),
-            gpus=self.gpus,
-            model=self.gpu_model or "",
-        )
-
-    async def demand(self, context: ApiContext, caller: Principal) -> Demand:
-        """Return what the instance would need, for a preview."""
-        return await lifecycle.demand(context.database, self.settings(), self.placing(caller))
-
-
-class InstanceRequest(PlacingRequest):
-    """A new instance."""
-
-    name: LowerText
-    """Its host name. No other instance of its owner may have it."""
-    image: Text
-    ssh_keys: list[_Lines] = Field(default_factory=list)
-    """Public keys. Each text may have several, as `authorized_keys` does."""
-    user_data: _Base64 | None = None
-    """For cloud-init, in base64."""
-    allow: list[Text] = Field(default_factory=list)
-    """What may come in, such as `tcp/80` or `tcp/22@203.0.113.0/24`. Empty: everything, unless the network is NAT."""
-    deny_out: list[Text] = Field(default_factory=list)
-    ssh_host_only: bool = False
-    bandwidth_bits_per_second: _Number | None = None
-    disk_iops: _Number | None = None
-    disk_bytes_per_second: _Number | None = None
-    owner: Text | None = None
-    protected: bool = False
-
-
-class SettingsRequest(Body):
-    """What to change. What is left out stays; a limit of 0 is none. Sizes and volumes need a stopped instance."""
-
-    vcpus: _Number | None = None
-    memory_bytes: _Number | None = None
-    disk_bytes: _Number | None = None
-    add_volumes: list[_Number] = Field(default_factory=list)
-    grow_volumes: dict[Id, _Number] = Field(default_factory=dict)
-    remove_volumes: list[Id] = Field(default_factory=list)
-    allow: list[Text] | None = None
-    """It replaces all rules for what comes in."""
-    deny_out: list[Text] | None = None
-    ssh_host_only: bool | None = None
-    bandwidth_bits_per_second: _Number | None = None
-    disk_iops: _Number | None = None
-    disk_bytes_per_second: _Number | None = None
-    protected: bool | None = None
-    """Refuse to delete it, to rebuild it, and to remove its volumes."""
-    suspended: bool | None = None
-    """Stop it, and let its owner only look at it. It stays stopped when this is lifted."""
-
-
-class RebuildRequest(Body):
-    """What the new root disk is made from. What is left out stays as the instance has it."""
-
-    image: Text | None = None
-    ssh_keys: list[_Lines] | None = None
-    user_data: _Base64 | None = None
-    volumes: bool = False
-    """Restore the volumes of the backup `image` too. Those that it lacks stay as they are."""
-
-
-class RescueRequest(Body):
-    """The image to boot, or `off` to return to the instance's own system."""
-
-    image: Text | None = None
-    off: bool = False
-
-
-class VolumeShape(BaseModel):
-    """A further disk of an instance."""
-
-    volume_id: str
-    size_bytes: int
-
-
-class WorkflowShape(BaseModel):
-    """A backup or a move."""
-
-    workflow_id: str
-    instance_id: str
-    type: str
-    state: WorkflowState
-    step: str
-    reason: str
-    message: str
-    """It may name the store and the host's files, so it is empty for a customer's token."""
-    image: str | None
-    """The name of a backup's image."""
-    disks: int
-    """How many disks it copies. 0: it has not begun to."""
-    disks_copied: int
-    started_at: str | None
-    ended_at: str | None
-
-
-class InstanceShape(BaseModel):
-    """An instance. A limit of 0 is none."""
-
-    instance_id: str
-    name: str
-    owner: str
-    state: State
-    reason: str
-    message: str
-    """The host's sentence about `reason`. It may name the host's files, so it is empty for a customer's token."""
-    state_since: str | None
-    node_id: str
-    allocation_id: str
-    addresses: list[str]
-    network: str
-    host_away_since: str | None
-    """While it is set, `state` is only the last that is known, and changes wait."""
-    image: str
-    rescue_image: str | None
-    runtime: str
-    vcpus: int
-    memory_bytes: int
-    disk_bytes: int
-    volumes: list[VolumeShape]
-    allow: list[str]
-    deny_out: list[str]
-    ssh_host_only: bool
-    bandwidth_bits_per_second: int
-    disk_iops: int
-    disk_bytes_per_second: int
-    dedicated: bool
-    huge_pages: bool
-    protected: bool
-    suspended: bool
-    rebuilds: int
-    """It rises with each rebuild, by any amount."""
-    changed_at: str | None
-    created_at: str | None
-    created_by: str | None
-    """A customer's token gets null."""
-    device_ids: list[str] = Field(default_factory=list)
-    """The PCI addresses of its GPUs on its host."""
-    workflow: WorkflowShape | None = None
-    """The backup or move that is running, or else the last one."""
-
-
-class PasswordShape(InstanceShape):
-    """An instance and its new password."""
-
-    password: str | None = None
-    """For root. It is stored nowhere, so the answer to a repeated request has null."""
-
-
-class UsageShape(BaseModel):
-    """What an instance has used on one day (UTC)."""
-
-    instance_id: str
-    name: str
-    owner: str
-    day: date
-    running_ms: int
-    cpu_ms: int
-    received_bytes: int
-    sent_bytes: int
 
 
 def scope_of(caller: Principal) -> Scope:
@@ -330,8 +122,8 @@ async def create_instance(request: InstanceRequest, context: Context, caller: _C
         owner=request.owner or "",
         ssh_keys=request.ssh_keys,
         user_data=base64.b64decode(request.user_data or ""),
-        settings=request.settings(),
-        placing=request.placing(caller),
+        settings=_settings(request),
+        placing=_placing(request, caller),
     )
     return await once(InstanceShape, _shaped(work, caller))
 
@@ -526,6 +318,31 @@ def instance_shape(instance: Instance, caller: Principal, workflow: Workflow | N
         device_ids=list(entry.device_ids),
         workflow=None if workflow is None else workflow_shape(workflow, caller),
     )
+
+
+def _settings(request: PlacingRequest) -> Settings:
+    """Return what the request sets in the entry."""
+    return Settings(**request.model_dump(include=set(Settings.__dataclass_fields__)), add_volumes=request.volumes)
+
+
+def _placing(request: PlacingRequest, caller: Principal) -> Placing:
+    """Return where the request and the caller's token let the instance go."""
+    return Placing(
+        network=request.network,
+        dedicated=request.dedicated,
+        huge_pages=request.huge_pages,
+        runtime=request.runtime or "",
+        node_id=request.node_id,
+        selector=selectors.parse(request.selector) if request.selector else (),
+        scope=label_scopes.requirements(caller),
+        gpus=request.gpus,
+        model=request.gpu_model or "",
+    )
+
+
+async def instance_demand(request: PlacingRequest, context: ApiContext, caller: Principal) -> Demand:
+    """Return what the instance would need, for a preview."""
+    return await lifecycle.demand(context.database, _settings(request), _placing(request, caller))
 
 
 def _narrowed(caller: Principal, owner: str | None) -> Scope | None:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from typing import Annotated, Literal
+from typing import Annotated
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Body, NodeId
 from bettercompute.api.idempotent import Once
+from bettercompute.models.fields import NodeId
+from bettercompute.models.machines import BmcCommand, PowerRequest, RotateRequest
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.machines import bmc_commands
 from bettercompute.store.database import Transaction
@@ -22,35 +22,6 @@ _Operator = Annotated[Principal, Depends(require(Role.OPERATOR))]
 _Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
 
 router = APIRouter(prefix="/v1/machines", tags=["machines"])
-
-
-class PowerRequest(Body):
-    """What a BMC is to do."""
-
-    action: Literal["status", "on", "off", "soft-off", "cycle"]
-    accept_certificate: bool = False
-    """Pin the certificate that the BMC shows now, and send it the password. Only for admins."""
-    interrupt: bool = False
-    """Also switch off a machine that has instances or bookings, or that runs its own site agent."""
-
-
-class RotateRequest(Body):
-    """The password that a BMC is to take."""
-
-    password: str | None = Field(default=None, repr=False)
-    """Default: a random one, which nobody is shown."""
-
-
-class BmcCommand(BaseModel):
-    """A command for the machine's site agent. `GET /v1/commands/{command_id}` has its result."""
-
-    command_id: str
-    batch_id: str
-    approvals_required: int
-    agent: str
-    agent_connected: bool
-    gives_up_after_ms: int
-    """The time until it has expired or timed out."""
 
 
 @router.post("/{name}/power", status_code=201)

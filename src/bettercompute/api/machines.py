@@ -10,17 +10,32 @@ from dataclasses import asdict
 from typing import Annotated, Any, Final
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Body, Id, LowerText, NodeId, Storable, Text
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page, SelectorText
 from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.metal import machine_list
+from bettercompute.models.fields import Id, LowerText, NodeId, Text
+from bettercompute.models.machines import (
+    AddAnswer,
+    AddRequest,
+    DiskShape,
+    ErasedDisk,
+    ErasureShape,
+    FaultShape,
+    HardwareSummary,
+    ListAnswer,
+    ListedShape,
+    ListRequest,
+    MachineDetails,
+    MachineShape,
+    MachineWorkflow,
+    UnknownMachineShape,
+)
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.machines import agents, erasures, lookup, registry
@@ -32,7 +47,7 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.erasures import Erasure
 from bettercompute.store.machines import Machine, MachineSummary
 
-__all__ = ["DiskShape", "disk_shapes", "router"]
+__all__ = ["disk_shapes", "router"]
 
 _FAULTS_MAX: Final = 50
 # DHCP's client architectures (RFC 4578). Machines send 7 or 9 for x86-64.
@@ -42,242 +57,8 @@ _TIME_MS_MAX: Final = 253_370_764_800_000
 
 _Viewer = Annotated[Principal, Depends(require(Role.VIEWER))]
 _Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
-# The service bounds these, and names the machine.
-_Value = Annotated[str, Storable]
 
 router = APIRouter(prefix="/v1", tags=["machines"])
-
-
-class MachineEntry(Body):
-    """A machine to add or update. An absent field keeps what is stored, and an empty one clears it."""
-
-    name: LowerText
-    """Also the id of its node."""
-    mac: Text | None = None
-    """The hardware address that it boots from. A new machine needs one."""
-    serial: _Value | None = None
-    site: LowerText | None = None
-    """Default: the only site that has a site agent."""
-    agent: LowerText | None = None
-    """The site agent that boots it. Default: the one that it has, or else the only one that its site has now."""
-    bmc: _Value | None = None
-    """`HOST`, `redfish+https://HOST[:PORT]` or `ipmi://HOST[:PORT]`."""
-    bmc_user: _Value | None = None
-    bmc_password: _Value | None = Field(default=None, repr=False)
-    """The password, or a `vault://` reference to it."""
-    labels: dict[_Value, _Value | None] = Field(default_factory=dict)
-    """Its node gets them when it is deployed. Others stay, and null removes one."""
-    variables: dict[_Value, _Value | None] = Field(default_factory=dict)
-    """For `${KEY}` in a network configuration. Others stay, and null removes one."""
-
-
-class ListRequest(Body):
-    """A supplier's list, as a spreadsheet saves or copies it."""
-
-    text: _Value = Field(repr=False)
-    columns: dict[Text, Text] = Field(default_factory=dict)
-    """The field for each column whose title is another, such as `{"NIC1 MAC": "mac"}`."""
-
-
-class AddRequest(Body):
-    """Up to 5,000 machines, as `machines` or as the `text` of a list. All are stored, or none."""
-
-    machines: list[MachineEntry] | None = None
-    text: _Value | None = Field(default=None, repr=False)
-    columns: dict[Text, Text] = Field(default_factory=dict)
-    replace_passwords: bool = False
-    """Without it, a stored password stays, because it may be newer than the supplier's."""
-    dry_run: bool = False
-    forget_password: bool = False
-    """Also replace passwords that a rotation has drawn. Nobody has a copy of them."""
-
-
-class AddAnswer(BaseModel):
-    """The names of the machines, by what has happened to them."""
-
-    added: list[str]
-    updated: list[str]
-    unchanged: list[str]
-    needs_inspection: list[str]
-    """Updated ones that lose their inspection, because it did not see their new hardware address or serial."""
-    kept_passwords: list[str] = Field(default_factory=list)
-    """Those whose stored password stays in place of the one given, because `replace_passwords` is not set."""
-
-
-class ListedShape(BaseModel):
-    """A row of a list, without its password."""
-
-    line: int
-    name: str
-    mac: str
-    serial: str
-    site: str
-    agent: str
-    bmc: str
-    bmc_user: str
-    has_password: bool
-    labels: dict[str, str]
-    variables: dict[str, str]
-
-
-class FaultShape(BaseModel):
-    """What is wrong with a line. Line 0 is the whole list."""
-
-    line: int
-    message: str
-
-
-class ListAnswer(BaseModel):
-    """How a list reads. It can be added if it has no faults."""
-
-    machines: list[ListedShape]
-    faults: list[FaultShape]
-    ignored_columns: list[str]
-
-
-class MachineWorkflow(BaseModel):
-    """The latest inspection, deployment or wipe of a machine."""
-
-    rollout_id: str
-    type: str
-    state: str
-    step: str
-    step_started_at: str | None
-    boots: int
-    reason: str
-    message: str
-    disks: list[str]
-    """The serials of the disks that it writes."""
-    differences: list[str]
-    """How the hardware differed from the inspection before."""
-    wipes: bool = False
-    """It has the step `wipe`. A deployment may leave that out."""
-
-
-class MachineShape(BaseModel):
-    """A machine."""
-
-    name: str
-    mac: str
-    site: str
-    agent: str
-    """The site agent that boots it. Empty: its site had none, or several, when it was added."""
-    serial: str
-    labels: dict[str, str]
-    state: str
-    """`new`, `inspected`, `deployed`, `wiped`, or `failed` if writing began and did not finish."""
-    image: str
-    tenant: str | None = None
-    """The customer whose data its disks may hold."""
-    power: str = ""
-    """`on` or `off`, as its BMC said at `power_at`. Empty: it was never asked."""
-    power_at: str | None = None
-    node_state: str | None
-    """The state of the node with its name, if there is one."""
-    in_ramdisk: bool
-    step: str
-    """The step of its running workflow."""
-    boot_step: str
-    """What it has fetched last from its site agent, while its workflow runs or after its boot has failed."""
-    workflow: MachineWorkflow | None
-
-
-class DiskShape(BaseModel):
-    """A disk, as the last inspection found it."""
-
-    id: str
-    """What `disks` of a rollout takes: its serial, or its WWN if the serial is missing or not its own."""
-    serial: str
-    wwn: str
-    model: str
-    size_bytes: int
-    transport: str
-    removable: bool
-
-
-class HardwareSummary(BaseModel):
-    """What the last inspection found besides disks."""
-
-    vendor: str
-    product: str
-    serial: str
-    processors: list[str]
-    """The model in each socket."""
-    cores: int
-    memory_bytes: int
-    gpus: list[str]
-    """The model of each."""
-    mac_addresses: list[str]
-
-
-class MachineDetails(MachineShape):
-    """A machine with all that is known of it."""
-
-    variables: dict[str, str]
-    bmc: str
-    bmc_user: str
-    has_password: bool
-    bmc_certificate_sha256: str = ""
-    """Of the pinned certificate, in hexadecimal. Empty: none is pinned."""
-    rotation_open: bool = False
-    """A rotation has not been confirmed, so both passwords are kept."""
-    ramdisk_node: str
-    """Its id as a node while it runs the ramdisk."""
-    created_at: str | None
-    created_by: str
-    inspected_at: str | None
-    uuid: str
-    firmware: str
-    """`bios` or `uefi`. Empty: it was not inspected."""
-    disks: list[DiskShape]
-    hardware: HardwareSummary | None
-
-
-class UnknownMachineShape(BaseModel):
-    """A machine that has asked to boot from the network, and that nobody has added."""
-
-    mac: str
-    uuid: str
-    site: str
-    agent: str
-    firmware: str
-    """`bios` or `uefi`. Empty: it is no x86 machine that boots by PXE."""
-    first_seen_at: str | None
-    last_seen_at: str | None
-
-
-class ErasedDisk(BaseModel):
-    """A disk that was wiped."""
-
-    serial: str
-    wwn: str
-    model: str
-    size_bytes: int
-    method: str
-    duration_ms: int
-
-
-class ErasureShape(BaseModel):
-    """The record of a wipe. The ramdisk has signed its level, its disks and the machine's identifiers."""
-
-    command_id: str
-    machine: str
-    uuid: str
-    serial: str
-    mac_addresses: list[str]
-    level: str
-    disks: list[ErasedDisk]
-    tenant: str | None
-    """The customer who had the machine."""
-    asked_by: str
-    started_at: str | None
-    ended_at: str | None
-    verified: bool
-    """The key of `certificate` has signed this, and the certificate is that of the machine's ramdisk."""
-    signed_update: str
-    """The ramdisk's `CommandUpdate`, in base64."""
-    certificate: str
-    """As PEM."""
 
 
 @router.post("/machines")

@@ -5,19 +5,27 @@ from __future__ import annotations
 from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends
-from pydantic import BaseModel, Field
 
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
 from bettercompute.api.context import ApiContext, Context
-from bettercompute.api.fields import Body, NodeId, Storable, Text
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import InstanceShape, VisibleInstance, shape_of
+from bettercompute.api.instances import VisibleInstance, shape_of
 from bettercompute.api.schemas import rfc3339
 from bettercompute.capacity.placement import demand_of
-from bettercompute.capacity.states import State
 from bettercompute.delivery import selectors
+from bettercompute.models.instances import InstanceShape
+from bettercompute.models.moves import (
+    CancelMoveRequest,
+    DrainRequest,
+    DrainShape,
+    LeavingShape,
+    MoveRequest,
+    RepairRequest,
+    RepairShape,
+    StayingBookingShape,
+)
 from bettercompute.services.instances import drains, lookup, moves, repairs
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.store import bookings
@@ -31,99 +39,7 @@ router = APIRouter(prefix="/v1", tags=["instances"])
 
 _BOOKINGS_MAX: Final = 1_000
 
-_Selector = Annotated[str, Field(max_length=selectors.SELECTOR_CHARACTERS_MAX), Storable]
 _Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
-
-
-class MoveRequest(Body):
-    """Where the instance may go. Without either, it goes where most memory is free."""
-
-    node_id: NodeId | None = None
-    selector: _Selector | None = None
-
-
-class CancelMoveRequest(Body):
-    """How a move turns back."""
-
-    host_is_off: bool = False
-    """The new host is offline, and you know that it runs nothing. The old guest then starts without its word."""
-
-
-class RepairRequest(MoveRequest):
-    """Where an instance is made again, and from what."""
-
-    dry_run: bool = False
-    host_is_off: bool = False
-    """You know that the old guest does not run, so the instance keeps its addresses."""
-    image: Text | None = None
-    """Null: its newest backup, or else the image that it was made from."""
-
-
-class RepairShape(BaseModel):
-    """What a repair has done, or would do."""
-
-    dry_run: bool
-    node_id: str
-    image: str
-    backup_at: str | None
-    """Null: the image is no backup."""
-    adopts: bool
-    """No disk is made: the host has the instance from a move or repair that the database has forgotten."""
-    keeps_address: bool
-    loses: list[str]
-    """What the instance is without afterwards, a sentence for each."""
-    old_name: str | None
-    """The name of the stopped instance that keeps what is on the old host."""
-    instance: InstanceShape
-
-
-class DrainRequest(Body):
-    """The host to empty."""
-
-    node_id: NodeId
-    dry_run: bool = False
-    selector: _Selector | None = None
-    """The hosts that its instances may go to."""
-
-
-class LeavingShape(BaseModel):
-    """An instance on a host that is drained."""
-
-    instance_id: str
-    name: str
-    owner: str
-    state: State
-    disk_bytes: int
-    """All its disks. At most this much is copied while it is off."""
-    moving: bool
-    node_id: str | None
-    """Where it goes, as far as can be said now. Null: it cannot move."""
-    reason: str
-    """Why it cannot move."""
-
-
-class StayingBookingShape(BaseModel):
-    """A booking on a host that is drained. It is not moved."""
-
-    booking_id: str
-    owner: str
-    state: str
-    starts_at: str | None
-    ends_at: str | None
-
-
-class DrainShape(BaseModel):
-    """What is left on a host, and what it takes to empty it."""
-
-    node_id: str
-    draining: bool
-    """A drain was begun, and neither `capacity enable` nor the end of its token has ended it."""
-    moving: bool
-    """A move from it or onto it is running. That may only have the old disks left to delete."""
-    disk_bytes: int
-    """Of the instances that can move."""
-    instances: list[LeavingShape]
-    bookings: list[StayingBookingShape]
 
 
 @router.post("/instances/{instance_id}/move", status_code=202)

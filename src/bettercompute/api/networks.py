@@ -7,15 +7,17 @@ from collections.abc import Sequence
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, Field
+from pydantic import Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.fields import Body, Id, Text
 from bettercompute.api.idempotent import Once
-from bettercompute.api.paging import PAGE_ROWS, Limit, Page, SelectorText
+from bettercompute.api.paging import PAGE_ROWS, Limit, Page
 from bettercompute.capacity import addresses
 from bettercompute.delivery import selectors
+from bettercompute.models.fields import Body, Id, Text
+from bettercompute.models.model import Model
+from bettercompute.models.nodes import Selector
 from bettercompute.protocol.limits import MAX_NAMESERVERS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.instances import networks
@@ -37,27 +39,34 @@ class NetworkRequest(Body):
     """A new network. With ranges of both families, each instance gets an IPv4 address and an IPv6 prefix."""
 
     name: Text
+    """Up to 63 lower-case letters, digits and inner hyphens."""
     ranges: Annotated[list[Text], Field(min_length=1, max_length=addresses.RANGES_MAX)]
     """Each is CIDR, FIRST-LAST or one IPv4 address."""
     nat: bool = False
     """The addresses are private: guests leave by their host's address."""
-    selector: SelectorText = ""
-    """The hosts that may use it. Empty: all."""
+    selector: Selector = ""
+    """The labels of the hosts that may use it, such as `site=fra`. Empty: all hosts."""
     nameservers: list[Text] = Field(default_factory=list, max_length=MAX_NAMESERVERS)
-    """Empty: the host's upstream ones."""
+    """The addresses of the DNS servers that guests use. Empty: the host's upstream ones."""
 
 
-class NetworkShape(BaseModel):
+class NetworkShape(Model):
     """A network."""
 
     name: str
+    """What an instance names as its `network`."""
     ranges: list[str]
+    """Its addresses, each range in its standard form."""
     nat: bool
+    """The addresses are private: guests leave by their host's address."""
     selector: str
+    """The labels of the hosts that may use it. Empty: all hosts."""
     nameservers: list[str]
+    """The addresses of the DNS servers that guests use. Empty: the host's upstream ones."""
     addresses_total: int
     """How many instances it has addresses for. With both families, the scarcer one counts."""
     addresses_used: int
+    """How many of `addresses_total` instances have."""
 
 
 @router.get("")

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from bettercompute.capacity import backup_store, images, rules
+from bettercompute.capacity.defaults import DEFAULT_MEMORY_BYTES
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import (
@@ -42,7 +43,6 @@ __all__ = [
     "plain_addresses",
 ]
 
-DEFAULT_MEMORY_BYTES: Final = 1 << 30
 DEFAULT_DISK_BYTES: Final = 10 << 30
 
 # More need an emulated IOMMU.

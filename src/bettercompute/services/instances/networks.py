@@ -8,6 +8,7 @@ from typing import Final
 
 from bettercompute.capacity import addresses
 from bettercompute.capacity.addresses import Lease, Range
+from bettercompute.capacity.defaults import DEFAULT_NETWORK
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -20,7 +21,7 @@ from bettercompute.text.quoting import shown
 
 __all__ = ["DEFAULT", "add", "adopt", "lease", "lease_spare", "release", "remove", "requirements", "why_exhausted"]
 
-DEFAULT: Final = "nat"
+DEFAULT: Final = DEFAULT_NETWORK
 """The network of an instance that names none."""
 NETWORKS_MAX: Final = 1_000
 

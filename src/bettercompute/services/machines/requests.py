@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
 from typing import Final
 
 from bettercompute.delivery.selectors import Requirement
+from bettercompute.metal.actions import Action, Start, WipeLevel
 from bettercompute.protocol import messages
 from bettercompute.store.machines import Machine
 
@@ -18,31 +18,8 @@ RAMDISK_IMAGE: Final = "ramdisk"
 IN_USE: Final = "in-use"
 
 
-class Action(StrEnum):
-    """What is done with a machine. The value is also the type of its workflow."""
-
-    INSPECT = "inspect"
-    DEPLOY = "deploy"
-    WIPE = "wipe"
-
-
-class WipeLevel(StrEnum):
-    """How thoroughly disks are wiped."""
-
-    SIGNATURES = "signatures"
-    CLEAR = "clear"
-    PURGE = "purge"
-
-
 ERASING: Final = frozenset({WipeLevel.CLEAR, WipeLevel.PURGE})
 """The levels that leave no data."""
-
-
-class Start(StrEnum):
-    """How a deployed system is started."""
-
-    FIRMWARE = "firmware"
-    KEXEC = "kexec"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

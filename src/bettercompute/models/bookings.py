@@ -1,0 +1,174 @@
+"""Bookings of GPUs. See docs/bookings.md."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import AwareDatetime, Field
+
+from bettercompute.models.fields import Body, LowerText, NodeId, Text
+from bettercompute.models.model import Model, OneOf, Time
+from bettercompute.models.nodes import Selector
+from bettercompute.protocol.limits import MAX_BIGINT
+
+__all__ = [
+    "BookingAllocationShape",
+    "BookingMoveShape",
+    "BookingRepairRequest",
+    "BookingRepairShape",
+    "BookingRequest",
+    "BookingShape",
+    "BookingStateName",
+    "ExtendRequest",
+]
+
+BookingStateName = Annotated[str, OneOf("capacity.booking_states:State")]
+
+# The rules of `calendar` refuse what is out of range, and name the option and the cure.
+_Number = Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)]
+_NodeIds = Annotated[list[NodeId], Field(max_length=10_000)]
+
+
+class BookingRequest(Body):
+    """A new booking. Its numbers are for each node."""
+
+    gpus: _Number
+    """How many GPUs, or MIG parts, on each node."""
+    ends_at: AwareDatetime | None = None
+    """When it ends, with a time zone. Give this or `duration_ms`."""
+    duration_ms: _Number | None = None
+    """In place of `ends_at`: its length. From now, it counts from the beginning of the present second."""
+    starts_at: AwareDatetime | None = None
+    """When it starts, with a time zone. Null, or a time in the past: now."""
+    nodes: _Number | None = None
+    """How many nodes. Null: as many as `node_ids` names, or one."""
+    model: Text | None = None
+    """A GPU's name or a part of it, such as `H100`, or a MIG profile, such as `1g.10gb`."""
+    vcpus: _Number = 0
+    """The processors that are kept for it, and its limit. 0: none is kept, and there is no limit."""
+    memory_bytes: _Number = 0
+    """The memory that is kept for it, and its limit. 0: none is kept, and there is no limit."""
+    binding: LowerText = ""
+    """`node`: the whole machine. `kubernetes`: all its GPUs, for the kubelet. Empty: only the GPUs asked for."""
+    owner: Text | None = None
+    """The customer whose tokens see it. Null: none."""
+    selector: Selector | None = None
+    """The labels that its nodes must have, such as `site=fra`. Null: any nodes."""
+    node_ids: _NodeIds = Field(default_factory=list)
+    """Choose only among these nodes. Empty: among all."""
+
+
+class ExtendRequest(Body):
+    """The new end of a booking."""
+
+    ends_at: AwareDatetime
+    """A time after the present end, with a time zone."""
+
+
+class BookingRepairRequest(Body):
+    """Which nodes a booking leaves, and where it goes."""
+
+    dry_run: bool = False
+    """Only say what would be done."""
+    replace: _NodeIds = Field(default_factory=list)
+    """The nodes to leave. Empty: those that are offline or at risk."""
+    node_id: NodeId | None = None
+    """The node to go to. Null: the best one."""
+
+
+class BookingAllocationShape(Model):
+    """The part of a booking that is on one node."""
+
+    allocation_id: str
+    """A UUID, which also names its slice on the node."""
+    node_id: str
+    """The node that has its GPUs."""
+    state: BookingStateName
+    """As a booking's state, for this node alone."""
+    reason: str
+    """A word for programs that says why it waits or has ended early. Empty: nothing is wrong."""
+    message: str
+    """A sentence about `reason`. It may name other customers' bookings and processes, so it is empty for a customer's
+    token."""
+    risk: str
+    """Why the node may not keep the booking. Empty: nothing is known."""
+    replaced_by: str | None
+    """The allocation that a repair has put in its place. Null: there is none."""
+    starts_at: Time | None
+    """The booking's start, or the time of the repair that added it."""
+    ends_at: Time | None
+    """The booking's end, or the time at which the booking left the node."""
+    device_ids: list[str]
+    """The PCI addresses of its GPUs, or the UUIDs of its MIG parts."""
+    slice: str | None
+    """The systemd slice for the customer's processes. Null: the node's daemon is too old to make one."""
+    cdi_names: list[str]
+    """What a container runtime takes as `--device` for each GPU. Empty once it is ending."""
+    docker_run: str | None
+    """A command that runs a container with these GPUs, once an image is added to it. Null: there is none."""
+
+
+class BookingShape(Model):
+    """A booking. Its numbers are for each node, and a limit of 0 is none."""
+
+    booking_id: str
+    """A UUID. Later bookings have greater ones."""
+    owner: str
+    """The customer whose tokens see it. Empty: none."""
+    starts_at: Time | None
+    """The first moment at which the GPUs are the customer's."""
+    ends_at: Time | None
+    """When the GPUs are taken back. Extending or ending the booking changes it."""
+    state: BookingStateName
+    """`waiting`: its time has come, and a node has not signed that the GPUs are the customer's. `ending`: its time is
+    over, and a node has not signed that they are clean."""
+    state_since: Time | None
+    """When `state` last changed."""
+    reason: str
+    """A word for programs that says why one of its nodes waits or was lost. Empty: nothing is wrong."""
+    message: str
+    """A sentence about `reason`. It is empty for a customer's token."""
+    at_risk: bool
+    """One of its nodes may not keep it. That allocation's `risk` says why."""
+    gpus: int
+    """How many GPUs, or MIG parts, it has on each node."""
+    model: str
+    """The name of its GPUs, or their MIG profile."""
+    vcpus: int
+    """The processors that are kept for it, and its limit."""
+    memory_bytes: int
+    """The memory that is kept for it, and its limit."""
+    binding: str
+    """`node`: the whole machine. `kubernetes`: all its GPUs, for the kubelet. Empty: only its GPUs."""
+    node_ids: list[str]
+    """Its nodes, without those that a repair has replaced."""
+    created_at: Time | None
+    """When it was booked."""
+    created_by: str | None
+    """The name of the token or user that booked it. A customer's token gets null."""
+    allocations: list[BookingAllocationShape]
+    """Its part on each node, also on those that it has left."""
+
+
+class BookingMoveShape(Model):
+    """One node of a booking, and the node that takes its place."""
+
+    from_node_id: str
+    """The node that the booking leaves."""
+    node_id: str
+    """The node that it goes to."""
+    device_ids: list[str]
+    """The GPUs that it gets there."""
+
+
+class BookingRepairShape(Model):
+    """What a repair has done, or would do."""
+
+    dry_run: bool
+    """Nothing was changed."""
+    moves: list[BookingMoveShape]
+    """One for each node that is replaced."""
+    loses: list[str]
+    """What it costs the customer, a sentence for each thing."""
+    booking: BookingShape
+    """The booking afterwards, or as it is after a dry run."""

@@ -1,0 +1,314 @@
+"""Instances, their backups and their usage. See docs/instances.md."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+from datetime import date
+from typing import Annotated, Final
+
+from pydantic import AfterValidator, Field
+
+from bettercompute.capacity.defaults import DEFAULT_MEMORY_BYTES, DEFAULT_NETWORK
+from bettercompute.models.fields import Body, Id, LowerText, NodeId, Storable, Text
+from bettercompute.models.model import Model, OneOf, Time
+from bettercompute.models.nodes import Selector
+from bettercompute.protocol.limits import MAX_BIGINT
+
+__all__ = [
+    "BackupRequest",
+    "InstanceRequest",
+    "InstanceShape",
+    "InstanceStateName",
+    "PasswordShape",
+    "PlacingRequest",
+    "RebuildRequest",
+    "RescueRequest",
+    "SettingsRequest",
+    "UsageShape",
+    "VolumeShape",
+    "WorkflowShape",
+]
+
+InstanceStateName = Annotated[str, OneOf("capacity.states:State")]
+
+_GPUS_MAX: Final = 16
+# The rules of `entries` refuse what is out of range, and name the option and the cure.
+_Number = Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)]
+_Lines = Annotated[str, Storable]
+
+
+def _check_base64(text: str) -> str:
+    try:
+        base64.b64decode("".join(text.split()), validate=True)
+    except (binascii.Error, ValueError):
+        raise ValueError("is not base64: send what `base64 FILE` prints") from None
+    return text
+
+
+_Base64 = Annotated[str, AfterValidator(_check_base64)]
+
+
+class PlacingRequest(Body):
+    """The size of a new instance, and where it may go."""
+
+    vcpus: _Number = 1
+    """Its virtual processors, from 1 to 255."""
+    memory_bytes: _Number = DEFAULT_MEMORY_BYTES
+    """Its memory, which is rounded up to whole MiB."""
+    disk_bytes: _Number | None = None
+    """The size of its root disk. Null: 10 GiB, or what the image needs if that is more."""
+    volumes: list[_Number] = Field(default_factory=list)
+    """The sizes of further disks, in bytes."""
+    network: Text = DEFAULT_NETWORK
+    """The name of the network that gives it its addresses."""
+    dedicated: bool = False
+    """Give each vCPU a processor that no other guest uses."""
+    huge_pages: bool = False
+    """Take its memory from the host's huge pages."""
+    runtime: Text | None = None
+    """What runs the guest, one of a host's `runtimes`. Null: the host's default."""
+    node_id: NodeId | None = None
+    """The host that it must go to. Null: the best one."""
+    selector: Selector | None = None
+    """The labels that its host must have, such as `site=fra,rack!=r7`. Null: any host."""
+    gpus: Annotated[int, Field(ge=0, le=_GPUS_MAX, strict=True)] = 0
+    """Whole GPUs, which are passed through. The instance then boots by UEFI."""
+    gpu_model: Text | None = None
+    """Words of their model's name, such as `H100`. Null: any."""
+
+
+class InstanceRequest(PlacingRequest):
+    """A new instance."""
+
+    name: LowerText
+    """Its host name. No other instance of its owner may have it."""
+    image: Text
+    """The name of the image or backup that its root disk is made from."""
+    ssh_keys: list[_Lines] = Field(default_factory=list)
+    """Public keys. Each text may have several, as `authorized_keys` does."""
+    user_data: _Base64 | None = None
+    """For cloud-init, in base64."""
+    allow: list[Text] = Field(default_factory=list)
+    """What may come in, such as `tcp/80` or `tcp/22@203.0.113.0/24`. Empty: everything, unless the network is NAT."""
+    deny_out: list[Text] = Field(default_factory=list)
+    """What may not go out, such as `tcp/25`."""
+    ssh_host_only: bool = False
+    """Let only its host reach port 22, so that SSH works through a tunnel alone."""
+    bandwidth_bits_per_second: _Number | None = None
+    """The limit of its network traffic in each direction. Null or 0: none."""
+    disk_iops: _Number | None = None
+    """The limit of its disk operations in a second. Null or 0: none."""
+    disk_bytes_per_second: _Number | None = None
+    """The limit of what it reads and writes. Null or 0: none."""
+    owner: Text | None = None
+    """The customer whose tokens see it and whose usage it is. It cannot be changed. Null: none."""
+    protected: bool = False
+    """Refuse to delete it, to rebuild it, and to remove its volumes."""
+
+
+class SettingsRequest(Body):
+    """What to change. What is left out stays; a limit of 0 is none. Sizes and volumes need a stopped instance."""
+
+    vcpus: _Number | None = None
+    """Its virtual processors, from 1 to 255."""
+    memory_bytes: _Number | None = None
+    """Its memory, which is rounded up to whole MiB."""
+    disk_bytes: _Number | None = None
+    """The size of its root disk, which can only grow."""
+    add_volumes: list[_Number] = Field(default_factory=list)
+    """The sizes of new volumes, in bytes. Send an `Idempotency-Key`, or a repeated request adds them again."""
+    grow_volumes: dict[Id, _Number] = Field(default_factory=dict)
+    """The new size in bytes, by the volume's id."""
+    remove_volumes: list[Id] = Field(default_factory=list)
+    """The ids of volumes to delete with their data."""
+    allow: list[Text] | None = None
+    """It replaces all rules for what comes in, such as `tcp/80`."""
+    deny_out: list[Text] | None = None
+    """It replaces all rules for what may not go out, such as `tcp/25`."""
+    ssh_host_only: bool | None = None
+    """Let only its host reach port 22, so that SSH works through a tunnel alone."""
+    bandwidth_bits_per_second: _Number | None = None
+    """The limit of its network traffic in each direction."""
+    disk_iops: _Number | None = None
+    """The limit of its disk operations in a second."""
+    disk_bytes_per_second: _Number | None = None
+    """The limit of what it reads and writes."""
+    protected: bool | None = None
+    """Refuse to delete it, to rebuild it, and to remove its volumes."""
+    suspended: bool | None = None
+    """Stop it, and let its owner only look at it. It stays stopped when this is lifted."""
+
+
+class RebuildRequest(Body):
+    """What the new root disk is made from. What is left out stays as the instance has it."""
+
+    image: Text | None = None
+    """The name of an image or a backup."""
+    ssh_keys: list[_Lines] | None = None
+    """Public keys that replace all that it has."""
+    user_data: _Base64 | None = None
+    """For cloud-init, in base64. An empty text removes it."""
+    volumes: bool = False
+    """Restore the volumes of the backup `image` too. Those that it lacks stay as they are."""
+
+
+class RescueRequest(Body):
+    """The image to boot, or `off` to return to the instance's own system."""
+
+    image: Text | None = None
+    """The name of an image. It may be neither a backup nor the file that the instance was made from."""
+    off: bool = False
+    """End the rescue. Give this or `image`."""
+
+
+class VolumeShape(Model):
+    """A further disk of an instance."""
+
+    volume_id: str
+    """Such as `vol-1a2b3c4d`. The guest sees it as the disk's serial."""
+    size_bytes: int
+    """The size that the guest sees."""
+
+
+class WorkflowShape(Model):
+    """A backup or a move."""
+
+    workflow_id: str
+    """A UUID. Later workflows have greater ones."""
+    instance_id: str
+    """The instance that is backed up or moved."""
+    type: str
+    """`backup` or `move`."""
+    state: Annotated[str, OneOf("rollouts.workflows:WorkflowState")]
+    """It has ended unless this is `waiting` or `running`."""
+    step: str
+    """What it does, or did last. A backup is `copying`. A move is `stopping`, `copying`, `arriving`, `starting` and
+    then `cleaning`, or `returning` when it turns back."""
+    reason: str
+    """A word for programs that says why it has failed or waits. Empty: nothing is wrong."""
+    message: str
+    """A sentence about `reason`. It may name the store and the host's files, so it is empty for a customer's token."""
+    image: str | None
+    """The name of a backup's image. Null: it is a move."""
+    disks: int
+    """How many disks it copies. 0: it has not begun to."""
+    disks_copied: int
+    """How many of `disks` are whole in the store."""
+    started_at: Time | None
+    """When it was asked for."""
+    ended_at: Time | None
+    """Null: it has not ended."""
+
+
+class InstanceShape(Model):
+    """An instance. A limit of 0 is none."""
+
+    instance_id: str
+    """A UUID that stays the same through rebuilds, moves and repairs, and is never used again."""
+    name: str
+    """Its host name, which is unique for its owner. It is free again as soon as the instance is `deleting`."""
+    owner: str
+    """The customer whose tokens see it. Empty: none."""
+    state: InstanceStateName
+    """`off`: the guest has turned itself off. `lost`: its host has its disk no more. `starting`, `stopping` and
+    `deleting` last until the host has signed the result."""
+    reason: str
+    """A word for programs that says why it has failed or waits. Empty: nothing is wrong."""
+    message: str
+    """The host's sentence about `reason`. It may name the host's files, so it is empty for a customer's token."""
+    state_since: Time | None
+    """When `state` last changed."""
+    node_id: str
+    """The host that it is on."""
+    allocation_id: str
+    """The id of its room on that host. A move or a repair gives it another."""
+    addresses: list[str]
+    """Its IPv4 and IPv6 addresses, without the length of their prefixes."""
+    network: str
+    """The name of the network that its addresses are from."""
+    host_away_since: Time | None
+    """Null: its host is connected. While it is set, `state` is only the last that is known, and changes wait."""
+    image: str
+    """The name of the image that its root disk was made from. That image may have been removed or replaced since."""
+    rescue_image: str | None
+    """The image that it boots for a rescue. Null: it boots its own disk."""
+    runtime: str
+    """What runs the guest on its host."""
+    vcpus: int
+    """Its virtual processors."""
+    memory_bytes: int
+    """Its memory, in whole MiB."""
+    disk_bytes: int
+    """The size of its root disk, without its volumes."""
+    volumes: list[VolumeShape]
+    """Its further disks, in the order in which the guest finds them."""
+    allow: list[str]
+    """What may come in, such as `tcp/80`. Empty: everything, unless the network is NAT."""
+    deny_out: list[str]
+    """What may not go out, such as `tcp/25`."""
+    ssh_host_only: bool
+    """Only its host reaches port 22, so SSH works through a tunnel alone."""
+    bandwidth_bits_per_second: int
+    """The limit of its network traffic in each direction."""
+    disk_iops: int
+    """The limit of its disk operations in a second."""
+    disk_bytes_per_second: int
+    """The limit of what it reads and writes."""
+    dedicated: bool
+    """Its vCPUs have processors that no other guest uses."""
+    huge_pages: bool
+    """Its memory is taken from the host's huge pages."""
+    protected: bool
+    """Deleting it, rebuilding it and removing its volumes are refused."""
+    suspended: bool
+    """The provider has stopped it, and its owner can only look at it."""
+    rebuilds: int
+    """It rises with each rebuild, by any amount."""
+    changed_at: Time | None
+    """When a request last changed it."""
+    created_at: Time | None
+    """When it was asked for."""
+    created_by: str | None
+    """The name of the token or user that asked for it. A customer's token gets null."""
+    device_ids: list[str] = Field(default_factory=list)
+    """The PCI addresses of its GPUs on its host."""
+    workflow: WorkflowShape | None = None
+    """The backup or move that is running, or else the last one. Null: it has had none lately."""
+
+
+class PasswordShape(InstanceShape):
+    """An instance and its new password."""
+
+    password: str | None = None
+    """For root. It is stored nowhere, so the answer to a repeated request has null."""
+
+
+class UsageShape(Model):
+    """What an instance has used on one day (UTC)."""
+
+    instance_id: str
+    """Add rows up by this, because several instances may have had one name."""
+    name: str
+    """The instance's host name."""
+    owner: str
+    """The customer to bill. Empty: none."""
+    day: date
+    """The day on which its host reported it. A day without a report has no row."""
+    running_ms: int
+    """How long the guest ran. After its host was away, this may be more than a day."""
+    cpu_ms: int
+    """The processor time of all its vCPUs together."""
+    received_bytes: int
+    """The network traffic to the guest."""
+    sent_bytes: int
+    """The network traffic from the guest."""
+
+
+class BackupRequest(Body):
+    """A new backup."""
+
+    name: Text | None = None
+    """The name of its image. Null: the instance's name with the time."""
+    keep: Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)] | None = None
+    """When it has succeeded, remove all but this many of the instance's backups, the oldest first."""

@@ -1,0 +1,134 @@
+"""Moves and repairs of instances, and drains of hosts. See docs/moves.md."""
+
+from __future__ import annotations
+
+from bettercompute.models.bookings import BookingStateName
+from bettercompute.models.fields import Body, NodeId, Text
+from bettercompute.models.instances import InstanceShape, InstanceStateName
+from bettercompute.models.model import Model, Time
+from bettercompute.models.nodes import Selector
+
+__all__ = [
+    "CancelMoveRequest",
+    "DrainRequest",
+    "DrainShape",
+    "LeavingShape",
+    "MoveRequest",
+    "RepairRequest",
+    "RepairShape",
+    "StayingBookingShape",
+]
+
+
+class MoveRequest(Body):
+    """Where the instance may go. Without either, it goes where most memory is free."""
+
+    node_id: NodeId | None = None
+    """The host that it must go to."""
+    selector: Selector | None = None
+    """The labels that the new host must have, such as `rack!=r7`."""
+
+
+class CancelMoveRequest(Body):
+    """How a move turns back."""
+
+    host_is_off: bool = False
+    """The new host is offline, and you know that it runs nothing. The old guest then starts without its word."""
+
+
+class RepairRequest(MoveRequest):
+    """Where an instance is made again, and from what."""
+
+    dry_run: bool = False
+    """Only say what would be done."""
+    host_is_off: bool = False
+    """You know that the old guest does not run, so the instance keeps its addresses."""
+    image: Text | None = None
+    """The name of the image or backup. Null: its newest backup, or else the image that it was made from."""
+
+
+class RepairShape(Model):
+    """What a repair has done, or would do."""
+
+    dry_run: bool
+    """Nothing was changed."""
+    node_id: str
+    """The host on which it is made again."""
+    image: str
+    """The name of the image or backup that its disks are made from."""
+    backup_at: Time | None
+    """When that backup was made. Null: the image is no backup."""
+    adopts: bool
+    """No disk is made: the host has the instance from a move or repair that the database has forgotten."""
+    keeps_address: bool
+    """False: it gets new addresses, because the old guest may still run."""
+    loses: list[str]
+    """What the instance is without afterwards, a sentence for each."""
+    old_name: str | None
+    """The name of the stopped instance that keeps what is on the old host. Null: nothing is kept."""
+    instance: InstanceShape
+    """The instance afterwards, or as it is after a dry run."""
+
+
+class DrainRequest(Body):
+    """The host to empty."""
+
+    node_id: NodeId
+    """The host whose instances are moved away."""
+    dry_run: bool = False
+    """Only say what would be done."""
+    selector: Selector | None = None
+    """The labels of the hosts that its instances may go to. Null: any."""
+
+
+class LeavingShape(Model):
+    """An instance on a host that is drained."""
+
+    instance_id: str
+    """It stays the same on the new host."""
+    name: str
+    """The instance's host name."""
+    owner: str
+    """The customer to tell. Empty: none."""
+    state: InstanceStateName
+    """As in `GET /v1/instances`."""
+    disk_bytes: int
+    """All its disks. At most this much is copied while it is off."""
+    moving: bool
+    """Its move is running."""
+    node_id: str | None
+    """Where it goes, as far as can be said now. Null: it cannot move."""
+    reason: str
+    """Why it cannot move. Empty: it can."""
+
+
+class StayingBookingShape(Model):
+    """A booking on a host that is drained. It is not moved."""
+
+    booking_id: str
+    """`POST /v1/bookings/ID/repair` gives it another node."""
+    owner: str
+    """The customer to tell. Empty: none."""
+    state: BookingStateName
+    """As in `GET /v1/bookings`."""
+    starts_at: Time | None
+    """From when it needs the host."""
+    ends_at: Time | None
+    """Until when it needs the host."""
+
+
+class DrainShape(Model):
+    """What is left on a host, and what it takes to empty it."""
+
+    node_id: str
+    """The host that is emptied."""
+    draining: bool
+    """A drain was begun, and neither `capacity enable` nor the end of its token has ended it."""
+    moving: bool
+    """A move from it or onto it is running. That may only have the old disks left to delete."""
+    disk_bytes: int
+    """All disks of the instances that can move."""
+    instances: list[LeavingShape]
+    """Those that are still on the host."""
+    bookings: list[StayingBookingShape]
+    """Those that count on the host, the earliest first. At most 1,000."""
