@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends
+from fastapi import APIRouter, Depends, Path
 
 from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
 from bettercompute.api.context import Context
@@ -45,7 +45,9 @@ async def back_up_instance(
 
 
 @router.post("/instances/{instance_id}/backup/cancel", status_code=202)
-async def cancel_backup(context: Context, caller: _Operator, instance: VisibleInstance, once: Once) -> WorkflowShape:
+async def cancel_instance_backup(
+    context: Context, caller: _Operator, instance: VisibleInstance, once: Once
+) -> WorkflowShape:
     """Cancel the running backup. It ends within seconds, also if its host is away."""
     check_provider(caller, "cancel backups")
 
@@ -57,7 +59,7 @@ async def cancel_backup(context: Context, caller: _Operator, instance: VisibleIn
 
 
 @router.get("/instances/{instance_id}/workflows")
-async def list_workflows(
+async def list_instance_workflows(
     context: Context, caller: _Reader, instance: VisibleInstance, after: AfterId = None, limit: Limit = PAGE_ROWS
 ) -> Page[WorkflowShape]:
     """List an instance's backups and moves, the newest first. Ended ones are kept as long as commands."""
@@ -67,7 +69,12 @@ async def list_workflows(
 
 
 @router.get("/instances/{instance_id}/workflows/{workflow_id}")
-async def get_workflow(workflow_id: Id, context: Context, caller: _Reader, instance: VisibleInstance) -> WorkflowShape:
+async def get_instance_workflow(
+    workflow_id: Annotated[Id, Path(description="The whole id of a backup or move of this instance.")],
+    context: Context,
+    caller: _Reader,
+    instance: VisibleInstance,
+) -> WorkflowShape:
     """Show one backup or move of an instance."""
     workflow = await instance_workflows.get(context.database, workflow_id)
     if workflow is None or workflow.instance_id != instance.instance_id:

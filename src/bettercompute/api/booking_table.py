@@ -20,7 +20,8 @@ _PAGE_ROWS: Final = 2_000
 # The end of the year 9999.
 _MOMENT_MS_MAX: Final = 253_402_300_799_999
 
-_Moment = Annotated[int, Query(ge=0, le=_MOMENT_MS_MAX, description="Unix ms.")]
+_From = Annotated[int, Query(ge=0, le=_MOMENT_MS_MAX, description="Only those that end later, in Unix ms.")]
+_Until = Annotated[int, Query(ge=0, le=_MOMENT_MS_MAX, description="Only those that start earlier, in Unix ms.")]
 
 router = APIRouter(prefix="/v1", tags=["bookings"])
 
@@ -40,8 +41,8 @@ class BookingTable(Model):
 async def get_booking_table(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
-    from_ms: _Moment = 0,
-    until_ms: _Moment = _MOMENT_MS_MAX,
+    from_ms: _From = 0,
+    until_ms: _Until = _MOMENT_MS_MAX,
     after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
 ) -> BookingTable:
     """Return the bookings that the caller may see and that hold GPUs within a time, ended ones too."""

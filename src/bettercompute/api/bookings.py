@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query
+from fastapi import APIRouter, Depends, Path, Query
 from pydantic import AwareDatetime
 from starlette.requests import HTTPConnection
 
@@ -47,7 +47,10 @@ __all__ = ["booking_demand", "router"]
 router = APIRouter(prefix="/v1/bookings", tags=["bookings"])
 
 
-async def _visible(booking_id: Id, context: Context, request: HTTPConnection) -> Booking:
+_BookingId = Annotated[Id, Path(description="A booking's id, or the first 8 or more characters of it.")]
+
+
+async def _visible(booking_id: _BookingId, context: Context, request: HTTPConnection) -> Booking:
     return await lifecycle.find(context.database, booking_id, scope_of(authenticated(request)))
 
 
@@ -64,9 +67,11 @@ async def list_bookings(
     caller: _Viewer,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
-    owner: Text | None = None,
-    node_id: NodeId | None = None,
-    state: Annotated[State, AnyCase] | None = None,
+    owner: Annotated[
+        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
+    ] = None,
+    node_id: Annotated[NodeId | None, Query(description="Only those on this node.")] = None,
+    state: Annotated[Annotated[State, AnyCase] | None, Query(description="Only those in this state.")] = None,
     since: Annotated[AwareDatetime | None, Query(alias="from", description="Only those that end later.")] = None,
     until: Annotated[AwareDatetime | None, Query(description="Only those that start earlier.")] = None,
     with_ended: Annotated[bool, Query(alias="all", description="Ended ones too, as with `from`.")] = False,

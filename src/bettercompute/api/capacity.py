@@ -17,7 +17,7 @@ from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import instance_demand
 from bettercompute.api.node_locks import Why
-from bettercompute.api.paging import Page
+from bettercompute.api.paging import PAGE_ROWS_MAX, AfterNode, Page
 from bettercompute.api.schemas import rfc3339
 from bettercompute.capacity import calendar, gpus, placement
 from bettercompute.capacity.gpus import Device
@@ -185,10 +185,10 @@ class CapacityShape(Model):
 
 
 class CapacityList(Page[CapacityShape]):
-    """Every node that is or was enabled, or what has changed since a tag. It is always one page."""
+    """Every node that is or was enabled, or what has changed since a tag. Without `limit` it is one page."""
 
     tag: str = ""
-    """Pass it as `since` to get only later changes."""
+    """Pass the first page's as `since` to get only later changes."""
     whole: bool = True
     """True: the response lists every host, not just changes."""
     gone: list[str] = Field(default_factory=list)
@@ -246,18 +246,21 @@ class _HostsCopy:
         self._stale_at_ms = 0
         self._lock = asyncio.Lock()
 
-    async def answer(self, since: str) -> CapacityList:
+    async def answer(self, since: str, *, after: str, limit: int | None) -> CapacityList:
         """Return the changes since a tag. Without a tag of this process, return all hosts as they are now."""
         async with self._lock:
-            if not since or not self._tag_prefix or self._context.world.clock.monotonic_ms() >= self._stale_at_ms:
+            # Later pages take the copy that the first one has read, or a walk would read all hosts for each page.
+            is_stale = not self._tag_prefix or self._context.world.clock.monotonic_ms() >= self._stale_at_ms
+            if is_stale or not (since or after):
                 await self._refresh()
             prefix, _, version = since.rpartition(".")
             whole = not (prefix == self._tag_prefix and version.isascii() and version.isdigit())
-            after = -1 if whole else int(version)
-            changed = sorted((node_id, host) for node_id, (at, host) in self._hosts.items() if at > after)
+            known = -1 if whole else int(version)
+            rest = sorted((key, host) for key, (at, host) in self._hosts.items() if at > known and key > after)
+            changed = rest[:limit]
             return CapacityList(
                 items=[_shape(host) for _, host in changed if host is not None],
-                next=None,
+                next=changed[-1][0] if len(changed) < len(rest) else None,
                 tag=f"{self._tag_prefix}.{self._version}",
                 whole=whole,
                 gone=[node_id for node_id, host in changed if host is None and not whole],
@@ -290,6 +293,8 @@ async def list_capacity(
         Annotated[str, StringConstraints(max_length=fleet.TAG_CHARACTERS_MAX), Storable],
         Query(description="The previous response's `tag`. Returns only later changes, which may lag by seconds."),
     ] = "",
+    after: AfterNode = None,
+    limit: Annotated[int | None, Query(ge=1, le=PAGE_ROWS_MAX, description="Hosts per page. Default: all.")] = None,
 ) -> CapacityList:
     """List the nodes that are or were enabled, by id. A customer's token sees none."""
     if caller.owner is not None:
@@ -298,11 +303,14 @@ async def list_capacity(
         request.app.state.capacity = _HostsCopy(context)
     copy: _HostsCopy = request.app.state.capacity
     if caller.labels is None:
-        return await copy.answer(since)
+        return await copy.answer(since, after=after or "", limit=limit)
     # Changes would reveal hosts that have left the scope, so this caller's tag is no version of the copy.
-    everyone = await copy.answer(since and "scoped")
+    everyone = await copy.answer(since and "scoped", after=after or "", limit=None)
     in_scope = await label_scopes.within(context.database, caller, [item.node_id for item in everyone.items]) or ()
-    return CapacityList(items=[item for item in everyone.items if item.node_id in in_scope], next=None, tag="scoped")
+    # The page is cut last, so that its cursor names no host outside the scope.
+    rest = [item for item in everyone.items if item.node_id in in_scope]
+    items = rest[:limit]
+    return CapacityList(items=items, next=items[-1].node_id if len(items) < len(rest) else None, tag="scoped")
 
 
 @router.post("/enable")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query
+from fastapi import APIRouter, Depends, Path, Query
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
@@ -28,6 +28,8 @@ from bettercompute.store.instances import Instance
 __all__ = ["router"]
 
 _SHA256 = re.compile("[0-9a-f]{64}")
+
+_Name = Annotated[Id, Path(description="The name of an image or a backup.")]
 
 router = APIRouter(prefix="/v1/images", tags=["images"])
 
@@ -80,9 +82,18 @@ async def add_image(
     return await once(ImageShape, work)
 
 
+@router.get("/{name}")
+async def get_image(
+    name: _Name, context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
+) -> ImageShape:
+    """Show an image or a backup. One that the list does not show to the caller is `not-found`."""
+    image, source = await images.find(context.database, name, scope_of(caller))
+    return _shape(image.in_store(context.backup_store), caller, source=source)
+
+
 @router.delete("/{name}", status_code=204)
 async def remove_image(
-    name: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
+    name: _Name, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
 ) -> None:
     """Remove an image, or delete a backup from the store. Instances that were made from it are not affected."""
     if name == RAMDISK_IMAGE:

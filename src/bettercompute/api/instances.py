@@ -8,7 +8,7 @@ from datetime import date
 from functools import partial
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query
+from fastapi import APIRouter, Depends, Path, Query
 from starlette.requests import HTTPConnection
 
 from bettercompute.api import label_scopes
@@ -64,7 +64,12 @@ def scope_of(caller: Principal) -> Scope:
     return Scope(labels=label_scopes.requirements(caller)) if caller.owner is None else Scope(owner=caller.owner)
 
 
-async def _visible(instance_id: Id, context: Context, request: HTTPConnection) -> Instance:
+_InstanceId = Annotated[
+    Id, Path(description="An instance's id, its name, or the first 8 or more characters of its id.")
+]
+
+
+async def _visible(instance_id: _InstanceId, context: Context, request: HTTPConnection) -> Instance:
     return await lookup.find(context.database, instance_id, scope_of(authenticated(request)))
 
 
@@ -83,10 +88,12 @@ async def list_instances(
     caller: _Viewer,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
-    owner: Text | None = None,
-    node_id: NodeId | None = None,
-    name: LowerText | None = None,
-    state: Annotated[State, AnyCase] | None = None,
+    owner: Annotated[
+        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
+    ] = None,
+    node_id: Annotated[NodeId | None, Query(description="Only those on this host.")] = None,
+    name: Annotated[LowerText | None, Query(description="Only those with this name. Each owner may have one.")] = None,
+    state: Annotated[Annotated[State, AnyCase] | None, Query(description="Only those in this state.")] = None,
     with_deleted: Annotated[bool, Query(alias="all", description="Deleted ones too.")] = False,
 ) -> Page[InstanceShape]:
     """List instances, the oldest first."""
@@ -130,12 +137,12 @@ async def create_instance(request: InstanceRequest, context: Context, caller: _C
 
 @router.get("/{instance_id}")
 async def get_instance(caller: _Reader, instance: VisibleInstance, context: Context) -> InstanceShape:
-    """Show an instance. A deleted one is found by its id."""
+    """Show an instance. A deleted one is found by its id for 400 days, and has the state `deleted`."""
     return await shape_of(context.database, instance, caller)
 
 
 @router.patch("/{instance_id}")
-async def set_instance(
+async def update_instance(
     request: SettingsRequest, context: Context, caller: _Operator, instance: VisibleInstance, once: Once
 ) -> InstanceShape:
     """Change sizes, volumes, rules, limits, protection or suspension."""
@@ -189,14 +196,18 @@ async def rebuild_instance(
 
 
 @router.post("/{instance_id}/rebuild/cancel")
-async def cancel_rebuild(context: Context, caller: _Operator, instance: VisibleInstance, once: Once) -> InstanceShape:
+async def cancel_instance_rebuild(
+    context: Context, caller: _Operator, instance: VisibleInstance, once: Once
+) -> InstanceShape:
     """Take back a rebuild that has failed before the old disk was touched, as for an altered image."""
     work = partial(lifecycle.cancel_rebuild, _asker(context, caller), instance=instance)
     return await once(InstanceShape, _shaped(work, caller))
 
 
 @router.post("/{instance_id}/password")
-async def set_password(context: Context, caller: _Operator, instance: VisibleInstance, once: Once) -> PasswordShape:
+async def set_instance_password(
+    context: Context, caller: _Operator, instance: VisibleInstance, once: Once
+) -> PasswordShape:
     """Give root a new random password, and restart the guest."""
     work = partial(lifecycle.set_password, _asker(context, caller), instance=instance)
     return await _with_password(work, context, caller, once)
@@ -221,12 +232,16 @@ async def list_usage(
     caller: _Viewer,
     after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
     limit: Limit = PAGE_ROWS,
-    instance_id: Id | None = None,
-    owner: Text | None = None,
+    instance_id: Annotated[
+        Id | None, Query(description="Only this instance's, by id or name. A deleted one needs its id.")
+    ] = None,
+    owner: Annotated[
+        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
+    ] = None,
     from_day: Annotated[date | None, Query(alias="from", description="The first day (UTC).")] = None,
     until: Annotated[date | None, Query(description="The day after the last one.")] = None,
 ) -> Page[UsageShape]:
-    """List usage by instance and day, also of deleted instances."""
+    """List usage by instance and day, also of deleted instances. Periods that follow each other count nothing twice."""
     if from_day is not None and until is not None and until <= from_day:
         raise refuse(Reason.BAD_REQUEST, f"until ({until}) is the day after the last one: give one after {from_day}")
     if instance_id is not None:

@@ -10,7 +10,7 @@ from fastapi import APIRouter, Depends
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
-from bettercompute.models.fields import NodeId
+from bettercompute.api.machines import MachineName
 from bettercompute.models.machines import BmcCommand, PowerRequest, RotateRequest
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.machines import bmc_commands
@@ -25,7 +25,9 @@ router = APIRouter(prefix="/v1/machines", tags=["machines"])
 
 
 @router.post("/{name}/power", status_code=201)
-async def power(name: NodeId, request: PowerRequest, context: Context, caller: _Operator, once: Once) -> BmcCommand:
+async def power_machine(
+    name: MachineName, request: PowerRequest, context: Context, caller: _Operator, once: Once
+) -> BmcCommand:
     """Read or switch a machine's power. While its workflow runs, only `status` and `on` are taken."""
     if request.accept_certificate and caller.role is not Role.ADMIN:
         raise refuse(
@@ -40,8 +42,8 @@ async def power(name: NodeId, request: PowerRequest, context: Context, caller: _
 
 
 @router.post("/{name}/rotate", status_code=201)
-async def rotate(
-    name: NodeId, context: Context, caller: _Admin, once: Once, request: RotateRequest | None = None
+async def rotate_bmc_password(
+    name: MachineName, context: Context, caller: _Admin, once: Once, request: RotateRequest | None = None
 ) -> BmcCommand:
     """Give the account on a machine's BMC a new password, which nobody is shown."""
     password = request.password if request else None
@@ -56,7 +58,7 @@ async def rotate(
 
 
 @router.post("/{name}/console", status_code=201)
-async def console(name: NodeId, context: Context, caller: _Admin, once: Once) -> BmcCommand:
+async def open_machine_console(name: MachineName, context: Context, caller: _Admin, once: Once) -> BmcCommand:
     """Begin a command whose output is the machine's serial console, for 10 minutes or until it is cancelled."""
 
     async def work(transaction: Transaction) -> BmcCommand:

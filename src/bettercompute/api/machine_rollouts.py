@@ -35,7 +35,7 @@ router = APIRouter(prefix="/v1/rollouts/machines", tags=["machines"])
 
 
 @router.post("")
-async def begin_for_machines(
+async def start_machine_rollout(
     body: NewMachineRollout,
     request: Request,
     context: Context,

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from typing import Annotated, Any, Final
 
-from fastapi import APIRouter, Depends, Query
+from fastapi import APIRouter, Depends, Path, Query
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
-from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page, SelectorText
+from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page
 from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import Requirement
@@ -36,18 +36,20 @@ from bettercompute.models.machines import (
     MachineWorkflow,
     UnknownMachineShape,
 )
+from bettercompute.models.model import OneOf
+from bettercompute.models.nodes import Selector
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.machines import agents, erasures, lookup, registry
 from bettercompute.services.machines.registry import Entry
-from bettercompute.services.workflow_types.machine_steps import cancel_machine
+from bettercompute.services.workflow_types.machine_steps import cancel_work
 from bettercompute.store import erasures as stored_erasures
 from bettercompute.store import machine_workflows, machines, nodes
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.erasures import Erasure
-from bettercompute.store.machines import Machine, MachineSummary
+from bettercompute.store.machines import Machine, MachineState, MachineSummary
 
-__all__ = ["disk_shapes", "router"]
+__all__ = ["MachineName", "disk_shapes", "router"]
 
 _FAULTS_MAX: Final = 50
 # DHCP's client architectures (RFC 4578). Machines send 7 or 9 for x86-64.
@@ -55,6 +57,9 @@ _FIRMWARE: Final = {0: "bios", 7: "uefi", 9: "uefi"}
 # The year 9999. A site agent's clock may say anything.
 _TIME_MS_MAX: Final = 253_370_764_800_000
 
+MachineName = Annotated[NodeId, Path(description="The name that the machine was added with, in any case.")]
+# The lookup refuses an unknown state, as it does in a selector.
+_State = Annotated[LowerText, OneOf(MachineState, also=[""])]
 _Viewer = Annotated[Principal, Depends(require(Role.VIEWER))]
 _Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
 
@@ -84,7 +89,7 @@ async def add_machines(request: AddRequest, context: Context, caller: _Admin, on
 
 
 @router.post("/machine-lists")
-async def read_list(request: ListRequest, caller: _Admin) -> ListAnswer:
+async def read_machine_list(request: ListRequest, caller: _Admin) -> ListAnswer:
     """Show how a list reads. Nothing is stored."""
     listed = _read(request.text, request.columns)
     return ListAnswer(
@@ -100,9 +105,9 @@ async def list_machines(
     caller: _Viewer,
     after: AfterNode = None,
     limit: Limit = PAGE_ROWS,
-    selector: SelectorText | None = None,
-    site: LowerText | None = None,
-    state: LowerText | None = None,
+    selector: Annotated[Selector | None, Query(description="Only those with these labels, such as `rack=r7`.")] = None,
+    site: Annotated[LowerText | None, Query(description="Only those of this site.")] = None,
+    state: Annotated[_State | None, Query(description="Only those in this state.")] = None,
 ) -> Page[MachineShape]:
     """List machines by name. In a selector, `state` is the machine's."""
     requirements = [] if selector is None else list(selectors.parse(selector))
@@ -115,14 +120,14 @@ async def list_machines(
 
 
 @router.get("/machines/{name}")
-async def get_machine(name: NodeId, context: Context, caller: _Viewer) -> MachineDetails:
+async def get_machine(name: MachineName, context: Context, caller: _Viewer) -> MachineDetails:
     """Return a machine with its hardware."""
     return await _details(context.database, name)
 
 
 @router.delete("/machines/{name}", status_code=204)
 async def remove_machine(
-    name: NodeId,
+    name: MachineName,
     context: Context,
     caller: _Admin,
     write_off: Annotated[
@@ -137,18 +142,22 @@ async def remove_machine(
 
 
 @router.post("/machines/{name}/cancel")
-async def cancel(
-    name: NodeId, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
+async def cancel_machine_workflow(
+    name: MachineName, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))], once: Once
 ) -> MachineDetails:
     """Cancel a machine's workflow, unless writing has begun. Its old system boots again."""
-    await lookup.find(context.database, name)
-    await cancel_machine(context, name=name, asked_by=caller.name)
-    return await _details(context.database, name)
+
+    async def work(transaction: Transaction) -> MachineDetails:
+        await lookup.find(transaction, name)
+        await cancel_work(context, transaction, name=name, asked_by=caller.name)
+        return await _details(transaction, name)
+
+    return await once(MachineDetails, work)
 
 
 @router.get("/machines/{name}/erasures")
 async def list_erasures(
-    name: NodeId, context: Context, caller: _Viewer, after: AfterId = None, limit: Limit = PAGE_ROWS
+    name: MachineName, context: Context, caller: _Viewer, after: AfterId = None, limit: Limit = PAGE_ROWS
 ) -> Page[ErasureShape]:
     """List the wipes of a machine, the newest first. They stay when the machine is removed."""
     page = await stored_erasures.page(context.database, machine=name, before=after, page_size=limit)

@@ -57,7 +57,7 @@ async def move_instance(
 
 
 @router.post("/instances/{instance_id}/move/cancel", status_code=202)
-async def cancel_move(
+async def cancel_instance_move(
     context: Context, caller: _Operator, instance: VisibleInstance, once: Once, request: CancelMoveRequest | None = None
 ) -> InstanceShape:
     """Let a move turn back, so that the instance runs where it was."""

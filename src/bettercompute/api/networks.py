@@ -6,10 +6,10 @@ import re
 from collections.abc import Sequence
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query
+from fastapi import APIRouter, Depends, Path, Query
 from pydantic import Field
 
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page
@@ -31,6 +31,8 @@ __all__ = ["router"]
 _NAME = re.compile("[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 # JavaScript's numbers are exact up to here, and an IPv6 range may have more addresses.
 _COUNT_MAX = 2**53 - 1
+
+_Name = Annotated[Id, Path(description="The name that the network was added with.")]
 
 router = APIRouter(prefix="/v1/networks", tags=["networks"])
 
@@ -113,9 +115,19 @@ async def add_network(
     return await once(NetworkShape, work)
 
 
+@router.get("/{name}")
+async def get_network(
+    name: _Name, context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
+) -> NetworkShape:
+    """Show a network, and how many of its addresses are in use."""
+    check_provider(caller, "see networks")
+    [shape] = await _shapes(context.database, [await networks.find(context.database, name)])
+    return shape
+
+
 @router.delete("/{name}", status_code=204)
 async def remove_network(
-    name: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
+    name: _Name, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
 ) -> None:
     """Remove a network of which no instance has an address."""
     await networks.remove(context, name, removed_by=caller.name)

@@ -19,10 +19,10 @@ from bettercompute.services.machines.requests import RAMDISK_IMAGE
 from bettercompute.store import images, instances, machines, nodes
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image, NewImage
-from bettercompute.store.instances import Instance
+from bettercompute.store.instances import Instance, Scope
 from bettercompute.text.quoting import shown
 
-__all__ = ["add", "remove", "sources", "usable"]
+__all__ = ["add", "find", "remove", "sources", "usable"]
 
 
 async def add(context: ServiceContext, transaction: Transaction, image: NewImage, *, replace: bool = False) -> Image:
@@ -81,6 +81,18 @@ async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None
                 f"`better-compute rollouts cancel {rollout_id}`",
             )
         await context.record(transaction, actor=removed_by, action="image.remove", target=f"image/{name}")
+
+
+async def find(queries: Queries, name: str, scope: Scope) -> tuple[Image, Instance | None]:
+    """Return an image, and the instance that it is a backup of. One outside the scope does not exist."""
+    image = await images.get(queries, name)
+    if image is None:
+        raise _not_found(name)
+    is_public = not (image.owner or image.backup_of or image.format == RAMDISK_IMAGE)
+    source = (await sources(queries, [image], labels=scope.labels)).get(image.backup_of or "")
+    if not (is_public or scope.owner in {None, image.owner}) or (image.backup_of and scope.labels and source is None):
+        raise _not_found(name)
+    return image, source
 
 
 async def usable(

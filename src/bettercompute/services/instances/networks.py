@@ -19,7 +19,18 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.networks import Network
 from bettercompute.text.quoting import shown
 
-__all__ = ["DEFAULT", "add", "adopt", "lease", "lease_spare", "release", "remove", "requirements", "why_exhausted"]
+__all__ = [
+    "DEFAULT",
+    "add",
+    "adopt",
+    "find",
+    "lease",
+    "lease_spare",
+    "release",
+    "remove",
+    "requirements",
+    "why_exhausted",
+]
 
 DEFAULT: Final = DEFAULT_NETWORK
 """The network of an instance that names none."""
@@ -60,13 +71,13 @@ async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None
 
 async def requirements(queries: Queries, name: str) -> tuple[selectors.Requirement, ...]:
     """Return what a host must meet to use the network. Refuses an unknown name."""
-    network = await _existing(queries, name)
+    network = await find(queries, name)
     return selectors.parse(network.selector) if network.selector else ()
 
 
 async def why_exhausted(queries: Queries, name: str) -> str:
     """Return the refusal that `lease` would raise for want of an address. Empty: it has one of each family."""
-    network = await _existing(queries, name)
+    network = await find(queries, name)
     for ranges in network.families:
         if await _next_lease(queries, ranges) is None:
             return _exhausted(name, ranges)
@@ -157,7 +168,8 @@ def _exhausted(name: str, ranges: Sequence[Range]) -> str:
     )
 
 
-async def _existing(queries: Queries, name: str) -> Network:
+async def find(queries: Queries, name: str) -> Network:
+    """Return a network, or refuse an unknown name."""
     network = await networks.get(queries, name)
     if network is None:
         raise _no_network(name)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -35,7 +36,7 @@ from bettercompute.store.machines import Machine
 from bettercompute.store.rollouts import EndedNode, StoredRollout
 from bettercompute.text.quoting import printable, shown
 
-__all__ = ["StepsTaken", "cancel_machine", "postpone", "take"]
+__all__ = ["StepsTaken", "cancel_machine", "cancel_work", "postpone", "take"]
 
 # A step holds the rollout's lock, and each change may sign a command or read an inventory. The next follows at once.
 _CHANGES_MAX: Final = 10
@@ -89,23 +90,24 @@ async def postpone(
 
 async def cancel_machine(context: ServiceContext, *, name: str, asked_by: str) -> None:
     """Take a machine out of its rollout, and let it boot as before. Refuses once writing has begun."""
+    await context.database.retrying(partial(cancel_work, context, name=name, asked_by=asked_by))
 
-    async def work(transaction: Transaction) -> None:
-        latest = (await machine_workflows.latest(transaction, names=[name])).get(name)
-        rollout = None if latest is None else await rollouts.lock_waiting(transaction, rollout_id=latest.rollout_id)
-        found = rollout and await rollouts.work_on(transaction, rollout_id=rollout.rollout_id, node_id=name)
-        if rollout is None or not found or found[1] not in {WorkflowState.WAITING, WorkflowState.RUNNING}:
-            raise refuse(Reason.CONFLICT, f"machine {shown(name)} has no work to cancel")
-        if found[1] == WorkflowState.WAITING:
-            await _cancel_waiting(context, transaction, rollout, workflow_id=found[0], asked_by=asked_by)
-        else:
-            await _cancel_running(context, transaction, rollout, name=name, asked_by=asked_by)
-        details = {"rollout_id": rollout.rollout_id}
-        await context.record(
-            transaction, actor=asked_by, action="machine.cancel", target=f"machine/{name}", details=details
-        )
 
-    await context.database.retrying(work)
+async def cancel_work(context: ServiceContext, transaction: Transaction, *, name: str, asked_by: str) -> None:
+    """Do what `cancel_machine` does, in the caller's transaction."""
+    latest = (await machine_workflows.latest(transaction, names=[name])).get(name)
+    rollout = None if latest is None else await rollouts.lock_waiting(transaction, rollout_id=latest.rollout_id)
+    found = rollout and await rollouts.work_on(transaction, rollout_id=rollout.rollout_id, node_id=name)
+    if rollout is None or not found or found[1] not in {WorkflowState.WAITING, WorkflowState.RUNNING}:
+        raise refuse(Reason.CONFLICT, f"machine {shown(name)} has no work to cancel")
+    if found[1] == WorkflowState.WAITING:
+        await _cancel_waiting(context, transaction, rollout, workflow_id=found[0], asked_by=asked_by)
+    else:
+        await _cancel_running(context, transaction, rollout, name=name, asked_by=asked_by)
+    details = {"rollout_id": rollout.rollout_id}
+    await context.record(
+        transaction, actor=asked_by, action="machine.cancel", target=f"machine/{name}", details=details
+    )
 
 
 async def _cancel_waiting(
