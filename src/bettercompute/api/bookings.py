@@ -18,7 +18,6 @@ from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import scope_of
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
-from bettercompute.api.schemas import rfc3339
 from bettercompute.capacity.booking_states import Allocation, State, cause_of, is_at_risk
 from bettercompute.capacity.calendar import BookingDemand
 from bettercompute.capacity.room import Host
@@ -33,6 +32,8 @@ from bettercompute.models.bookings import (
     ExtendRequest,
 )
 from bettercompute.models.fields import AnyCase, Id, NodeId, Text
+from bettercompute.models.model import OneOf
+from bettercompute.models.times import rfc3339
 from bettercompute.protocol.assignments import KUBERNETES, cdi_name, slice_of
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.bookings import lifecycle
@@ -71,7 +72,9 @@ async def list_bookings(
         Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
     ] = None,
     node_id: Annotated[NodeId | None, Query(description="Only those on this node.")] = None,
-    state: Annotated[Annotated[State, AnyCase] | None, Query(description="Only those in this state.")] = None,
+    state: Annotated[
+        Annotated[State, AnyCase, OneOf(State)] | None, Query(description="Only those in this state.")
+    ] = None,
     since: Annotated[AwareDatetime | None, Query(alias="from", description="Only those that end later.")] = None,
     until: Annotated[AwareDatetime | None, Query(description="Only those that start earlier.")] = None,
     with_ended: Annotated[bool, Query(alias="all", description="Ended ones too, as with `from`.")] = False,

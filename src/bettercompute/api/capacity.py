@@ -18,7 +18,6 @@ from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import instance_demand
 from bettercompute.api.node_locks import Why
 from bettercompute.api.paging import PAGE_ROWS_MAX, AfterNode, Page
-from bettercompute.api.schemas import rfc3339
 from bettercompute.capacity import calendar, gpus, placement
 from bettercompute.capacity.gpus import Device
 from bettercompute.capacity.room import SIZE_BYTES_MAX, VCPU_FACTOR_MAX, Amounts, Host, Terms
@@ -28,6 +27,7 @@ from bettercompute.models.fields import Body, LowerText, NodeId, Storable, Text
 from bettercompute.models.instances import PlacingRequest
 from bettercompute.models.model import Model, Time
 from bettercompute.models.nodes import Selector
+from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse

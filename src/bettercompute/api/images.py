@@ -12,11 +12,11 @@ from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import scope_of
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page
-from bettercompute.api.schemas import rfc3339
 from bettercompute.capacity.images import without_query
 from bettercompute.models.fields import Id
 from bettercompute.models.images import ImageRequest, ImageShape
 from bettercompute.models.instances import VolumeShape
+from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.instances import images, lookup
 from bettercompute.services.machines.requests import RAMDISK_IMAGE

@@ -16,7 +16,6 @@ from bettercompute.api.auth import LabelScope, Principal, Role, authenticated, c
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
-from bettercompute.api.schemas import rfc3339
 from bettercompute.capacity import entries, rules
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.placement import Demand
@@ -35,6 +34,8 @@ from bettercompute.models.instances import (
     VolumeShape,
     WorkflowShape,
 )
+from bettercompute.models.model import OneOf
+from bettercompute.models.times import rfc3339
 from bettercompute.pki.passwords import new_password
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.instances import backups, copies, lifecycle, lookup
@@ -93,7 +94,9 @@ async def list_instances(
     ] = None,
     node_id: Annotated[NodeId | None, Query(description="Only those on this host.")] = None,
     name: Annotated[LowerText | None, Query(description="Only those with this name. Each owner may have one.")] = None,
-    state: Annotated[Annotated[State, AnyCase] | None, Query(description="Only those in this state.")] = None,
+    state: Annotated[
+        Annotated[State, AnyCase, OneOf(State)] | None, Query(description="Only those in this state.")
+    ] = None,
     with_deleted: Annotated[bool, Query(alias="all", description="Deleted ones too.")] = False,
 ) -> Page[InstanceShape]:
     """List instances, the oldest first."""

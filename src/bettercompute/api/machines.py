@@ -15,7 +15,6 @@ from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page
-from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.metal import machine_list
@@ -38,6 +37,7 @@ from bettercompute.models.machines import (
 )
 from bettercompute.models.model import OneOf
 from bettercompute.models.nodes import Selector
+from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.machines import agents, erasures, lookup, registry

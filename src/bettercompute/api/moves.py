@@ -12,7 +12,6 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import VisibleInstance, shape_of
-from bettercompute.api.schemas import rfc3339
 from bettercompute.capacity.placement import demand_of
 from bettercompute.delivery import selectors
 from bettercompute.models.instances import InstanceShape
@@ -26,6 +25,7 @@ from bettercompute.models.moves import (
     RepairShape,
     StayingBookingShape,
 )
+from bettercompute.models.times import rfc3339
 from bettercompute.services.instances import drains, lookup, moves, repairs
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.store import bookings

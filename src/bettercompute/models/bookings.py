@@ -94,9 +94,9 @@ class BookingAllocationShape(Model):
     """Why the node may not keep the booking. Empty: nothing is known."""
     replaced_by: str | None
     """The allocation that a repair has put in its place. Null: there is none."""
-    starts_at: Time | None
+    starts_at: Time
     """The booking's start, or the time of the repair that added it."""
-    ends_at: Time | None
+    ends_at: Time
     """The booking's end, or the time at which the booking left the node."""
     device_ids: list[str]
     """The PCI addresses of its GPUs, or the UUIDs of its MIG parts."""
@@ -115,14 +115,14 @@ class BookingShape(Model):
     """A UUID. Later bookings have greater ones."""
     owner: str
     """The customer whose tokens see it. Empty: none."""
-    starts_at: Time | None
+    starts_at: Time
     """The first moment at which the GPUs are the customer's."""
-    ends_at: Time | None
+    ends_at: Time
     """When the GPUs are taken back. Extending or ending the booking changes it."""
     state: BookingStateName
     """`waiting`: its time has come, and a node has not signed that the GPUs are the customer's. `ending`: its time is
     over, and a node has not signed that they are clean."""
-    state_since: Time | None
+    state_since: Time
     """When `state` last changed."""
     reason: str
     """A word for programs that says why one of its nodes waits or was lost. Empty: nothing is wrong."""
@@ -142,7 +142,7 @@ class BookingShape(Model):
     """`node`: the whole machine. `kubernetes`: all its GPUs, for the kubelet. Empty: only its GPUs."""
     node_ids: list[str]
     """Its nodes, without those that a repair has replaced."""
-    created_at: Time | None
+    created_at: Time
     """When it was booked."""
     created_by: str | None
     """The name of the token or user that booked it. A customer's token gets null."""

@@ -55,7 +55,7 @@ class ImageShape(Model):
     """The only customer who may use it. Empty: all may, unless it is a backup."""
     disk_bytes: int | None
     """The size of the disk in it, and so the least for an instance. Null: it is not known."""
-    created_at: Time | None
+    created_at: Time
     """When it was added or last replaced."""
     created_by: str | None
     """The name of the token or user that added it. A customer's token gets null."""

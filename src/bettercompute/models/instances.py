@@ -217,7 +217,7 @@ class InstanceShape(Model):
     """A word for programs that says why it has failed or waits. Empty: nothing is wrong."""
     message: str
     """The host's sentence about `reason`. It may name the host's files, so it is empty for a customer's token."""
-    state_since: Time | None
+    state_since: Time
     """When `state` last changed."""
     node_id: str
     """The host that it is on."""
@@ -265,9 +265,9 @@ class InstanceShape(Model):
     """The provider has stopped it, and its owner can only look at it."""
     rebuilds: int
     """It rises with each rebuild, by any amount."""
-    changed_at: Time | None
+    changed_at: Time
     """When a request last changed it."""
-    created_at: Time | None
+    created_at: Time
     """When it was asked for."""
     created_by: str | None
     """The name of the token or user that asked for it. A customer's token gets null."""

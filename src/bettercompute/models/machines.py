@@ -276,7 +276,7 @@ class MachineDetails(MachineShape):
     """A rotation has not been confirmed, so both passwords are kept."""
     ramdisk_node: str
     """Its id as a node while it runs the ramdisk."""
-    created_at: Time | None
+    created_at: Time
     """When it was added."""
     created_by: str
     """The name of the token or user that added it."""
@@ -349,9 +349,9 @@ class ErasureShape(Model):
     """The customer who had the machine. Null: none."""
     asked_by: str
     """The name of the token or user that asked for the wipe."""
-    started_at: Time | None
+    started_at: Time
     """When the command began."""
-    ended_at: Time | None
+    ended_at: Time
     """When the last disk was done."""
     verified: bool
     """The key of `certificate` has signed this, and the certificate is that of the machine's ramdisk."""

@@ -111,9 +111,9 @@ class StayingBookingShape(Model):
     """The customer to tell. Empty: none."""
     state: BookingStateName
     """As in `GET /v1/bookings`."""
-    starts_at: Time | None
+    starts_at: Time
     """From when it needs the host."""
-    ends_at: Time | None
+    ends_at: Time
     """Until when it needs the host."""
 
 
