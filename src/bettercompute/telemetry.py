@@ -43,6 +43,7 @@ METRIC_INSTANCES = "better_compute_instances"
 METRIC_MACHINES = "better_compute_machines"
 METRIC_ROLLOUTS = "better_compute_rollouts"
 METRIC_SECURITY_EVENTS = "better_compute_security_events"
+METRIC_WEBHOOK_DELAY = "better_compute_webhook_delay_seconds"
 METRIC_WORKER_LEADING = "better_compute_worker_leading"
 
 # Metrics of the API (`/metrics`).

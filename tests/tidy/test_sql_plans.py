@@ -20,6 +20,7 @@ SMALL = {
     "leases": "gateways",
     "controller_runs": "controllers",
     "dispatch_pauses": "kinds of commands",
+    "webhooks": "webhooks, fifty at most",
     "outbox_publisher": "nothing: one row",
     "trust_bundles": "changes of trust",
     "trust_keys": "keys that were rotated",

@@ -57,6 +57,7 @@ from bettercompute.api import (
     trust_keys,
     tunnels,
     users,
+    webhooks,
     workload_tokens,
 )
 from bettercompute.api.api_tokens import router as api_tokens_router
@@ -109,6 +110,7 @@ def create_app(context: ApiContext) -> FastAPI:
         summary="Nodes, commands, rollouts, instances, bookings and machines.",
         docs_url=None,
         redoc_url=None,
+        webhooks=webhooks.deliveries,
         dependencies=[Depends(gate.check_request)],
     )
     app.state.context = context
@@ -141,6 +143,7 @@ def create_app(context: ApiContext) -> FastAPI:
         specs.router,
         pending_reasons.router,
         events.router,
+        webhooks.router,
         audit.router,
         kinds.router,
         commands.router,

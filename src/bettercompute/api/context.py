@@ -18,6 +18,7 @@ from bettercompute.services.provision import ProvisionService
 from bettercompute.services.rotation import RotationService
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.tunnels import TunnelService
+from bettercompute.services.webhooks.receiver import Egress
 from bettercompute.services.workload_tokens import WorkloadTokenIssuer
 
 
@@ -48,6 +49,8 @@ class ApiContext(ServiceContext):
     """None: only API tokens sign in."""
     install: InstallSettings = field(default_factory=InstallSettings)
     """The default choices for new machines."""
+    webhook_egress: Egress = field(default_factory=Egress)
+    """How the receivers of webhooks are reached."""
 
 
 def _context(request: HTTPConnection) -> ApiContext:

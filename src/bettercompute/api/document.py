@@ -46,8 +46,15 @@ _DEPRECATED = {"HTTPValidationError": ("detail",), "ValidationError": ("loc", "m
 def build_document(app: FastAPI, routes: Iterable[BaseRoute]) -> dict[str, Any]:
     """Return the document of `app`. `routes` are those of the routers that it includes."""
     document = get_openapi(
-        title=app.title, version=app.version, summary=app.summary, description=_DESCRIPTION, routes=app.routes
+        title=app.title,
+        version=app.version,
+        summary=app.summary,
+        description=_DESCRIPTION,
+        routes=app.routes,
+        webhooks=app.webhooks.routes,
     )
+    for delivery in document["webhooks"].values():
+        del delivery["post"]["responses"]["422"]  # the receiver answers, not the framework
     roles = {
         (method.lower(), route.path_format): access.role.name.lower()
         for route in routes

@@ -105,7 +105,7 @@ def revoke(
     name: str,
     api: Api = None,
     keep_work: Annotated[
-        bool, typer.Option("--keep-work", help="Keep its unsent commands and unused join tokens, as in a rotation.")
+        bool, typer.Option("--keep-work", help="Keep its unsent commands, join tokens and webhooks, as in a rotation.")
     ] = False,
 ) -> None:
     """Revoke an API token, with its unsent commands and unused join tokens. Its tunnels end and its rollouts pause."""
@@ -119,6 +119,8 @@ def revoke(
         f"unsent commands cancelled: {revoked['commands_cancelled']}; unused join tokens revoked: "
         f"{revoked['join_tokens_revoked']}. Specs that it has set stay: see `better-compute audit --actor {actor}`"
     )
+    if paused := revoked.get("webhooks_paused"):
+        output.note(f"webhooks that it has added or changed are paused: {', '.join(paused)}. See `webhooks show NAME`")
     if revoked["api_tokens_left"]:
         output.note(f"API tokens that it has created are not revoked: {', '.join(revoked['api_tokens_left'])}")
 

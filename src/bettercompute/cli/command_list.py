@@ -48,6 +48,7 @@ COMMANDS = {
     "cp": LazyCommand(f"{_CLI}.copy:COMMAND", "Copy files to nodes, or from one.", light=True),
     "logs": LazyCommand(f"{_CLI}.logs:logs", "Print the logs of a node, or follow them."),
     "events": LazyCommand(f"{_CLI}.events:events", "List what happened in the fleet, or follow it."),
+    "webhooks": LazyCommand(f"{_CLI}.webhooks:app", "Have events posted to a program or a chat."),
     "audit": LazyCommand(f"{_CLI}.audit:audit", "List who changed what, and why."),
     "approve": LazyCommand(f"{_CLI}.approve:approve", "Review and approve destructive runs."),
     "nodes": LazyCommand(f"{_CLI}.nodes:app", "The fleet's nodes."),

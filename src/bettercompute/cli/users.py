@@ -57,7 +57,7 @@ def revoke(
     name: _Name,
     api: Api = None,
     keep_work: Annotated[
-        bool, typer.Option("--keep-work", help="Keep the person's unsent commands and unused join tokens.")
+        bool, typer.Option("--keep-work", help="Keep the person's unsent commands, unused join tokens and webhooks.")
     ] = False,
 ) -> None:
     """Cut a person off at once: sessions and tunnels end, rollouts pause, and signing in is refused."""
@@ -67,6 +67,10 @@ def revoke(
         f"unsent commands cancelled: {revoked['commands_cancelled']}; unused join tokens revoked: "
         f"{revoked['join_tokens_revoked']}"
     )
+    if paused := revoked.get("webhooks_paused"):
+        output.note(
+            f"webhooks that this person added or changed are paused: {', '.join(paused)}. See `webhooks show NAME`"
+        )
     if revoked["api_tokens_left"]:
         output.note(f"API tokens that this person has created are not revoked: {', '.join(revoked['api_tokens_left'])}")
 

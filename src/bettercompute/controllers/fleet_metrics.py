@@ -22,7 +22,7 @@ from bettercompute.pki import certificates
 from bettercompute.rollouts import pace
 from bettercompute.services.capacity import hosts
 from bettercompute.services.doctor.service import DoctorService
-from bettercompute.store import capacity, dispatch_pauses, doctor, leadership, nodes
+from bettercompute.store import capacity, dispatch_pauses, doctor, leadership, nodes, webhooks
 from bettercompute.store import fleet_metrics as store
 from bettercompute.store.database import Database
 from bettercompute.store.machines import MachineState
@@ -91,6 +91,8 @@ class FleetMetricsController:
             self._metrics.set(name, _with_zeros(states, await read(self._database)))
         paused = {kind or "all": 1 for kind in await dispatch_pauses.kinds(self._database)}
         self._metrics.set(telemetry.METRIC_DISPATCH_PAUSED, {"all": 0} | paused)
+        delays_s = {webhook.name: webhook.delay_ms / 1000 for webhook in await webhooks.list_all(self._database)}
+        self._metrics.set(telemetry.METRIC_WEBHOOK_DELAY, delays_s)
         await self._read_gateways_and_certificates(now_ms=renewal.now_ms)
         return False
 

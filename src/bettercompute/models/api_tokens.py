@@ -97,3 +97,5 @@ class RevokedToken(Model):
     """The names of the API tokens that it has created and that are not revoked. They belong to other people."""
     actor: str = ""
     """The name that its entries in the audit log have."""
+    webhooks_paused: list[str] = Field(default_factory=list)
+    """The webhooks that it has added or changed. Their events wait until an admin resumes them."""

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 from pydantic import Field
 
 from bettercompute.models.fields import AnyCase, Body, LowerText, Storable
-from bettercompute.models.model import Model, Time
+from bettercompute.models.model import Model, OneOf, Time
 from bettercompute.protocol.limits import MAX_BIGINT
 
 __all__ = [
@@ -102,9 +102,9 @@ class WebhookShape(Model):
     """The scheme, host and port of the URL."""
     events: list[str]
     """The types of events that are sent. `*` stands for any text."""
-    format: str = Field(json_schema_extra={"enum": ["json", "slack"]})
+    format: Annotated[str, OneOf(("json", "slack"))]
     """`json`: the body is the event. `slack`: it is the event's sentence."""
-    state: str = Field(json_schema_extra={"enum": ["active", "failing", "paused"]})
+    state: Annotated[str, OneOf(("active", "failing", "paused"))]
     """`failing` while the latest attempt has failed."""
     paused_reason: str | None
     """Who or what has paused it. Null: it is not paused."""

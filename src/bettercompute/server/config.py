@@ -371,6 +371,13 @@ class TunnelsSection(_Section):
     recordings: _Path = ""
 
 
+class WebhooksSection(_Section):
+    """How the api role reaches the receivers of webhooks. `ca_file` has CAs besides those of this machine."""
+
+    allow_loopback: bool = False
+    ca_file: _Path = ""
+
+
 class ConsoleSection(_Section):
     """The web console. `node_link` is the address of your own dashboard of a node. Empty: no link is shown."""
 
@@ -417,6 +424,7 @@ class ServerConfig(_Section):
     health: HealthSection = HealthSection()
     worker: WorkerSection = WorkerSection()
     tunnels: TunnelsSection = TunnelsSection()
+    webhooks: WebhooksSection = WebhooksSection()
     console: ConsoleSection = ConsoleSection()
     install: InstallSection = InstallSection()
     instances: InstancesSection = InstancesSection()

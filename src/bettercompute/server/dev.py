@@ -38,6 +38,7 @@ from bettercompute.server.config import (
     GatewaySection,
     IdentitySection,
     ServerConfig,
+    WebhooksSection,
     WebSocketSection,
 )
 from bettercompute.server.dev_instances import Hosting
@@ -57,7 +58,7 @@ JOIN_S = 60.0
 TOKEN_TTL_MS = 600_000
 # The configuration sections that the user may set. The stack chooses listeners, keys and the database itself.
 CONFIGURABLE = frozenset(
-    {"secrets", "identity", "oidc", "tpm", "cloud", "console", "tunnels", "worker", "install", "instances"}
+    {"secrets", "identity", "oidc", "tpm", "cloud", "console", "tunnels", "worker", "install", "instances", "webhooks"}
 )
 # Stores the stack's ports for its next start: {"api": 40001, "gateway": 40002, "websocket": 40003}.
 PORTS_FILE = "ports.json"
@@ -194,6 +195,7 @@ async def dev_stack(
         gateway=GatewaySection(name="dev", host="127.0.0.1", port=port, advertise_url=gateway_url),
         identity=IdentitySection(issuer=f"http://127.0.0.1:{api_port}", audiences=["dev"]),
         websocket=WebSocketSection(host="127.0.0.1", port=websocket_port),
+        webhooks=WebhooksSection(allow_loopback=True),
     )
     if given is not None:
         given_sections = given.model_fields_set

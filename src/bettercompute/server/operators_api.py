@@ -8,23 +8,27 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import fields
+from functools import partial
 from pathlib import Path
 
+from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
 from bettercompute.api.app import create_app
 from bettercompute.api.context import ApiContext
-from bettercompute.api.finished import FinishedFeed
+from bettercompute.api.finished import POLL_S, FinishedFeed
 from bettercompute.api.tunnels import MESSAGE_BYTES_MAX
 from bettercompute.console.app import console_routes
 from bettercompute.controllers.loop import ControllerSet
 from bettercompute.controllers.store_files import StoreFilesController
+from bettercompute.controllers.webhooks import WebhooksController
 from bettercompute.pki.keyfiles import public_key_from_pem
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.server.config import InstallSection, ServerConfig
+from bettercompute.server.config import InstallSection, ServerConfig, WebhooksSection
 from bettercompute.server.host_checks import make_doctor
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.server.joining import JoinParts, join_endpoint
+from bettercompute.server.keys import read_certificates
 from bettercompute.server.service_context import service_context
 from bettercompute.server.single_sign_on import single_sign_on
 from bettercompute.server.web_tls import configured_tls
@@ -35,7 +39,11 @@ from bettercompute.services.rotation import RotationService
 from bettercompute.services.tunnel_recording import prepare_folder
 from bettercompute.services.tunnel_relay import TunnelRelay
 from bettercompute.services.tunnels import TunnelService
+from bettercompute.services.webhooks.receiver import Egress
+from bettercompute.services.webhooks.service import WebhookService
+from bettercompute.store import channels
 from bettercompute.store.signing import Signing
+from bettercompute.system import environment
 from bettercompute.world import World
 
 
@@ -85,6 +93,7 @@ def start_api(
         node_link=config.console.node_link,
         single_sign_on=single_sign_on(config.oidc, services),
         install=_install_settings(config.install),
+        webhook_egress=_webhook_egress(config.webhooks),
     )
     app = create_app(context)
     app.router.routes.extend(console_routes())
@@ -109,7 +118,32 @@ def start_api(
         controllers = ControllerSet([deleter], world=world)
         controllers.start()
         stack.push_async_callback(controllers.stop)
+    _start_webhooks(
+        stack, WebhookService(context=services, secrets=joining.secrets, egress=context.webhook_egress), finished
+    )
     return server.url
+
+
+def _webhook_egress(section: WebhooksSection) -> Egress:
+    authorities = read_certificates(section.ca_file, key="webhooks.ca_file", skip_damaged=False)
+    return Egress(
+        allow_loopback=section.allow_loopback,
+        ca_der=b"".join(one if isinstance(one, bytes) else one.public_bytes(Encoding.DER) for one in authorities),
+        environment=environment(),
+    )
+
+
+def _start_webhooks(stack: contextlib.AsyncExitStack, service: WebhookService, finished: FinishedFeed) -> None:
+    world = service.context.world
+    controller = WebhooksController(
+        service,
+        holder=f"api-{world.ids.random_bytes(4).hex()}",
+        more_events=partial(finished.wait, timeout_s=POLL_S, channel=channels.STREAM),
+    )
+    controllers = ControllerSet([controller], world=world)
+    controllers.start()
+    stack.push_async_callback(controller.stop)
+    stack.push_async_callback(controllers.stop)
 
 
 def _install_settings(section: InstallSection) -> InstallSettings:

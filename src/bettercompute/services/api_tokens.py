@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from bettercompute import telemetry
 from bettercompute.capacity.entries import check_owner
@@ -12,7 +12,7 @@ from bettercompute.delivery.selectors import OWNER_LABEL, SYSTEM_PREFIX, check_l
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import api_tokens, commands, users
+from bettercompute.store import api_tokens, commands, users, webhooks
 from bettercompute.store.api_tokens import DEFAULT_LOGINS, ApiToken, Login
 from bettercompute.store.database import Transaction
 
@@ -110,10 +110,12 @@ class RevokedToken:
     """The names of the API tokens that it has created and that are not revoked. They belong to other people."""
     actor: str = ""
     """The name that its audit entries have."""
+    webhooks_paused: list[str] = field(default_factory=list)
+    """The names of the webhooks that it has added or changed."""
 
 
 async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_work: bool = False) -> RevokedToken:
-    """Refuse every later request with this token, and cancel its unsent commands and unused join tokens.
+    """Refuse this token from now on, cancel its unsent commands and unused join tokens, and pause its webhooks.
 
     `keep_work` leaves those as they are. Its tunnels end and its rollouts pause in either case.
     """
@@ -132,20 +134,29 @@ async def finish_revocation(
     """Cancel the work of an API token or a user that this transaction revokes, and write the audit entry."""
     is_user = name.startswith(users.PREFIX)
     cancelled = join_tokens = 0
+    paused: list[str] = []
     if not keep_work:
         why = f"{name} was revoked" if is_user else f"the API token {name} was revoked"
         cancelled = await _cancel_unsent(context, transaction, name=name, revoked_by=revoked_by, why=why)
         join_tokens = await api_tokens.revoke_join_tokens(transaction, name=name, revoked_by=revoked_by)
+        paused = await webhooks.pause_edited_by(transaction, editor=name, paused_reason=why)
     await context.record(
         transaction,
         actor=revoked_by,
         action="user.revoke" if is_user else "api-token.revoke",
         target=name if is_user else f"api-token/{name}",
-        details={"keep_work": keep_work, "commands_cancelled": cancelled, "join_tokens_revoked": join_tokens},
+        details={"keep_work": keep_work, "commands_cancelled": cancelled, "join_tokens_revoked": join_tokens}
+        | ({"webhooks_paused": paused} if paused else {}),
     )
     tokens = await api_tokens.list_all(transaction)
     left = [token.name for token in tokens if token.created_by == name and token.revoked_at_ms is None]
-    return RevokedToken(commands_cancelled=cancelled, join_tokens_revoked=join_tokens, api_tokens_left=left, actor=name)
+    return RevokedToken(
+        commands_cancelled=cancelled,
+        join_tokens_revoked=join_tokens,
+        api_tokens_left=left,
+        actor=name,
+        webhooks_paused=paused,
+    )
 
 
 async def _cancel_unsent(

@@ -25,6 +25,7 @@ from bettercompute.services.doctor import (
     host,
     machines,
     trust,
+    webhooks,
 )
 from bettercompute.services.doctor.finding import Check, DoctorContext, Finding, failed
 
@@ -77,6 +78,7 @@ CHECKS: tuple[Check, ...] = (
     Check("bookings.stuck", bookings.check_stuck),
     Check("machines.agents", machines.check_agents),
     Check("machines.failed", machines.check_failed),
+    Check("webhooks.delivery", webhooks.check_delivery),
 )
 
 

@@ -1,0 +1,232 @@
+"""The controller that sends events to webhooks. See docs/webhooks.md.
+
+It runs in the api role, which alone can decrypt their URLs and secrets. One process leads, and runs a task for each
+webhook. A task stores its cursor after the receiver has accepted the events, so a process that dies costs repeats and
+never a loss. No database connection is held while a receiver is waited for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import structlog
+
+from bettercompute.errors import BetterComputeError
+from bettercompute.models.events import EventShape
+from bettercompute.services.events import event_shape
+from bettercompute.services.webhooks.bodies import gap_event
+from bettercompute.services.webhooks.receiver import Outcome, Receiver
+from bettercompute.services.webhooks.service import WebhookService
+from bettercompute.store import leadership, webhooks
+from bettercompute.store.webhooks import Retry, Webhook
+
+__all__ = ["WebhooksController"]
+
+_log = structlog.get_logger("bettercompute.controllers.webhooks")
+
+_LEASE_MS: Final = 6_000
+_FIRST_PAUSE_MS: Final = 1_000
+_LAST_PAUSE_MS: Final = 300_000
+# While a backlog is sent, the cursor is stored this often. That bounds what is repeated after a crash.
+_STORE_MS: Final = 1_000
+# Passing over events of other types is cheap to repeat.
+_STORE_IDLE_MS: Final = 5_000
+_FAREWELL_S: Final = 1.0
+# All webhooks wake at the same notification, and requests need the pool too.
+_CONNECTIONS_MAX: Final = 2
+
+
+class WebhooksController:
+    """Competes for the lead, and as the leader keeps one sender running for each webhook that is not paused."""
+
+    name = "webhooks"
+    interval_ms = 1_000
+
+    def __init__(self, service: WebhookService, *, holder: str, more_events: Callable[[], Awaitable[None]]) -> None:
+        """`more_events` returns when events were published, or after a second."""
+        self._service = service
+        self._holder = holder
+        self._more_events = more_events
+        self._leads_until_ms = -math.inf
+        self._connections = asyncio.Semaphore(_CONNECTIONS_MAX)
+        self._senders: dict[tuple[str, int], asyncio.Task[None]] = {}
+
+    async def reconcile(self) -> bool:
+        """Start and stop senders."""
+        found = await webhooks.list_all(self._service.context.database)
+        wanted = {(one.webhook_id, one.revision): one for one in found if one.paused_reason is None}
+        if wanted and not await self._lead():
+            wanted = {}
+        stale = [key for key, task in self._senders.items() if key not in wanted or task.done()]
+        if stale:
+            await self._stop_senders(stale)
+            return True  # they have stored their cursors since, so read again
+        for key, webhook in wanted.items():
+            if key not in self._senders:
+                sender = _Sender(
+                    webhook,
+                    self._service,
+                    leads=self._leads,
+                    more_events=self._more_events,
+                    connections=self._connections,
+                )
+                self._senders[key] = asyncio.create_task(sender.run(), name=f"webhook-{webhook.name}")
+        return False
+
+    async def stop(self) -> None:
+        """Stop the senders and hand the lead over. If the database does not answer, the lease runs out instead."""
+        await self._stop_senders(list(self._senders))
+        if self._leads():
+            with contextlib.suppress(BetterComputeError, OSError):
+                async with asyncio.timeout(_FAREWELL_S):
+                    await leadership.resign(self._service.context.database, name=self.name, holder=self._holder)
+
+    async def _lead(self) -> bool:
+        context = self._service.context
+        # Read before the renewal, so that the lease ends here before another process can take it.
+        asked_ms = context.world.clock.monotonic_ms()
+        renewal = await leadership.renew(context.database, name=self.name, holder=self._holder, lease_ms=_LEASE_MS)
+        self._leads_until_ms = -math.inf if renewal is None else asked_ms + _LEASE_MS
+        return renewal is not None
+
+    def _leads(self) -> bool:
+        return self._service.context.world.clock.monotonic_ms() < self._leads_until_ms
+
+    async def _stop_senders(self, keys: list[tuple[str, int]]) -> None:
+        tasks = [self._senders.pop(key) for key in keys]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+class _Superseded(Exception):
+    """The lease has run out, or somebody else has moved the cursor."""
+
+
+class _Sender:
+    """Sends the events of one revision of a webhook, one after the other."""
+
+    def __init__(
+        self,
+        webhook: Webhook,
+        service: WebhookService,
+        *,
+        leads: Callable[[], bool],
+        more_events: Callable[[], Awaitable[None]],
+        connections: asyncio.Semaphore,
+    ) -> None:
+        self._webhook = webhook
+        self._service = service
+        self._database = service.context.database
+        self._world = service.context.world
+        self._leads = leads
+        self._more_events = more_events
+        self._connections = connections
+        self._receiver: Receiver | None = None
+        self._position = self._stored_position = webhook.position
+        self._stored_ms = self._world.clock.monotonic_ms()
+        self._unstored_deliveries = 0
+        self._attempts = 0 if webhook.failure is None else webhook.failure.attempts
+
+    async def run(self) -> None:
+        """Send until cancelled or superseded, or until the database fails. The controller then starts another."""
+        try:
+            while True:
+                await self._send_page()
+        except _Superseded:
+            pass
+        except (BetterComputeError, OSError) as error:
+            _log.warning("a webhook waits for the database", webhook=self._webhook.name, error=str(error))
+        except Exception:  # noqa: BLE001 - logged; the other webhooks go on
+            _log.exception("the sender of a webhook failed", webhook=self._webhook.name)
+        finally:
+            if self._receiver is not None:
+                self._receiver.close()
+            if self._unstored_deliveries:
+                with contextlib.suppress(_Superseded, BetterComputeError, OSError):
+                    async with asyncio.timeout(_FAREWELL_S):
+                        await self._store()
+
+    async def _send_page(self) -> None:
+        async with self._connections:
+            backlog = await webhooks.next_events(self._database, after=self._position, patterns=self._webhook.events)
+        if backlog.first_position > self._position + 1:
+            await self._send_gap(first_position=backlog.first_position)
+            return
+        for event in backlog.events:
+            self._position = event.position - 1
+            if not await self._send(event_shape(event)):
+                return
+        self._position = backlog.searched_to
+        has_passed_some = self._position != self._stored_position and self._is_due(_STORE_IDLE_MS)
+        if self._unstored_deliveries or self._attempts or has_passed_some:
+            await self._store()
+        if not backlog.events and self._position >= backlog.last_position:
+            await self._more_events()
+
+    async def _send_gap(self, *, first_position: int) -> None:
+        webhook, after = self._webhook, self._position
+        event = gap_event(
+            webhook_id=webhook.webhook_id,
+            name=webhook.name,
+            after=after,
+            first_position=first_position,
+            now_ms=self._world.clock.now_ms(),
+        )
+        if await self._send(event):
+            async with self._connections:
+                await webhooks.record_gap(
+                    self._database, webhook.webhook_id, after=after, first_position=first_position
+                )
+
+    async def _send(self, event: EventShape) -> bool:
+        """Make one attempt, and pause if it fails. Return whether the receiver has accepted the event."""
+        if not self._leads():
+            raise _Superseded
+        outcome = await self._post(event)
+        if outcome.error is None:
+            self._position = event.position
+            self._unstored_deliveries += 1
+            if self._attempts or self._is_due(_STORE_MS):
+                await self._store()
+            return True
+        attempts = self._attempts + 1
+        longest_ms = min(_LAST_PAUSE_MS, _FIRST_PAUSE_MS * 2 ** min(attempts - 1, 32))
+        jittered_ms = int(self._world.dice.uniform(longest_ms * 0.75, longest_ms))
+        pause_ms = min(_LAST_PAUSE_MS, max(jittered_ms, outcome.retry_after_ms))
+        _log.warning("a webhook has failed", webhook=self._webhook.name, error=outcome.error, attempts=attempts)
+        await self._store(Retry(position=event.position, error=outcome.error, attempts=attempts, pause_ms=pause_ms))
+        await asyncio.sleep(pause_ms / 1000)
+        return False
+
+    async def _post(self, event: EventShape) -> Outcome:
+        if self._receiver is None:
+            try:
+                async with self._connections:
+                    self._receiver = await self._service.receiver(self._webhook)
+            except BetterComputeError as error:
+                return Outcome(error=error.message)  # so that `doctor` names a missing key
+        return await self._receiver.post(event)
+
+    def _is_due(self, period_ms: int) -> bool:
+        return self._world.clock.monotonic_ms() - self._stored_ms >= period_ms
+
+    async def _store(self, retry: Retry | None = None) -> None:
+        async with self._connections:
+            is_stored = await webhooks.record_progress(
+                self._database,
+                self._webhook.webhook_id,
+                stored_position=self._stored_position,
+                position=self._position,
+                delivered=self._unstored_deliveries,
+                retry=retry,
+            )
+        if not is_stored:
+            raise _Superseded
+        self._stored_position, self._stored_ms = self._position, self._world.clock.monotonic_ms()
+        self._unstored_deliveries = 0
+        self._attempts = 0 if retry is None else retry.attempts
