@@ -84,7 +84,6 @@ def test_a_follower_of_the_audit_log_prints_each_entry_once(fleet, tmp_path):
     def arrived(word):
         until(lambda: f"step={word}" in printed.read_text(), what=f"the entry {word}")
 
-    fleet.site.start_worker()
     process = follower()
     try:
         act("first")
