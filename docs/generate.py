@@ -12,6 +12,7 @@ from pathlib import Path
 from docs.generators import (
     command_line,
     doctor_checks,
+    event_reference,
     module_map,
     openapi,
     powers,
@@ -35,7 +36,8 @@ PAGES: Mapping[str, Callable[[], str]] = {
     "reference/openapi.json": openapi.page,
     "reference/protocol.md": lambda: protocol_reference.page(ROOT / "proto"),
     "reference/reasons.md": telemetry_reference.reasons,
-    "reference/metrics.md": telemetry_reference.metrics_and_events,
+    "reference/events.md": event_reference.page,
+    "reference/metrics.md": telemetry_reference.metrics,
 }
 
 

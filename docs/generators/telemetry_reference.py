@@ -1,4 +1,4 @@
-"""What operators watch: reasons of refusals, metrics and published events, from the code that uses them."""
+"""What operators watch: reasons of refusals and metrics, from the code that uses them."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.protocol.statuses import STATUS_OF, Reason
 from bettercompute.system import system_world
 from docs.generators.markdown import code, generated, table
-
-EVENT_PREFIX = "EVENT_"
 
 REASONS_INTRODUCTION = """\
 Why something was refused: `x-bc-reason` of gRPC calls, `reason` in the API's problem documents and in logs. Reasons are
@@ -83,34 +81,6 @@ WHAT_TO_DO = {
     Reason.BUG: "report it, with the log of the control plane",
 }
 
-EVENTS = {
-    telemetry.EVENT_NODE_JOINED: "a machine joined, or rejoined",
-    telemetry.EVENT_NODE_CONNECTED: "a session began; its flags say whether the database or the journal was behind",
-    telemetry.EVENT_NODE_DISCONNECTED: "a session ended, with the reason",
-    telemetry.EVENT_NODE_UNREACHABLE: "a node has been disconnected for 5 minutes",
-    telemetry.EVENT_NODE_LOCKED: "an operator locked a node",
-    telemetry.EVENT_NODE_UNLOCKED: "an operator lifted a lock",
-    telemetry.EVENT_NODE_FORGOTTEN: "an administrator removed a node",
-    telemetry.EVENT_NODE_SPEC_OVERTAKEN: "a node was ahead of its spec after a database restore",
-    telemetry.EVENT_ROLLOUT_STARTED: "a rollout began, or was resumed: then `resumed` is true",
-    telemetry.EVENT_DISPATCH_PAUSED: "an operator paused the dispatch of all commands, or of one kind",
-    telemetry.EVENT_DISPATCH_RESUMED: "a pause of dispatch was lifted, or its time was over",
-    telemetry.EVENT_ROLLOUT_PAUSED: "a rollout was paused, by a person or because its token was revoked",
-    telemetry.EVENT_ROLLOUT_HALTED: "a rollout asks no further node until a person resumes it, with the reason",
-    telemetry.EVENT_ROLLOUT_ENDED: "a rollout is over",
-    telemetry.EVENT_INSTANCE_CHANGED: "the state of an instance has changed, with the reason",
-    telemetry.EVENT_INSTANCE_WORKFLOW_CHANGED: "a backup or a move of an instance has begun or ended",
-    telemetry.EVENT_BOOKING_CHANGED: "the state of a booking has changed",
-    telemetry.EVENT_BOOKING_AT_RISK: "a node may not keep a booking, for example because it is away",
-    telemetry.EVENT_COMMAND_FINISHED: "a command ended",
-    telemetry.EVENT_DUPLICATE_SESSION: "two machines may have one identity",
-    telemetry.EVENT_NODE_QUARANTINED: "two machines had one identity, which was revoked",
-    telemetry.EVENT_NODE_REVOKED: "an identity was revoked",
-    telemetry.EVENT_SUPERSEDED_CERTIFICATE: "a replaced certificate was used: a restored or copied disk",
-    telemetry.EVENT_RESULT_NOT_ATTESTED: "a result that the node should have signed is unsigned or forged",
-    telemetry.EVENT_REPORT_NOT_ATTESTED: "a status report is unsigned or forged",
-}
-
 
 def reasons() -> str:
     """Return docs/reference/reasons.md."""
@@ -125,7 +95,7 @@ def reasons() -> str:
     )
 
 
-def metrics_and_events() -> str:
+def metrics() -> str:
     """Return docs/reference/metrics.md."""
     worker = CollectorRegistry()
     verdict_counter(worker)
@@ -141,21 +111,12 @@ def metrics_and_events() -> str:
             name = f"{family.name}_total" if family.type == "counter" else family.name
             shown = ", ".join(map(code, labels)) or _labels(family.name)
             rows.append((code(name), role, family.type, shown, family.documentation))
-    events = [
-        (code(value), EVENTS[value])
-        for name, value in vars(telemetry).items()
-        if name.startswith(EVENT_PREFIX) and isinstance(value, str)
-    ]
     return "\n\n".join(
         (
             generated("src/bettercompute/telemetry.py and the metrics of each role"),
-            "# Metrics and events",
-            "## Metrics",
+            "# Metrics",
             "`/metrics` shows those of the roles that a process has. Times are in seconds.",
             table(("metric", "role", "type", "labels", "meaning"), sorted(rows)),
-            "## Events",
-            "`better-compute events` and `/v1/events` show them. The names are stable.",
-            table(("event", "meaning"), events),
         )
     )
 

@@ -54,6 +54,8 @@ _PHRASES = {
     "machine.console": "opened the serial console of machine {}",
     "user.restore": "allowed user/{} to sign in",
     "machine.rotate": "began to change the BMC password of machine {}",
+    "webhook.rotate": "replaced the signing secret of webhook {}",
+    "webhook.test": "tested webhook {}",
 }
 _POWER_PHRASES = {
     "status": "asked whether machine {} is on",

@@ -17,6 +17,7 @@ from bettercompute.api import problems
 from bettercompute.api.bounds import needs_principal
 from bettercompute.api.gate import declared_access
 from bettercompute.api.operation_ids import operation_id
+from bettercompute.models.event_payloads import PAYLOADS
 from bettercompute.models.problems import Problem
 
 __all__ = ["build_document"]
@@ -74,6 +75,11 @@ def build_document(app: FastAPI, routes: Iterable[BaseRoute]) -> dict[str, Any]:
             _declare_errors(operation["responses"])
     components = document["components"]
     schemas = components["schemas"] | {"Problem": Problem.model_json_schema()}
+    # `payload` stays an open object, so that a generated client survives a type that a later release adds.
+    schemas |= {model.__name__: model.model_json_schema() for model in PAYLOADS.values()}
+    schemas["EventShape"]["x-payloads"] = {
+        name: {"$ref": f"#/components/schemas/{model.__name__}"} for name, model in PAYLOADS.items()
+    }
     for name, fields in _DEPRECATED.items():
         properties = {field: {} for field in fields}
         schemas[name] = {"type": "object", "deprecated": True, "description": _UNUSED, "properties": properties}

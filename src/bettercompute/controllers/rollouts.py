@@ -50,7 +50,7 @@ from bettercompute.rollouts.workflows import (
 )
 from bettercompute.services import rollouts as services
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.workflow_types import WORK, machine_steps
+from bettercompute.services.workflow_types import WORK, machine_failures, machine_steps
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
 from bettercompute.store import approvers, followers, rollouts
 from bettercompute.store.database import Transaction
@@ -117,7 +117,8 @@ class RolloutController:
         if clocks.moved:
             return True, ""
         if rollout.type in ON_MACHINES:
-            return await self._step_machines(transaction, rollout, clocks.pause), ""
+            async with machine_failures.announced(self._context, transaction, rollout):
+                return await self._step_machines(transaction, rollout, clocks.pause), ""
         # No node starts before all results are read: the next page may hold one failure too many.
         if last := await self._record_results(transaction, rollout, clocks, after=after):
             return True, last

@@ -42,6 +42,10 @@ _WARNINGS: Final = {
     telemetry.EVENT_ROLLOUT_HALTED,
     telemetry.EVENT_BOOKING_AT_RISK,
     telemetry.EVENT_DISPATCH_PAUSED,
+    telemetry.EVENT_APPROVAL_WAITING,
+    telemetry.EVENT_APPROVAL_SET_PROPOSED,
+    telemetry.EVENT_INSTANCE_FAILED,
+    telemetry.EVENT_MACHINE_FAILED,
 }
 
 
@@ -109,6 +113,29 @@ def _instance_changed(node: str, payload: Payload) -> str:
     return sentence + ("; its host knew more than the database: was that restored?" if payload.get("adopted") else "")
 
 
+def _explained(payload: Payload) -> str:
+    return f": {payload['message']}" if payload.get("message") else _because(payload)
+
+
+def _instance_failed(node: str, payload: Payload) -> str:
+    owner = f" of {payload['owner']}" if payload.get("owner") else ""
+    what = "is lost" if payload.get("state") == "lost" else "has failed"
+    return f"instance {payload.get('name', '?')}{owner} on {node} {what}{_explained(payload)}"
+
+
+def _machine_failed(_: str, payload: Payload) -> str:
+    work = {"inspect": "inspection", "deploy": "deployment"}.get(payload.get("type", ""), payload.get("type", "?"))
+    return f"the {work} of machine {payload.get('name', '?')} has failed{_explained(payload)}"
+
+
+def _approval_waiting(_: str, payload: Payload) -> str:
+    count = payload.get("commands", "?")
+    return (
+        f"{payload.get('by', '?')} asks for approval of {count} command{'' if count == 1 else 's'} "
+        f"({payload.get('kind', '?')}): better-compute approve {payload.get('batchId', '?')}"
+    )
+
+
 def _workflow_changed(node: str, payload: Payload) -> str:
     state = payload.get("state", "?")
     if state == "running":
@@ -144,10 +171,16 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
     ),
     telemetry.EVENT_ROLLOUT_HALTED: lambda _, payload: f"{_rollout(payload)} has halted: {payload.get('message', '?')}",
     telemetry.EVENT_ROLLOUT_ENDED: lambda _, payload: f"{_rollout(payload)} has ended: {payload.get('state', '?')}",
+    telemetry.EVENT_APPROVAL_WAITING: _approval_waiting,
+    telemetry.EVENT_APPROVAL_SET_PROPOSED: lambda _, payload: (
+        f"a new set of approvers was proposed{_by(payload)}{_because(payload)}, and waits for approval"
+    ),
     telemetry.EVENT_DISPATCH_PAUSED: lambda _, payload: _dispatch(payload, "paused"),
     telemetry.EVENT_DISPATCH_RESUMED: lambda _, payload: _dispatch(payload, "resumed"),
     telemetry.EVENT_COMMAND_FINISHED: _command_finished,
     telemetry.EVENT_INSTANCE_CHANGED: _instance_changed,
+    telemetry.EVENT_INSTANCE_FAILED: _instance_failed,
+    telemetry.EVENT_MACHINE_FAILED: _machine_failed,
     telemetry.EVENT_INSTANCE_WORKFLOW_CHANGED: _workflow_changed,
     telemetry.EVENT_BOOKING_CHANGED: lambda node, payload: (
         f"{_booking(node, payload)} is {payload.get('state', '?')}{_because(payload)}"

@@ -25,7 +25,7 @@ class EventShape(Model):
     text: str
     """The event as one sentence for people. The wording may change, and it may quote what users typed."""
     payload: dict[str, Any]
-    """The facts for programs. Its fields depend on `type`."""
+    """The facts for programs. Each `type` has a schema, such as `InstanceChangedPayload` for `instance.changed`."""
 
 
 class EventPage(Model):

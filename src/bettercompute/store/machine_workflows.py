@@ -18,12 +18,14 @@ __all__ = [
     "REMOVED",
     "RESTORED",
     "Change",
+    "Failure",
     "LatestWorkflow",
     "MachineWorkflow",
     "RunningMachine",
     "SiteAgent",
     "Target",
     "agents",
+    "failures",
     "get",
     "is_credential",
     "latest",
@@ -152,6 +154,15 @@ class LatestWorkflow:
     wipes: bool = False
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failure:
+    """Why the work on a machine has failed."""
+
+    name: str
+    reason: str
+    message: str
+
+
 def new_data(
     target: Target, *, network_config: str, ramdisk_sha256: bytes, image_sha256: bytes, stay: bool
 ) -> dict[str, Any]:
@@ -186,6 +197,12 @@ async def running(transaction: Transaction, *, rollout_id: str) -> list[RunningM
         columns |= {"workflow": _workflow(columns, data), "progress": progress_in(data["progress"])}
         found.append(RunningMachine(**{name: columns[name] for name in RunningMachine.__dataclass_fields__}))
     return found
+
+
+async def failures(queries: Queries, *, rollout_id: str, except_names: Sequence[str] = ()) -> list[Failure]:
+    """Return the failed workflows of a rollout, by machine."""
+    rows = await queries.fetch("machine_workflows.failures", rollout_id=rollout_id, except_names=list(except_names))
+    return [Failure(**dict(row)) for row in rows]
 
 
 async def agents(queries: Queries, *, agent_ids: Sequence[str]) -> dict[str, SiteAgent]:

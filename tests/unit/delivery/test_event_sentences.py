@@ -7,17 +7,18 @@ import pytest
 from bettercompute import telemetry
 from bettercompute.delivery import event_sentences
 from bettercompute.delivery.event_sentences import describe_event
+from bettercompute.models.event_payloads import PAYLOADS
 
 
-def test_every_published_event_has_a_sentence() -> None:
+def test_every_published_event_has_a_sentence_and_a_model() -> None:
     published = {value for name, value in vars(telemetry).items() if name.startswith("EVENT_")}
-    assert set(event_sentences._SENTENCES) == published
+    assert set(event_sentences._SENTENCES) == set(PAYLOADS) == published
 
 
 @pytest.mark.parametrize("name", sorted(event_sentences._SENTENCES))
 def test_a_sentence_needs_no_field(name: str) -> None:
     family = name.partition(".")[0]
-    subject = family if family in {"rollout", "dispatch"} else "n1"
+    subject = family if family in {"rollout", "dispatch", "approval", "machine"} else "n1"
     assert subject in describe_event({"type": name, "node_id": "n1", "payload": {}})
 
 

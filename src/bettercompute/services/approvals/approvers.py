@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from bettercompute import telemetry
 from bettercompute.pki import certificates, quorum
 from bettercompute.pki.quorum import APPROVERS_MAX, ApproverSet
 from bettercompute.protocol import messages
@@ -17,6 +18,7 @@ from bettercompute.services.approvals.signatures import check_approver
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.rotation import RotationService
 from bettercompute.store import approvers as stored
+from bettercompute.store import outbox
 from bettercompute.store import trust as stored_trust
 from bettercompute.store.approvers import StoredSet
 from bettercompute.store.database import Transaction
@@ -56,6 +58,12 @@ async def propose(
         await stored.propose(transaction, approvers, names=names, proposed_by=proposed_by, why=why)
         if current is None or not current.approvers.keys:
             await _put_in_force(transaction, trust, epoch=epoch)
+        else:
+            payload = {"epoch": epoch, "by": proposed_by, "reason": why}
+            event = outbox.NewEvent(
+                id=context.world.ids.uuid7(), type=telemetry.EVENT_APPROVAL_SET_PROPOSED, node_id=None, payload=payload
+            )
+            await outbox.publish(transaction, [event])
         await context.record(
             transaction,
             actor=proposed_by,

@@ -10,10 +10,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from bettercompute import telemetry
 from bettercompute.pki.quorum import ApproverSet, batch_leaf, batch_proofs, scope_root
 from bettercompute.protocol.kinds import KINDS, CommandKind
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.context import ServiceContext
 from bettercompute.store import approvers as stored_approvers
+from bettercompute.store import outbox
 from bettercompute.store.commands import NewCommand
 from bettercompute.store.database import Queries, Transaction
 
@@ -93,6 +96,17 @@ async def open_batch(
             decided_by=first.created_by,
             why="it needs no approval",
         )
+
+
+async def announce_waiting(context: ServiceContext, transaction: Transaction, *, batch_id: str) -> None:
+    """Tell approvers of a batch that was just opened. The event has no payload of a command, which may be a script."""
+    batch = await stored_approvers.batch(transaction, batch_id=batch_id)
+    if batch is not None and batch.state == stored_approvers.WAITING:
+        payload = {"batchId": batch_id, "kind": batch.kind, "commands": batch.scope_size, "by": batch.asked_by}
+        event = outbox.NewEvent(
+            id=context.world.ids.uuid7(), type=telemetry.EVENT_APPROVAL_WAITING, node_id=None, payload=payload
+        )
+        await outbox.publish(transaction, [event])
 
 
 def check_stepwise(*, batch_id: str | None) -> None:

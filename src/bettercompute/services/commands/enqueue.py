@@ -248,6 +248,7 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
             stepwise=request.stepwise,
             needs_approval=plan.approvers is not None,
         )
+        await quorum.announce_waiting(context, transaction, batch_id=batch_id)
     await insert_commands(transaction, new_commands)
     await context.record(
         transaction,

@@ -100,6 +100,7 @@ async def hold(
         stepwise=True,
         needs_approval=required > 0,
     )
+    await quorum.announce_waiting(context, transaction, batch_id=batch_id)
     await insert_commands(transaction, held)
     node_ids = sorted({command.node_id for command in commands})
     await context.record(

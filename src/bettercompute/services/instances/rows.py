@@ -85,6 +85,13 @@ async def write(
                 id=context.world.ids.uuid7(), type=telemetry.EVENT_INSTANCE_CHANGED, node_id=node_id, payload=payload
             )
         )
+        if state in {State.FAILED, State.LOST}:
+            failed = payload | {"message": item.message}
+            events.append(
+                outbox.NewEvent(
+                    id=context.world.ids.uuid7(), type=telemetry.EVENT_INSTANCE_FAILED, node_id=node_id, payload=failed
+                )
+            )
     await outbox.publish(transaction, events)
 
 

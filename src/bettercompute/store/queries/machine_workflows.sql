@@ -87,3 +87,9 @@ UPDATE join_tokens SET revoked_at = compute_now(), revoked_by = :revoked_by
 -- name: machine_workflows.is_credential
 -- other: read; inserting a second token with this digest would fail the step of all machines
 SELECT token_id FROM join_tokens WHERE secret_sha256 = :secret_sha256;
+
+-- name: machine_workflows.failures
+-- other: read under the rollout's lock
+SELECT subject AS name, reason, message FROM workflows
+ WHERE rollout_id = :rollout_id AND state = 'failed' AND subject <> ALL (:except_names::text[])
+ ORDER BY subject;

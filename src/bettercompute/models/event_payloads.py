@@ -1,0 +1,411 @@
+"""The payload of each type of event. The OpenAPI document and docs/reference/events.md are made from these models.
+
+A model's docstring says when its event is published. Tests hold the events of real work against the models.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Final
+
+from pydantic import ConfigDict
+from pydantic.alias_generators import to_camel
+
+from bettercompute import telemetry
+from bettercompute.models.model import Model, OneOf
+
+__all__ = ["PAYLOADS"]
+
+_InstanceState = Annotated[str, OneOf("capacity.states:State")]
+_BookingState = Annotated[str, OneOf("capacity.booking_states:State")]
+
+
+class _Payload(Model):
+    model_config = ConfigDict(alias_generator=to_camel)
+
+
+class _OfNode(_Payload):
+    node_id: str
+    """The node that it is about, as in the event's `node_id`."""
+
+
+class NodeJoinedPayload(_OfNode):
+    """A machine joined, or joined again."""
+
+    site: str
+    """The site in its certificate."""
+    role: str
+    """The role in its certificate."""
+    attestor: str
+    """How it proved that it may join."""
+    identity_generation: int
+    """How many identities the node has had, with this one."""
+    rejoined: bool
+    """The node existed before."""
+    source: str
+    """Where the request came from. May be empty."""
+
+
+class _OfSession(_OfNode):
+    gateway_id: str
+    """The gateway of the session."""
+    session_id: str
+    """The same in the events of a session's beginning and end."""
+    epoch: int
+    """Rises with each session of the node."""
+
+
+class NodeConnectedPayload(_OfSession):
+    """A session began."""
+
+    boot_id: str
+    """Changes when the machine starts."""
+    boot_changed: bool
+    """The machine has restarted since its last session."""
+    journal_changed: bool
+    """The node has another journal than in its last session."""
+    duplicate_identity: bool
+    """Another machine may use the same identity."""
+    epoch_behind: bool
+    """The node knew a later session than the database, which may have been restored."""
+    new_journal: bool
+    """The node's journal was rolled back, so it must begin a new one."""
+    event_gap: list[int] | None = None
+    """The first and the last number of the node's own events that are lost."""
+
+
+class NodeDisconnectedPayload(_OfSession):
+    """A session ended."""
+
+    reason: str
+    """Why it ended, as a code."""
+
+
+class NodeUnreachablePayload(_OfNode):
+    """A node has been disconnected for 5 minutes."""
+
+    epoch: int
+    """That of its last session."""
+    reason: str
+    """Why it counts as unreachable, as a code."""
+
+
+class NodeUnlockedPayload(_OfNode):
+    """An operator lifted a lock."""
+
+    by: str
+    """The API token or the user who did it."""
+
+
+class NodeForgottenPayload(NodeUnlockedPayload):
+    """An administrator removed a node."""
+
+    reason: str
+    """The words of the person who did it."""
+
+
+class NodeLockedPayload(NodeForgottenPayload):
+    """An operator locked a node."""
+
+    ttl_ms: int | None
+    """How long the lock lasts. Null: until it is lifted."""
+
+
+class NodeSpecOvertakenPayload(_OfNode):
+    """A node was ahead of its spec, as it is after a database restore."""
+
+    generation: int
+    """The generation under which the database's spec was published again."""
+    above: int
+    """The generation that it had to exceed."""
+
+
+class _OfRollout(_Payload):
+    rollout_id: str
+    """For `GET /v1/rollouts/ID`."""
+    kind: str
+    """The kind of its commands, or else its type, such as `spec` or `deploy`."""
+
+
+class RolloutStartedPayload(_OfRollout):
+    """A rollout began, or was resumed."""
+
+    by: str
+    """The API token or the user who did it."""
+    nodes: int | None = None
+    """How many nodes it has. Absent if it was resumed."""
+    resumed: bool = False
+    """It was paused, halted or over before."""
+
+
+class RolloutPausedPayload(_OfRollout):
+    """A rollout was paused, by a person or because its token was revoked. It waits until somebody resumes it."""
+
+    by: str | None = None
+    """Who paused it. Absent if the control plane did."""
+    reason: str | None = None
+    """`token-revoked` if the control plane paused it."""
+    message: str | None = None
+    """That reason as a sentence."""
+
+
+class RolloutHaltedPayload(_OfRollout):
+    """A rollout asks no further node until a person resumes it."""
+
+    reason: str
+    """Why it halted, as a code."""
+    message: str
+    """That reason as a sentence."""
+
+
+class RolloutEndedPayload(_OfRollout):
+    """A rollout is over."""
+
+    state: Annotated[str, OneOf("rollouts.pace:RolloutState")]
+    """`succeeded`, `failed` or `cancelled`."""
+
+
+class ApprovalWaitingPayload(_Payload):
+    """A run, a rollout or a value of a spec waits for approvers."""
+
+    batch_id: str
+    """For `better-compute approve BATCH`. The batch of a rollout has the rollout's id."""
+    kind: str
+    """The kinds of its commands, separated by commas."""
+    commands: int
+    """How many commands wait."""
+    by: str
+    """The API token or the user who asked."""
+
+
+class ApprovalSetProposedPayload(_Payload):
+    """A new set of approvers waits for the signatures of the current ones."""
+
+    epoch: int
+    """The number of the proposed set."""
+    by: str
+    """The administrator who proposed it."""
+    reason: str
+    """The administrator's words. May be empty."""
+
+
+class _OfDispatch(_Payload):
+    kind: str
+    """The kind of commands. Empty: all kinds."""
+
+
+class DispatchPausedPayload(_OfDispatch):
+    """An operator paused the dispatch of all commands, or of one kind."""
+
+    by: str
+    """The API token or the user who did it."""
+    reason: str
+    """The words of the person who did it."""
+    ttl_ms: int | None
+    """How long the pause lasts. Null: until it is lifted."""
+
+
+class DispatchResumedPayload(_OfDispatch):
+    """A pause of dispatch was lifted, or its time was over."""
+
+    by: str | None = None
+    """Who lifted it. Absent if its time was over."""
+    reason: str | None = None
+    """Says so if its time was over."""
+
+
+class CommandFinishedPayload(_Payload):
+    """A command ended."""
+
+    command_id: str
+    """For `GET /v1/commands/ID`, which has the result."""
+    kind: str
+    """What it was to do, such as `node.reboot`."""
+    state: int
+    """5: succeeded, 6: failed, 7: cancelled, 8: expired."""
+    reason: str
+    """Why it did not succeed, as a code. May be empty."""
+    batch_id: str | None = None
+    """The run that it belongs to. Absent if it ended while its node connected."""
+
+
+class _OfInstance(_Payload):
+    instance_id: str
+    """For `GET /v1/instances/ID`. Unlike the name, it is never used again."""
+    name: str
+    """The name that its creator chose."""
+    owner: str
+    """The customer. Empty if it has none."""
+    reason: str
+    """Why it is in this state, as a code. May be empty."""
+
+
+class InstanceChangedPayload(_OfInstance):
+    """An instance has a new state or a new host. `state` is `running` once its guest runs."""
+
+    node_id: str
+    """Its host."""
+    state: _InstanceState
+    """The state that it has now."""
+    before: _InstanceState | None
+    """The state that it had. Null for a new instance."""
+    adopted: bool
+    """Its host knew more than the database, which may have been restored."""
+
+
+class InstanceFailedPayload(InstanceChangedPayload):
+    """An instance has failed or is lost. It follows `instance.changed`, for receivers that want only trouble."""
+
+    message: str
+    """The reason as a sentence."""
+
+
+class InstanceWorkflowChangedPayload(_OfInstance):
+    """A backup or a move of an instance has begun, is being cancelled, or has ended."""
+
+    workflow_id: str
+    """The same in all events of this backup or move."""
+    type: str
+    """`backup` or `move`."""
+    state: Annotated[str, OneOf("rollouts.workflows:WorkflowState")]
+    """The state of the backup or the move, not that of the instance."""
+    cancel_requested: bool
+    """Somebody has asked to cancel it."""
+
+
+class MachineFailedPayload(_Payload):
+    """The inspection, deployment or wipe of a machine has failed."""
+
+    name: str
+    """For `GET /v1/machines/NAME`."""
+    type: str
+    """`inspect`, `deploy` or `wipe`."""
+    rollout_id: str
+    """The rollout that it was part of."""
+    reason: str
+    """Why it failed, as a code."""
+    message: str
+    """That reason as a sentence."""
+
+
+class _OfBooking(_Payload):
+    booking_id: str
+    """For `GET /v1/bookings/ID`."""
+    owner: str | None
+    """The customer, if it has one."""
+    state: _BookingState
+    """The state that the booking has now."""
+    reason: str
+    """The cause, as a code. May be empty."""
+
+
+class BookingChangedPayload(_OfBooking):
+    """A booking has a new state."""
+
+    before: _BookingState | None
+    """The state that it had. Null for a new booking."""
+
+
+class BookingAtRiskPayload(_OfBooking, _OfNode):
+    """A node may not keep a booking, for example because it is away."""
+
+    allocation_id: str
+    """The part of the booking on this node."""
+
+
+class DuplicateSessionPayload(_OfNode):
+    """Two machines may have one identity."""
+
+    gateway_id: str
+    """The gateway that noticed it."""
+    previous_boot_id: str
+    """The boot id of the session that was replaced."""
+    boot_id: str
+    """The boot id of the new session."""
+    alternations: int
+    """How often the machines have taken turns."""
+    window_seconds: int
+    """The time within which turns count."""
+    quarantined: bool
+    """The identity was revoked because of it."""
+
+
+class NodeQuarantinedPayload(_OfNode):
+    """Two machines had one identity, which was revoked."""
+
+    reason: str
+    """Why, as a code."""
+    alternations: int
+    """How often the machines had taken turns."""
+    serials: list[str]
+    """The serial numbers of the revoked certificates."""
+
+
+class NodeRevokedPayload(NodeForgottenPayload):
+    """An identity was revoked."""
+
+    serials: list[str]
+    """The serial numbers of the revoked certificates."""
+
+
+class SupersededCertificatePayload(_OfNode):
+    """A replaced certificate was used: a disk was restored or copied."""
+
+    serial: str
+    """The certificate's serial number."""
+    gateway_id: str
+    """The gateway that refused it."""
+    address: str
+    """Where the connection came from. May be empty."""
+
+
+class ReportNotAttestedPayload(_OfNode):
+    """A status report is forged."""
+
+    attestation: Annotated[str, OneOf("pki.attestation:Attestation")]
+    """The verdict on its signature."""
+    reason: str
+    """Why the verdict is so."""
+
+
+class ResultNotAttestedPayload(ReportNotAttestedPayload):
+    """A result that the node should have signed is unsigned or forged."""
+
+    command_id: str
+    """The command whose result it is."""
+    kind: str
+    """What the command was to do."""
+
+
+PAYLOADS: Final[Mapping[str, type[Model]]] = {
+    telemetry.EVENT_NODE_JOINED: NodeJoinedPayload,
+    telemetry.EVENT_NODE_CONNECTED: NodeConnectedPayload,
+    telemetry.EVENT_NODE_DISCONNECTED: NodeDisconnectedPayload,
+    telemetry.EVENT_NODE_UNREACHABLE: NodeUnreachablePayload,
+    telemetry.EVENT_NODE_LOCKED: NodeLockedPayload,
+    telemetry.EVENT_NODE_UNLOCKED: NodeUnlockedPayload,
+    telemetry.EVENT_NODE_FORGOTTEN: NodeForgottenPayload,
+    telemetry.EVENT_NODE_SPEC_OVERTAKEN: NodeSpecOvertakenPayload,
+    telemetry.EVENT_ROLLOUT_STARTED: RolloutStartedPayload,
+    telemetry.EVENT_ROLLOUT_PAUSED: RolloutPausedPayload,
+    telemetry.EVENT_ROLLOUT_HALTED: RolloutHaltedPayload,
+    telemetry.EVENT_ROLLOUT_ENDED: RolloutEndedPayload,
+    telemetry.EVENT_APPROVAL_WAITING: ApprovalWaitingPayload,
+    telemetry.EVENT_APPROVAL_SET_PROPOSED: ApprovalSetProposedPayload,
+    telemetry.EVENT_DISPATCH_PAUSED: DispatchPausedPayload,
+    telemetry.EVENT_DISPATCH_RESUMED: DispatchResumedPayload,
+    telemetry.EVENT_COMMAND_FINISHED: CommandFinishedPayload,
+    telemetry.EVENT_INSTANCE_CHANGED: InstanceChangedPayload,
+    telemetry.EVENT_INSTANCE_FAILED: InstanceFailedPayload,
+    telemetry.EVENT_INSTANCE_WORKFLOW_CHANGED: InstanceWorkflowChangedPayload,
+    telemetry.EVENT_MACHINE_FAILED: MachineFailedPayload,
+    telemetry.EVENT_BOOKING_CHANGED: BookingChangedPayload,
+    telemetry.EVENT_BOOKING_AT_RISK: BookingAtRiskPayload,
+    telemetry.EVENT_DUPLICATE_SESSION: DuplicateSessionPayload,
+    telemetry.EVENT_NODE_QUARANTINED: NodeQuarantinedPayload,
+    telemetry.EVENT_NODE_REVOKED: NodeRevokedPayload,
+    telemetry.EVENT_SUPERSEDED_CERTIFICATE: SupersededCertificatePayload,
+    telemetry.EVENT_RESULT_NOT_ATTESTED: ResultNotAttestedPayload,
+    telemetry.EVENT_REPORT_NOT_ATTESTED: ReportNotAttestedPayload,
+}
+"""The model of `payload` for each `type`."""
