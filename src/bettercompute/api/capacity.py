@@ -16,7 +16,6 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import instance_demand
-from bettercompute.api.node_locks import Why
 from bettercompute.api.paging import PAGE_ROWS_MAX, AfterNode, Page
 from bettercompute.capacity import calendar, gpus, placement
 from bettercompute.capacity.gpus import Device
@@ -26,14 +25,14 @@ from bettercompute.models.bookings import BookingRequest
 from bettercompute.models.fields import Body, LowerText, NodeId, Storable, Text
 from bettercompute.models.instances import PlacingRequest
 from bettercompute.models.model import Model, Time
-from bettercompute.models.nodes import Selector
+from bettercompute.models.nodes import NodeIds, Selector, Why
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import hosts, room
 from bettercompute.services.capacity.calendar import preview_booking
-from bettercompute.services.commands.targets import BATCH_NODES_MAX, Targets
+from bettercompute.services.commands.targets import Targets
 from bettercompute.services.instances import losses, networks
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import controller_runs
@@ -58,7 +57,7 @@ router = APIRouter(prefix="/v1/capacity", tags=["capacity"])
 class HostsRequest(Body):
     """Nodes by their ids, or by a selector."""
 
-    node_ids: Annotated[list[NodeId], Field(max_length=BATCH_NODES_MAX)] | None = None
+    node_ids: NodeIds | None = None
     """The ids of the nodes. Give these or `selector`."""
     selector: Selector | None = None
     """The labels of the nodes, such as `site=fra,gpu=h100`."""

@@ -144,10 +144,11 @@ async def lock(transaction: Transaction, booking_ids: Collection[str]) -> None:
 
 async def set_states(transaction: Transaction, changed: Sequence[Booking]) -> None:
     """Store the states and times of bookings."""
-    rows = [(one.booking_id, one.state, one.starts_at_ms, one.ends_at_ms) for one in changed]
+    rows = [(one.booking_id, one.state, one.state_since_ms, one.starts_at_ms, one.ends_at_ms) for one in changed]
     if rows:
         await transaction.execute(
-            "bookings.set_states", **columns(rows, "booking_ids", "states", "starts_at_ms", "ends_at_ms")
+            "bookings.set_states",
+            **columns(rows, "booking_ids", "states", "state_since_ms", "starts_at_ms", "ends_at_ms"),
         )
 
 

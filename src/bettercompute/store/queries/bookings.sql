@@ -25,10 +25,11 @@ SELECT booking_id FROM bookings WHERE booking_id = ANY (:booking_ids::text[]) OR
 WITH held AS MATERIALIZED (
   SELECT booking_id FROM bookings WHERE booking_id = ANY (:booking_ids::text[]) ORDER BY booking_id FOR NO KEY UPDATE)
 UPDATE bookings b
-   SET state = u.state, state_since = CASE WHEN b.state = u.state THEN b.state_since ELSE compute_now() END,
+   SET state = u.state, state_since = at_ms(u.state_since_ms),
        starts_at = at_ms(u.starts_at_ms), ends_at = at_ms(u.ends_at_ms)
-  FROM held JOIN unnest(:booking_ids::text[], :states::text[], :starts_at_ms::bigint[], :ends_at_ms::bigint[])
-            AS u (booking_id, state, starts_at_ms, ends_at_ms) USING (booking_id)
+  FROM held JOIN unnest(:booking_ids::text[], :states::text[], :state_since_ms::bigint[], :starts_at_ms::bigint[],
+                        :ends_at_ms::bigint[])
+            AS u (booking_id, state, state_since_ms, starts_at_ms, ends_at_ms) USING (booking_id)
  WHERE b.booking_id = held.booking_id;
 
 -- name: bookings.choose
