@@ -43,7 +43,7 @@ class Plane:
 
     async def signs(self, node_id, *statuses, **fields):
         body = messages.AttestedReportBody(
-            node_id=node_id, at_ms=1, session_id="first", instances=statuses, **{"room": host_room()} | fields
+            node_id=node_id, session_id="first", instances=statuses, **{"at_ms": 1, "room": host_room()} | fields
         )
         async with self.database.transaction() as transaction:
             await hosts.note_reports(transaction, [body])

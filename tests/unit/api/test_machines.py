@@ -263,7 +263,10 @@ async def test_what_a_workflow_needs_stays_until_it_has_ended(rack):
     ):
         assert rollout["rollout_id"] in refused["detail"]
     assert (await rack.add({"name": "a", "labels": {"rack": "8"}}))["updated"] == ["a"]
-    assert (await rack.admin.post("/v1/machines/a/cancel")).json()["workflow"]["state"] == "cancelled"
+    for _ in range(2):
+        cancelled = await rack.admin.post("/v1/machines/a/cancel", headers={"idempotency-key": "cancel"})
+        assert cancelled.json()["workflow"]["state"] == "cancelled"
+    assert (await rack.admin.post("/v1/machines/a/cancel")).status_code == 409
     assert (await rack.admin.delete("/v1/machines/a")).status_code == 204
 
 
