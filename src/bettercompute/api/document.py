@@ -6,6 +6,7 @@ Middleware checks the token, and exception handlers write the errors, so neither
 from __future__ import annotations
 
 from collections.abc import Iterable
+from http import HTTPStatus
 from typing import Any
 
 from fastapi import FastAPI
@@ -72,7 +73,7 @@ def build_document(app: FastAPI, routes: Iterable[BaseRoute]) -> dict[str, Any]:
             for parameter in operation.get("parameters", ()):
                 if parameter["name"].lower() == "idempotency-key":
                     parameter.setdefault("description", _IDEMPOTENCY_KEY)
-            _declare_errors(operation["responses"])
+            _complete_responses(operation["responses"])
     components = document["components"]
     schemas = components["schemas"] | {"Problem": Problem.model_json_schema()}
     # `payload` stays an open object, so that a generated client survives a type that a later release adds.
@@ -88,9 +89,11 @@ def build_document(app: FastAPI, routes: Iterable[BaseRoute]) -> dict[str, Any]:
     return document
 
 
-def _declare_errors(responses: dict[str, Any]) -> None:
+def _complete_responses(responses: dict[str, Any]) -> None:
     responses.pop("422", None)  # the framework's own form, which `problems` replaces
     responses["default"] = {"description": "The request failed."}
     for status, response in responses.items():
+        if response["description"] == "Successful Response":  # the framework's words, even for a 426
+            response["description"] = HTTPStatus(int(status)).phrase
         if not status.startswith(("1", "2", "3")):
             response["content"] = _PROBLEM

@@ -67,13 +67,13 @@ async def reference(request: Request) -> HTMLResponse:
 
 def render(document: _Json) -> str:
     """Return the page of an OpenAPI document: the operations by their tags, then the schemas."""
-    by_tag: dict[str, list[str]] = {}
+    schemas = document["components"]["schemas"]
+    by_tag: dict[str, dict[str, _Json]] = {}
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
-            by_tag.setdefault(operation["tags"][0], []).extend(_operation(f"{method.upper()} {path}", operation))
-    schemas = document["components"]["schemas"].items()
-    chapters = dict(sorted(by_tag.items()))
-    chapters["schemas"] = [part for name, one in schemas if not one.get("deprecated") for part in _schema(name, one)]
+            by_tag.setdefault(operation["tags"][0], {})[f"{method.upper()} {path}"] = operation
+    chapters = {tag: _chapter(by_tag[tag], schemas) for tag in sorted(by_tag)}
+    chapters["schemas"] = (_schema(name, one) for name, one in schemas.items() if not one.get("deprecated"))
     info = document["info"]
     title = html.escape(f"{info['title']} {info['version']}: HTTP API")
     links = "".join(_link(f"tag-{name}", name) for name in chapters)
@@ -87,33 +87,39 @@ def render(document: _Json) -> str:
     )
 
 
-def _operation(route: str, operation: _Json) -> Iterator[str]:
-    name = operation["operationId"]
+def _chapter(operations: Mapping[str, _Json], schemas: _Json) -> Iterator[str]:
+    yield "<br>".join(f"<code>{_link(one['operationId'], route)}</code>" for route, one in operations.items())
+    for route, operation in operations.items():
+        yield _section(operation["operationId"], route, _operation(operation, schemas))
+
+
+def _operation(operation: _Json, schemas: _Json) -> Iterator[str]:
     needs = f"needs the role {operation['x-role']}" if operation["security"] else "needs no token"
-    yield f'<section id="{html.escape(name)}"><h3>{_link(name, route)}</h3>'
-    yield f"<small>{html.escape(name)} · {needs}</small>{_prose(operation)}"
+    yield f"<small>{html.escape(operation['operationId'])} · {needs}</small>{_prose(operation)}"
     for place, caption in (("path", "Path"), ("query", "Query"), ("header", "Headers")):
         parameters = [one for one in operation.get("parameters", ()) if one["in"] == place]
-        yield _table(
-            caption, (_field(one["name"], one["schema"] | one, required=one["required"]) for one in parameters)
-        )
+        yield _table(caption, map(_parameter, parameters))
     if body := operation.get("requestBody"):
-        yield _table("Body", [_row("required" if body.get("required") else "optional", _content(body), _prose(body))])
-    answers = operation["responses"].items()
-    yield _table(
-        "Answers", (_row(status.replace("default", "error"), _content(one), _prose(one)) for status, one in answers)
-    )
-    yield "</section>"
+        name = body["content"].get("application/json", {}).get("schema", {}).get("$ref", "").rpartition("/")[2]
+        yield _table(f"Body: {_content(body)}", _fields(schemas.get(name, {})) or [_row(_prose(body))])
+    answers = {status.replace("default", "error"): one for status, one in operation["responses"].items()}
+    yield _table("Answers", (_row(status, _content(one), _prose(one)) for status, one in answers.items()))
 
 
-def _schema(name: str, schema: _Json) -> Iterator[str]:
-    yield f'<section id="{html.escape(name)}"><h3>{_link(name, name)}</h3>{_prose(schema)}'
-    if "properties" in schema:
-        required = schema.get("required", ())
-        yield _table("", (_field(key, one, required=key in required) for key, one in schema["properties"].items()))
-    else:
-        yield f"<p>{_type(schema)}</p>"
-    yield "</section>"
+def _schema(name: str, schema: _Json) -> str:
+    return _section(name, name, [_prose(schema), _table("", _fields(schema)) or f"<p>{_type(schema)}</p>"])
+
+
+def _fields(schema: _Json) -> list[str]:
+    required = schema.get("required", ())
+    return [_field(name, one, required=name in required) for name, one in schema.get("properties", {}).items()]
+
+
+def _parameter(parameter: _Json) -> str:
+    schema = parameter["schema"] | parameter
+    if "anyOf" in schema:  # null stands for a parameter that is left out
+        schema["anyOf"] = [one for one in schema["anyOf"] if one != {"type": "null"}]
+    return _field(parameter["name"], schema, required=parameter["required"])
 
 
 def _field(name: str, schema: _Json, *, required: bool) -> str:
@@ -153,6 +159,10 @@ def _prose(described: _Json) -> str:
     """Return the description. Of Markdown, docstrings use paragraphs and code."""
     text = re.sub(r"`([^`]+)`", r"<code>\1</code>", html.escape(described.get("description", "")))
     return "".join(f"<p>{paragraph}</p>" for paragraph in text.split("\n\n") if paragraph)
+
+
+def _section(anchor: str, heading: str, parts: Iterable[str]) -> str:
+    return f'<section id="{html.escape(anchor)}"><h3>{_link(anchor, heading)}</h3>{"".join(parts)}</section>'
 
 
 def _link(anchor: str, text: str) -> str:

@@ -62,6 +62,8 @@ EXCEPTIONS = {
     ("CONTRIBUTING.md", "make test"): "runs the tests themselves",
     ("CONTRIBUTING.md", "make check"): "runs the tests themselves",
     ("CONTRIBUTING.md", "make setup"): "changes the environment that the tests run in",
+    ("api.md", "openapi-python-client"): "test_generated_clients.py runs it from its lock",
+    ("api.md", "openapi-typescript"): "test_generated_clients.py runs it from its lock",
     ("commands.md", "--follow --grep"): "needs a running systemd journal",
     ("customers.md", "ssh debian@web-1 -i"): _NEEDS_A_GUEST,
     ("customers.md", "rsync"): _NEEDS_A_GUEST,

@@ -81,6 +81,15 @@ def test_access(page):
     page.play()
 
 
+@plays("api.md", commands=6)
+def test_api(page):
+    stack = page.start_stack("--runtime", "files")
+    page.environment["no_proxy"] = "127.0.0.1"
+    page.play(before="text/event-stream")
+    assert "acme" in stack.run("networks", "list").stdout
+    page.begin("text/event-stream").expect(r"event: node\.")
+
+
 @plays("kill-switch.md", commands=7)
 def test_kill_switch(page):
     page.start_stack()
