@@ -70,6 +70,8 @@ EXCEPTIONS = {
     ("gpu-nodes.md", "diag.dcgm"): "needs a GPU and DCGM",
     ("install.md", "compileall"): "writes into the host's Python",
     ("instances.md", "create train-1"): "needs a host with GPUs and 128 GiB",
+    ("integrations.md", "ansible-playbook"): "needs an SSH server; test_integrations.py has one",
+    ("integrations.md", "--follow"): "does not end; test_integrations.py runs it",
     ("joining.md", "bcd join # on the machine"): "needs Debian 13; `make test-tpm` joins with a TPM",
     ("performance.md", "make bench"): "needs an idle machine",
     ("performance.md", "compare.py"): "needs two runs of `make bench`",

@@ -90,6 +90,12 @@ def test_api(page):
     page.begin("text/event-stream").expect(r"event: node\.")
 
 
+@plays("integrations.md", commands=5)
+def test_integrations(page):
+    page.start_stack()
+    page.play()
+
+
 @plays("kill-switch.md", commands=7)
 def test_kill_switch(page):
     page.start_stack()
