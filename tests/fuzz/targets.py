@@ -23,9 +23,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bettercompute.api import spec_json
+from bettercompute.api_access import profile
 from bettercompute.capacity import addresses, entries, rules
 from bettercompute.capacity.image_header import read_header
-from bettercompute.cli import profile, service_environment, times
+from bettercompute.cli import service_environment, times
 from bettercompute.cli.instances import guest_files
 from bettercompute.daemon import config as daemon_config
 from bettercompute.daemon.devices import rules as device_rules

@@ -11,37 +11,23 @@ import weakref
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
-from bettercompute.cli import connection, profile
+from bettercompute.api_access import connection, profile
+from bettercompute.api_access.http_client import HttpError, HttpResponse
+from bettercompute.api_access.requests import client_for, not_the_api
+from bettercompute.api_access.requests import explain_answer as explain_answer  # noqa: PLC0414 - exported
+from bettercompute.api_access.requests import path_of as path_of  # noqa: PLC0414 - exported
 from bettercompute.cli.ca_file import chosen_ca_file
-from bettercompute.cli.http_client import HttpClient, HttpError, HttpResponse
-from bettercompute.errors import BetterComputeError, Refused, Unavailable
+from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol.statuses import Reason, Status
 from bettercompute.system import environment
 
 REQUEST_TIMEOUT_S = 30.0
 PAGE_ROWS = 500
-# How much of a redirect's URL is printed. It comes from an untrusted server.
-ADDRESS_CHARS_MAX = 200
 # Reconnecting a broken stream: the first delay, the longest delay, and when to give up.
 RESUME_S_MIN = 0.25
 RESUME_S_MAX = 5.0
 RESUME_FOR_S = 300.0
-
-_HTTP_STATUS = {
-    400: Status.INVALID_ARGUMENT,
-    401: Status.UNAUTHENTICATED,
-    403: Status.PERMISSION_DENIED,
-    404: Status.NOT_FOUND,
-    408: Status.UNAVAILABLE,
-    409: Status.ALREADY_EXISTS,
-    413: Status.INVALID_ARGUMENT,
-    414: Status.INVALID_ARGUMENT,
-    422: Status.INVALID_ARGUMENT,
-    429: Status.RESOURCE_EXHAUSTED,
-    431: Status.INVALID_ARGUMENT,
-}
 
 
 class _Document(dict[str, Any]):
@@ -57,16 +43,7 @@ class ApiClient:
     def __init__(self, *, address: str, token: str, ca_file: Path | None = None) -> None:
         """Raises `Refused` for an invalid http(s) URL, a token unfit for a header, or an unusable CA file or proxy."""
         self.address = address.rstrip("/")
-        if not (token.isascii() and token.isprintable()):
-            raise _refuse("BETTER_COMPUTE_TOKEN contains invalid characters: copy it again")
-        headers = {"authorization": f"Bearer {token}"} if token else {}
-        try:
-            self.http = HttpClient(self.address, headers=headers, timeout_s=REQUEST_TIMEOUT_S, ca_file=ca_file)
-        except ValueError:
-            example = f"http://{self.address}" if "://" not in self.address else "http://HOST:PORT"
-            raise _refuse(
-                f"the API's address {address!a} is not a URL: write {example}, or the same with https://"
-            ) from None
+        self.http = client_for(address, token=token, ca_file=ca_file, timeout_s=REQUEST_TIMEOUT_S)
         # Commands may exit without calling `close`, so also close on garbage collection.
         weakref.finalize(self, self.http.close)
 
@@ -187,20 +164,8 @@ class ApiClient:
             try:
                 return json.loads(answer.content, object_hook=_Document) if answer.content else None
             except ValueError:
-                raise _not_the_api(answer, address=self.address) from None
+                raise not_the_api(answer, address=self.address) from None
         raise explain_answer(answer, address=self.address)
-
-
-def path_of(*parts: str) -> str:
-    """Join `parts` into an API path. Each is escaped as one segment, so that an id cannot select another route.
-
-    Surrounding whitespace is stripped. Raises `Refused` for a part that cannot be a segment.
-    """
-    parts = tuple(part.strip() for part in parts)
-    for part in parts:
-        if part in {"", ".", ".."} or not part.isprintable():
-            raise _refuse(f"{part!a} is not an id")
-    return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 
 
 def _refuse(sentence: str) -> Refused:
@@ -209,38 +174,3 @@ def _refuse(sentence: str) -> Refused:
 
 def _missing_field(name: str) -> Refused:
     return _refuse(f"the response has no {name!a}: the address is wrong, or the API runs a different release")
-
-
-def explain_answer(answer: HttpResponse, *, address: str) -> BetterComputeError:
-    """Return the error for an unsuccessful response."""
-    try:
-        document = answer.json()
-        sentence, reason = str(document.get("detail") or document["title"]), str(document.get("reason", "api"))
-    except (ValueError, KeyError, AttributeError):
-        return _not_the_api(answer, address=address)
-    if answer.status_code >= 500 or reason == Reason.RATE_LIMITED:
-        return Unavailable(sentence, reason=reason)
-    if answer.status_code == 401:
-        sentence += (
-            " (with a company account, run `better-compute login`; otherwise "
-            f"set BETTER_COMPUTE_TOKEN, or `token` in {profile.file_path(environment())}; "
-            "the administrator's is in the file operator-token in the server's state_dir)"
-        )
-    return Refused(sentence, status=_HTTP_STATUS.get(answer.status_code, Status.UNKNOWN), reason=reason)
-
-
-def _not_the_api(answer: HttpResponse, *, address: str) -> BetterComputeError:
-    """Return the error for a response that must have come from a proxy or another server."""
-    if answer.status_code >= 500:
-        return Unavailable(f"the API at {address} did not answer: a proxy returned HTTP {answer.status_code}")
-    if answer.status_code == 413:
-        return _refuse(
-            f"the request is too large for the proxy at {address} (HTTP 413): raise its limit for request bodies; "
-            "for nginx, set `client_max_body_size 129m;`"
-        )
-    location = answer.headers.get("location")
-    redirect = f" with a redirect to {location[:ADDRESS_CHARS_MAX]!a}" if location else ""
-    return _refuse(
-        f"the server at {address} is not the API: it returned HTTP {answer.status_code}{redirect}; check the "
-        "address, and the proxy if one is set"
-    )

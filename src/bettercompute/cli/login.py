@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from typing import Any, Final
 
-from bettercompute.cli import output, profile
+from bettercompute.api_access import profile
+from bettercompute.cli import output
 from bettercompute.cli.ca_file import chosen_ca_file
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.options import Api

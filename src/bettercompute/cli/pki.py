@@ -74,11 +74,11 @@ def issue_gateway(
 ) -> None:
     """Create a gateway's key and certificate. A running gateway uses them at its next connection."""
     from bettercompute.pki import certificates
+    from bettercompute.pki.certificates import names_of
     from bettercompute.pki.keyfiles import KeyFolder
     from bettercompute.server.advertised_names import refuse_dropping_advertised
     from bettercompute.server.config import load
     from bettercompute.server.gateway_renewal import issuing_lock
-    from bettercompute.server.internal_tls import names_of
     from bettercompute.services import pki_setup
     from bettercompute.system import system_world
 
@@ -135,7 +135,7 @@ def issue_gateway(
 
 def _gateway_names(folder: KeyFolder) -> tuple[str, ...]:
     """Return the names in the folder's gateway certificate. A missing or damaged certificate has none."""
-    from bettercompute.server.internal_tls import names_of
+    from bettercompute.pki.certificates import names_of
     from bettercompute.services.pki_setup import GATEWAY
 
     try:

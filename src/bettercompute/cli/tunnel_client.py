@@ -21,9 +21,9 @@ from websockets.protocol import OPEN
 from websockets.typing import Subprotocol
 from websockets.uri import WebSocketURI
 
+from bettercompute.api_access.connection import explain_failure
+from bettercompute.api_access.http_client import HttpError, HttpResponse
 from bettercompute.cli.client import ApiClient, explain_answer, path_of
-from bettercompute.cli.connection import explain_failure
-from bettercompute.cli.http_client import HttpError, HttpResponse
 from bettercompute.errors import Unavailable
 from bettercompute.protocol import tunnel_frames
 from bettercompute.protocol.addresses import plain_host

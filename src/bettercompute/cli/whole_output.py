@@ -15,10 +15,11 @@ from urllib.parse import quote
 
 import typer
 
-from bettercompute.cli import connection, output
+from bettercompute.api_access import connection
+from bettercompute.api_access.http_client import HttpError, HttpResponse
+from bettercompute.cli import output
 from bettercompute.cli.batch_run import RESTART_S, RETRY_S_MAX, RETRY_S_MIN, TERMINAL
 from bettercompute.cli.client import ApiClient, explain_answer, path_of
-from bettercompute.cli.http_client import HttpError, HttpResponse
 from bettercompute.cli.script_output import STREAMS, has_streams, stream_of, write_bytes
 from bettercompute.errors import BetterComputeError, Refused, Unavailable
 from bettercompute.protocol.statuses import Reason

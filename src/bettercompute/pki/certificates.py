@@ -291,6 +291,15 @@ def spki_sha256(holder: x509.Certificate | ec.EllipticCurvePublicKey) -> str:
     return hashlib.sha256(public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
 
 
+def names_of(certificate: x509.Certificate) -> tuple[str, ...]:
+    """Return the DNS names and addresses in a serving certificate, in their order."""
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return ()
+    return tuple(str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress))
+
+
 def serial_text(certificate: x509.Certificate) -> str:
     """Return a certificate's serial number in lower-case hex, without separators."""
     return format(certificate.serial_number, "x")

@@ -18,8 +18,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from bettercompute.pki import certificates, keyfiles
+from bettercompute.pki.certificates import names_of
 from bettercompute.pki.keyfiles import KeyFolder
-from bettercompute.server.internal_tls import names_of
 from bettercompute.services.pki_setup import GATEWAY
 from bettercompute.world import World
 

@@ -9,9 +9,9 @@ from cryptography import x509
 
 from bettercompute.errors import BetterComputeError
 from bettercompute.pki import certificates, keyfiles
+from bettercompute.pki.certificates import names_of
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.server.config import ServerConfig
-from bettercompute.server.internal_tls import names_of
 from bettercompute.services.doctor.finding import DiskSpace, DoctorContext
 from bettercompute.services.doctor.service import DoctorService
 from bettercompute.store.database import Database

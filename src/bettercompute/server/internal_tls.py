@@ -15,6 +15,7 @@ import structlog
 from cryptography import x509
 
 from bettercompute.errors import BetterComputeError
+from bettercompute.pki.certificates import names_of
 from bettercompute.transport.calls import TlsIdentity
 from bettercompute.transport.tls import ServerSecrets, load_identity
 from bettercompute.transport.tls_errors import explain_client_refusal
@@ -97,15 +98,6 @@ def caller_names(certificate_der: bytes | None) -> tuple[str, ...]:
     if certificate_der is None:
         return ()
     return names_of(x509.load_der_x509_certificate(certificate_der))
-
-
-def names_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    """Return the DNS names and addresses in a serving certificate, in their order."""
-    try:
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        return ()
-    return tuple(str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress))
 
 
 def canonical_name(name: str) -> str:

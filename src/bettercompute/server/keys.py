@@ -15,7 +15,7 @@ from cryptography.exceptions import InvalidSignature
 
 from bettercompute.errors import Refused
 from bettercompute.pki import certificates, durable_files, keyfiles, lenient_certificates
-from bettercompute.pki.certificates import Use
+from bettercompute.pki.certificates import Use, names_of
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.pki.identity import UNREADABLE
 from bettercompute.pki.intent import IntentSigner, make_signer
@@ -25,7 +25,6 @@ from bettercompute.pki.lenient_certificates import AnyCertificate
 from bettercompute.protocol.addresses import is_host
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server.config import ServerConfig
-from bettercompute.server.internal_tls import names_of
 from bettercompute.services.keys import NEXT_SUFFIX, PREVIOUS_SUFFIX, authorities, held_certificates
 from bettercompute.services.pki_setup import GATEWAY
 from bettercompute.store import api_tokens

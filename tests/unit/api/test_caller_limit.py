@@ -10,7 +10,8 @@ from starlette.responses import JSONResponse
 
 from bettercompute.api import bounds
 from bettercompute.api.auth import Principal, Role
-from bettercompute.cli import client, http_client
+from bettercompute.api_access import http_client
+from bettercompute.cli import client
 from bettercompute.errors import Unavailable
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server.http import HttpServer, listen

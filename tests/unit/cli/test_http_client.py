@@ -5,7 +5,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from bettercompute.cli.http_client import HttpClient, HttpError
+from bettercompute.api_access.http_client import HttpClient, HttpError
 
 
 class Echo(BaseHTTPRequestHandler):

@@ -55,7 +55,7 @@ def test_the_version_loads_no_heavy_part():
 
 def test_a_listing_for_programs_loads_no_heavy_part():
     modules = loaded("better-compute", "nodes", "list", "--api", "http://127.0.0.1:1")
-    assert "bettercompute.cli.http_client" in modules
+    assert "bettercompute.api_access.http_client" in modules
     assert modules & HEAVY == set()
 
 

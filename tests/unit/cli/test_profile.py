@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bettercompute.cli import profile
+from bettercompute.api_access import profile
 from bettercompute.errors import Refused
 
 API, TOKEN = "https://api.example.com:8420", "bct1_0123456789abcdef"

@@ -8,7 +8,8 @@ import socket
 import pytest
 from typer.testing import CliRunner
 
-from bettercompute.cli import backup_timer, local_server, profile, units
+from bettercompute.api_access import local_server, profile
+from bettercompute.cli import backup_timer, units
 from bettercompute.cli.application import app
 from bettercompute.cli.service_environment import adopt_database_variables, database_variables
 from bettercompute.errors import Refused

@@ -10,15 +10,15 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
-from bettercompute.cli import connection
+from bettercompute.api_access import connection
 from bettercompute.cli.client import ApiClient
 from bettercompute.errors import Refused
 from bettercompute.pki import certificates
+from bettercompute.pki.certificates import names_of
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.server.app import ServerRole, control_plane
 from bettercompute.server.config import validate
 from bettercompute.server.gateway_renewal import GatewayRenewalController
-from bettercompute.server.internal_tls import names_of
 from bettercompute.server.web_tls import configured_tls
 from bettercompute.services import pki_setup
 from bettercompute.system import system_world

@@ -13,10 +13,10 @@ from typing import Final
 from urllib.parse import urljoin, urlsplit
 
 import bettercompute
+from bettercompute.api_access.http_client import HttpClient, HttpError
 from bettercompute.capacity.image_header import HEADER_BYTES, Header, read_header
 from bettercompute.capacity.images import check_url, without_query
 from bettercompute.cli import output
-from bettercompute.cli.http_client import HttpClient, HttpError
 from bettercompute.errors import BetterComputeError, Refused, Unavailable
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quantities import format_size

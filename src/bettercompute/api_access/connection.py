@@ -1,4 +1,4 @@
-"""Connect the CLI to the API: trusted CAs, proxies and the choice of address.
+"""Connect a client to the API: trusted CAs, proxies and the choice of address.
 
 The behaviour follows curl. See docs/proxies.md, "Outbound proxies".
 """
@@ -47,15 +47,15 @@ class ApiEndpoint:
         self.secure = secure
         self.default_port = 443 if secure else 80
         self.port = port or self.default_port
-        self._context = https.context_for(ca_file, environment) if secure else None
-        self._proxy = self._find_proxy(environment)
+        self.context = https.context_for(ca_file, environment) if secure else None
+        self.proxy = self._find_proxy(environment)
         # HTTPS goes through a CONNECT tunnel. Plain HTTP is sent to the proxy itself, with an absolute URL.
         self.absolute_url_prefix = ""
         self.headers: Mapping[str, str] = {}
-        if self._proxy is not None and not secure:
+        if self.proxy is not None and not secure:
             self.absolute_url_prefix = f"http://{authority_of(self.host, self.port)}"
-            if self._proxy.authorization is not None:
-                self.headers = {"proxy-authorization": self._proxy.authorization}
+            if self.proxy.authorization is not None:
+                self.headers = {"proxy-authorization": self.proxy.authorization}
 
     def connect(self, timeout_s: float) -> socket.socket:
         """Return a connected socket, wrapped in TLS for an https address. Raises `OSError`."""
@@ -63,9 +63,9 @@ class ApiEndpoint:
         try:
             sock.settimeout(timeout_s)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if self._context is None:
+            if self.context is None:
                 return sock
-            return self._context.wrap_socket(sock, server_hostname=plain_host(self.host))
+            return self.context.wrap_socket(sock, server_hostname=plain_host(self.host))
         except BaseException:
             sock.close()
             raise
@@ -79,10 +79,10 @@ class ApiEndpoint:
 
         from bettercompute.transport import tcp
 
-        sock = await tcp.connect(self.host, self.port, proxy=self._proxy)
-        name = plain_host(self.host) if self._context is not None else None
+        sock = await tcp.connect(self.host, self.port, proxy=self.proxy)
+        name = plain_host(self.host) if self.context is not None else None
         await asyncio.get_running_loop().create_connection(
-            lambda: protocol, sock=sock, ssl=self._context, server_hostname=name
+            lambda: protocol, sock=sock, ssl=self.context, server_hostname=name
         )
 
     def _find_proxy(self, environment: Mapping[str, str]) -> Proxy | None:
@@ -98,7 +98,7 @@ class ApiEndpoint:
             raise refuse(Reason.INVALID_CONFIG, failure.message) from None
 
     def _open(self, timeout_s: float) -> socket.socket:
-        if self._proxy is None:
+        if self.proxy is None:
             try:
                 return socket.create_connection((self.host, self.port), timeout=NEXT_ADDRESS_S)
             except (socket.gaierror, UnicodeError) as error:
@@ -113,9 +113,9 @@ class ApiEndpoint:
 
         async def connect() -> socket.socket:
             async with asyncio.timeout(timeout_s):
-                if self._proxy is not None and not self.secure:
-                    return await tcp.connect_to(self._proxy.host, self._proxy.port, what="the proxy ")
-                return await tcp.connect(self.host, self.port, proxy=self._proxy)
+                if self.proxy is not None and not self.secure:
+                    return await tcp.connect_to(self.proxy.host, self.proxy.port, what="the proxy ")
+                return await tcp.connect(self.host, self.port, proxy=self.proxy)
 
         try:
             return _run_blocking(connect())

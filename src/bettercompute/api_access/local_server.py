@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from bettercompute.cli.connection import API_PORT
+from bettercompute.api_access.connection import API_PORT
 from bettercompute.protocol.addresses import authority_of
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text import files
@@ -64,7 +64,7 @@ def _name_in(certificate: Path, *, host: str) -> str:
     """Return a name that the certificate is valid for: `host`, or else the first one that can be dialed."""
     from cryptography import x509
 
-    from bettercompute.server.internal_tls import names_of
+    from bettercompute.pki.certificates import names_of
 
     names = names_of(x509.load_pem_x509_certificate(certificate.read_bytes()))
     return host if host in names else next((name for name in names if not name.startswith("*")), host)

@@ -1,4 +1,4 @@
-"""HTTP for the command line, on the standard library's client.
+"""HTTP for the command line and the Python client, on the standard library's client.
 
 httpx, which the control plane uses, takes 0.2 s to import: as long as a whole command may take.
 """
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
-from bettercompute.cli.connection import ApiEndpoint, RoutedConnection
+from bettercompute.api_access.connection import ApiEndpoint, RoutedConnection
 from bettercompute.system import environment
 
 
@@ -45,7 +45,7 @@ class HttpResponse:
 
 
 class HttpClient:
-    """A client for one server, which reuses its connection."""
+    """A client for one server, which reuses its connection. Threads may share it."""
 
     def __init__(
         self, address: str, *, headers: Mapping[str, str], timeout_s: float, ca_file: Path | None = None
@@ -60,11 +60,12 @@ class HttpClient:
         """The URL's path prefix, for an API behind a reverse proxy."""
         self.headers = headers
         self._timeout_s = timeout_s
-        self._idle: http.client.HTTPConnection | None = None
+        # A list, because its `pop` is atomic: no two threads get the same connection.
+        self._idle: list[http.client.HTTPConnection] = []
 
     def close(self) -> None:
         """Close the connection."""
-        if (idle := self._take_idle()) is not None:
+        while (idle := self._take_idle()) is not None:
             idle.close()
 
     def request(self, method: str, path: str, **options: Any) -> HttpResponse:
@@ -131,14 +132,16 @@ class HttpClient:
         except (OSError, http.client.HTTPException) as error:
             raise HttpError(str(error) or type(error).__name__) from error
         finally:
-            if reusable and self._idle is None:
-                self._idle = connection
+            if reusable and not self._idle:
+                self._idle.append(connection)
             else:
                 connection.close()
 
     def _take_idle(self) -> http.client.HTTPConnection | None:
-        idle, self._idle = self._idle, None
-        return idle
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return None
 
     def _open(self) -> http.client.HTTPConnection:
         idle = self._take_idle()

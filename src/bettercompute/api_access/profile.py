@@ -85,7 +85,7 @@ def file_path(variables: Mapping[str, str]) -> Path:
 
 def _local_server(variables: Mapping[str, str]) -> Access | None:
     """Return the access to the service that is installed on this machine, or by this user."""
-    from bettercompute.cli import local_server
+    from bettercompute.api_access import local_server
 
     for config in (Path("/etc/better-compute/config.toml"), file_path(variables).with_name("config.toml")):
         if found := local_server.find(config):

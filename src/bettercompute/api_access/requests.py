@@ -1,0 +1,96 @@
+"""What every client of the API needs for a request: the connection, the path, and the error for a bad response."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from urllib.parse import quote
+
+from bettercompute.api_access import profile
+from bettercompute.api_access.http_client import HttpClient, HttpResponse
+from bettercompute.errors import BetterComputeError, Refused, Unavailable
+from bettercompute.protocol.statuses import Reason, Status
+from bettercompute.system import environment
+
+__all__ = ["ADDRESS_CHARS_MAX", "client_for", "explain_answer", "not_the_api", "path_of"]
+
+# How much of a redirect's URL is printed. It comes from an untrusted server.
+ADDRESS_CHARS_MAX = 200
+
+_HTTP_STATUS = {
+    400: Status.INVALID_ARGUMENT,
+    401: Status.UNAUTHENTICATED,
+    403: Status.PERMISSION_DENIED,
+    404: Status.NOT_FOUND,
+    408: Status.UNAVAILABLE,
+    409: Status.ALREADY_EXISTS,
+    413: Status.INVALID_ARGUMENT,
+    414: Status.INVALID_ARGUMENT,
+    422: Status.INVALID_ARGUMENT,
+    429: Status.RESOURCE_EXHAUSTED,
+    431: Status.INVALID_ARGUMENT,
+}
+
+
+def client_for(address: str, *, token: str, ca_file: Path | None, timeout_s: float) -> HttpClient:
+    """Raises `Refused` for an invalid http(s) URL, a token unfit for a header, or an unusable CA file or proxy."""
+    if not (token.isascii() and token.isprintable()):
+        raise _refuse("BETTER_COMPUTE_TOKEN contains invalid characters: copy it again")
+    headers = {"authorization": f"Bearer {token}"} if token else {}
+    try:
+        return HttpClient(address.rstrip("/"), headers=headers, timeout_s=timeout_s, ca_file=ca_file)
+    except ValueError:
+        example = f"http://{address.rstrip('/')}" if "://" not in address else "http://HOST:PORT"
+        raise _refuse(
+            f"the API's address {address!a} is not a URL: write {example}, or the same with https://"
+        ) from None
+
+
+def path_of(*parts: str) -> str:
+    """Join `parts` into an API path. Each is escaped as one segment, so that an id cannot select another route.
+
+    Surrounding whitespace is stripped. Raises `Refused` for a part that cannot be a segment.
+    """
+    parts = tuple(part.strip() for part in parts)
+    for part in parts:
+        if part in {"", ".", ".."} or not part.isprintable():
+            raise _refuse(f"{part!a} is not an id")
+    return "/v1/" + "/".join(quote(part, safe="") for part in parts)
+
+
+def explain_answer(answer: HttpResponse, *, address: str) -> BetterComputeError:
+    """Return the error for an unsuccessful response."""
+    try:
+        document = answer.json()
+        sentence, reason = str(document.get("detail") or document["title"]), str(document.get("reason", "api"))
+    except (ValueError, KeyError, AttributeError):
+        return not_the_api(answer, address=address)
+    if answer.status_code >= 500 or reason == Reason.RATE_LIMITED:
+        return Unavailable(sentence, reason=reason)
+    if answer.status_code == 401:
+        sentence += (
+            " (with a company account, run `better-compute login`; otherwise "
+            f"set BETTER_COMPUTE_TOKEN, or `token` in {profile.file_path(environment())}; "
+            "the administrator's is in the file operator-token in the server's state_dir)"
+        )
+    return Refused(sentence, status=_HTTP_STATUS.get(answer.status_code, Status.UNKNOWN), reason=reason)
+
+
+def not_the_api(answer: HttpResponse, *, address: str) -> BetterComputeError:
+    """Return the error for a response that must have come from a proxy or another server."""
+    if answer.status_code >= 500:
+        return Unavailable(f"the API at {address} did not answer: a proxy returned HTTP {answer.status_code}")
+    if answer.status_code == 413:
+        return _refuse(
+            f"the request is too large for the proxy at {address} (HTTP 413): raise its limit for request bodies; "
+            "for nginx, set `client_max_body_size 129m;`"
+        )
+    location = answer.headers.get("location")
+    redirect = f" with a redirect to {location[:ADDRESS_CHARS_MAX]!a}" if location else ""
+    return _refuse(
+        f"the server at {address} is not the API: it returned HTTP {answer.status_code}{redirect}; check the "
+        "address, and the proxy if one is set"
+    )
+
+
+def _refuse(sentence: str) -> Refused:
+    return Refused(sentence, status=Status.INVALID_ARGUMENT, reason=Reason.INVALID_CONFIG)
