@@ -83,15 +83,17 @@ class HttpClient:
         json: object = None,
         file: bytes | None = None,
         headers: Mapping[str, str] | None = None,
+        waits_for_limit: bool = True,
     ) -> Iterator[http.client.HTTPResponse]:
         """Send a request and yield the response. Raises `HttpError`, and `ValueError` for values invalid in HTTP.
 
-        A 429 with `retry-after` means that nothing was done, so the request is repeated for as long as the timeout.
+        A 429 with `retry-after` means that nothing was done, so with `waits_for_limit` the request is repeated for as
+        long as the timeout.
         """
         deadline_s = time.monotonic() + self._timeout_s
         while True:
             with self._exchange(method, path, params=params, json=json, file=file, headers=headers) as response:
-                asked = response.headers.get("retry-after", "") if response.status == 429 else ""
+                asked = response.headers.get("retry-after", "") if response.status == 429 and waits_for_limit else ""
                 pause_s = max(1, int(asked[:9])) if asked.isdecimal() else None
                 if pause_s is None or time.monotonic() + pause_s > deadline_s:
                     yield response
