@@ -30,7 +30,10 @@ MODULES = {
     "api.targets": "services.commands.targets",
     "api.waiting": "api.pending_reasons",
     "cli.approving": "cli.approve",
+    "cli.connection": "api_access.connection",
+    "cli.http_client": "api_access.http_client",
     "cli.live": "cli.live_output",
+    "cli.profile": "api_access.profile",
     "cli.rolling": "cli.batch_run",
     "cli.running": "cli.run",
     "daemon.apart": "daemon.blocking",
@@ -129,7 +132,10 @@ MODULES = {
 """Maps each former module to its current name."""
 
 NAMES = {
+    "api.api_tokens.LABELS_MAX": "models.api_tokens.LABELS_MAX",
+    "api.api_tokens.NAME": "models.api_tokens.NAME",
     "api.api_tokens.SECRET_BYTES": "services.api_tokens.SECRET_BYTES",
+    "api.api_tokens.TTL_MS_MAX": "models.api_tokens.TTL_MS_MAX",
     "api.approvers.verified": "services.approvals.signatures.check_signature",
     "api.bounds.Bounds": "api.bounds.RequestLimitsMiddleware",
     "api.commands.Made": "models.commands.Made",
@@ -155,6 +161,7 @@ NAMES = {
     "api.standing.no_node": "services.unknown_node.no_node",
     "cli.better_compute.COMMANDS": "cli.command_list.COMMANDS",
     "cli.better_compute.app": "cli.application.app",
+    "cli.client.ADDRESS_CHARS_MAX": "api_access.requests.ADDRESS_CHARS_MAX",
     "cli.key_folder.ConfigFile": "cli.config_file.ConfigFile",
     "cli.live.Progress": "cli.live_output.RunProgress",
     "cli.nodes.describe_bytes": "cli.hardware.describe_bytes",

@@ -10,7 +10,7 @@ from fastapi.responses import JSONResponse
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
-from bettercompute.api.idempotent import Once
+from bettercompute.api.idempotent import OptionalOnce, create_with_secret
 from bettercompute.api.paging import PAGE_ROWS_MAX
 from bettercompute.delivery.selectors import OWNER_LABEL
 from bettercompute.models.api_tokens import ApiTokenRequest, ApiTokenShape, NewApiTokenShape, RevokedToken
@@ -29,7 +29,9 @@ Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
 
 
 @router.post("", status_code=201)
-async def create(request: ApiTokenRequest, context: Context, caller: Admin, once: Once) -> NewApiTokenShape:
+async def create(
+    request: ApiTokenRequest, context: Context, caller: Admin, once: OptionalOnce = None
+) -> NewApiTokenShape:
     """Create a token. It may have the name of a revoked one, and is then another `actor`."""
 
     async def work(transaction: Transaction, secret: bytes) -> ApiTokenShape:
@@ -47,7 +49,7 @@ async def create(request: ApiTokenRequest, context: Context, caller: Admin, once
         )
         return _shape(token)
 
-    shape, secret = await once.with_secret(ApiTokenShape, work, size_bytes=services.SECRET_BYTES)
+    shape, secret = await create_with_secret(context, once, ApiTokenShape, work, size_bytes=services.SECRET_BYTES)
     return NewApiTokenShape(**dict(shape), token=services.token_text(secret))
 
 
@@ -76,7 +78,7 @@ async def revoke(
     name: _Name,
     context: Context,
     caller: Admin,
-    keep_work: Annotated[bool, Query(description="Keep its unsent commands and unused join tokens.")] = False,
+    keep_work: Annotated[bool, Query(description="Keep its unsent commands, unused join tokens and webhooks.")] = False,
     report: Annotated[bool, Query(description="Answer 200 with what was cancelled, instead of 204.")] = False,
 ) -> JSONResponse | None:
     """Revoke a token, with its unsent commands and unused join tokens. It is refused from the next request on."""

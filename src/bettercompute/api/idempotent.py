@@ -10,13 +10,13 @@ from fastapi import Depends, Header, Request
 from pydantic import BaseModel, StringConstraints
 
 from bettercompute.api.auth import authenticated
-from bettercompute.api.context import Context
+from bettercompute.api.context import ApiContext, Context
 from bettercompute.models.fields import Id
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import idempotency
 from bettercompute.store.database import Transaction
 
-__all__ = ["Once"]
+__all__ = ["Once", "OptionalOnce", "create_with_secret"]
 
 _SALT_BYTES = 32
 
@@ -101,3 +101,21 @@ class _Once:
 
 Once = Annotated[_Once, Depends(_Once)]
 """A route's parameter. Call it with the shape of the answer and the work."""
+
+OptionalOnce = Annotated[_Once | None, Depends(_Once)]
+"""`Once` for a released route, whose function a program may call without it."""
+
+
+async def create_with_secret(
+    context: ApiContext,
+    once: _Once | None,
+    shape: type[_Shape],
+    work: Callable[[Transaction, bytes], Awaitable[_Shape]],
+    *,
+    size_bytes: int,
+) -> tuple[_Shape, bytes]:
+    """Return `once.with_secret`, or else the answer of `work` with a random secret."""
+    if once is not None:
+        return await once.with_secret(shape, work, size_bytes=size_bytes)
+    secret = context.world.ids.random_bytes(size_bytes)
+    return await context.database.retrying(lambda transaction: work(transaction, secret)), secret

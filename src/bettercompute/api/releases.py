@@ -22,7 +22,7 @@ from bettercompute.store.releases import StoredRelease
 # The upload's body, for OpenAPI. It is not a route parameter, because FastAPI would buffer it before the role check.
 _ARCHIVE: Final = {
     "required": True,
-    "content": {"application/gzip": {"schema": {"type": "string", "format": "binary"}}},
+    "content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}},
 }
 _SIGNATURE: Final = re.compile(f"[0-9a-fA-F]{{{2 * SIGNATURE_BYTES}}}")
 

@@ -11,7 +11,7 @@ from pydantic_core import PydanticKnownError
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.id_prefixes import TokenId
-from bettercompute.api.idempotent import Once
+from bettercompute.api.idempotent import OptionalOnce, create_with_secret
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.api.schemas import TokenShape, token_shape
 from bettercompute.api.secret_labels import check_labels
@@ -94,7 +94,10 @@ class NewTokenShape(TokenShape):
 
 @router.post("", status_code=201)
 async def create(
-    request: TokenRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))], once: Once
+    request: TokenRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR))],
+    once: OptionalOnce = None,
 ) -> NewTokenShape:
     """Create a join token for one node, or for `uses` nodes."""
     await check_labels(context.database, caller, request.labels)
@@ -121,7 +124,7 @@ async def create(
         )
         return token_shape(token)
 
-    shape, secret = await once.with_secret(TokenShape, work, size_bytes=SECRET_BYTES)
+    shape, secret = await create_with_secret(context, once, TokenShape, work, size_bytes=SECRET_BYTES)
     if request.attestor in _WITHOUT_SECRET:
         secret = NO_SECRET
     text = await join_tokens.join_string(

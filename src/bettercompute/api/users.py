@@ -45,7 +45,7 @@ class RevokeUserRequest(Body):
     """How to revoke a user."""
 
     keep_work: bool = False
-    """Keep the user's unsent commands and unused join tokens."""
+    """Keep the user's unsent commands, unused join tokens and webhooks."""
 
 
 class RestoreUserRequest(Body):

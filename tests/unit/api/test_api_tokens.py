@@ -17,7 +17,8 @@ from bettercompute.api import events
 from bettercompute.api.app import create_app
 from bettercompute.api.auth import Principal, Role, authenticate
 from bettercompute.api.context import ApiContext
-from bettercompute.store import outbox
+from bettercompute.pki import join_token
+from bettercompute.store import api_tokens, outbox
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.outbox import NewEvent
 
@@ -219,6 +220,7 @@ async def test_every_other_route_is_closed_to_a_scope(clients: Clients, context:
         ("get", "/v1/events"),
         ("get", "/v1/fleet"),
         ("get", "/v1/releases"),
+        ("get", "/v1/releases/{version}"),
         ("get", "/v1/dispatch"),  # a pause holds back its commands too
         ("get", "/v1/sessions/oidc"),  # it needs no token at all
         ("get", "/v1/rollouts"),
@@ -247,3 +249,56 @@ async def test_every_other_route_is_closed_to_a_scope(clients: Clients, context:
             answer = await scoped.request(method, path.replace("{", "").replace("}", ""))
             # Some say first what they cannot read of an empty request; none answers.
             assert answer.status_code in (401, 403, 422), f"{method} {path}: {answer.status_code}"
+
+
+async def test_a_revoked_name_is_free_for_another_actor(clients, context, bearer):
+    admin, request = clients["admin"], {"name": "ci", "role": "operator"}
+    first = (await admin.post("/v1/api-tokens", json=request)).json()
+    key = {"idempotency-key": "same"}
+    join = (await bearer(first["token"]).post("/v1/tokens", json={}, headers=key)).json()
+    await admin.delete("/v1/api-tokens/ci?keep_work=true")
+    assert (await admin.get("/v1/api-tokens/ci")).json()["revoked_at"]
+
+    racing = await asyncio.gather(*(admin.post("/v1/api-tokens", json=request) for _ in range(3)))
+    assert sorted(answer.status_code for answer in racing) == [201, 409, 409]
+    [second] = [answer.json() for answer in racing if answer.is_success]
+    assert (second["name"], second["actor"]) == ("ci", "ci~2")
+    assert (await admin.get("/v1/api-tokens/ci")).json() | {"token": second["token"]} == second
+    assert (await bearer(first["token"]).get("/v1/me")).status_code == 401
+    assert not await api_tokens.still_allowed(context.database, name="ci", session_id=None), "its rollouts stay paused"
+    own = (await bearer(second["token"]).post("/v1/tokens", json={}, headers=key)).json()
+    assert (own["created_by"], own["token_id"] == join["token_id"]) == ("ci~2", False)
+
+    report = (await admin.delete("/v1/api-tokens/ci?report=true")).json()
+    assert (report["actor"], report["join_tokens_revoked"]) == ("ci~2", 1)
+    assert (await admin.get(f"/v1/tokens/{join['token_id']}")).json()["state"] == "unused"
+    for number in range(3, 12):
+        assert (await admin.post("/v1/api-tokens", json=request)).json()["actor"] == f"ci~{number}"
+        assert (await admin.delete(f"/v1/api-tokens/ci~{number}")).status_code == 204
+    page = (await admin.get("/v1/api-tokens?after=ci~2&limit=2")).json()
+    assert [token["actor"] for token in page] == ["ci~3", "ci~4"]
+    assert (await admin.get("/v1/api-tokens/c")).status_code == 404
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "table"), [("/v1/api-tokens", {"name": "ci"}, "api_tokens"), ("/v1/tokens", {}, "join_tokens")]
+)
+async def test_a_repeated_request_gets_the_same_token_which_is_not_stored(clients, context, bearer, path, body, table):
+    admin, key = clients["admin"], {"idempotency-key": "once"}
+    answers = await asyncio.gather(*(admin.post(path, json=body, headers=key) for _ in range(3)))
+    assert [(answer.status_code, answer.json()) for answer in answers] == [(201, answers[0].json())] * 3
+    text = answers[0].json()["token"]
+    [row] = await context.database.query(f"SELECT * FROM {table} WHERE created_by = 'a-admin'")
+    if table == "api_tokens":
+        secret = bytes.fromhex(text.removeprefix("bct1_"))
+        assert (await bearer(text).get("/v1/me")).json()["name"] == "ci"
+    else:
+        secret = join_token.parse_token(text).secret
+        assert row["secret_sha256"].hex() == join_token.secret_sha256(secret)
+    [stored] = await context.database.query("SELECT response::text FROM idempotency_keys")
+    assert text not in stored["response"]
+    assert secret.hex() not in stored["response"]
+
+    session = bearer((await admin.post("/v1/sessions")).json()["token"])
+    other = await session.post(path, json=body, headers=key)
+    assert (other.status_code, "another session" in other.json()["detail"]) == (409, True)

@@ -1,0 +1,258 @@
+"""`Client` and `AsyncClient`, which differ only in their transport."""
+
+from __future__ import annotations
+
+import base64
+import json as json_module
+import weakref
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+from bettercompute.api_access import profile
+from bettercompute.api_access.requests import client_for
+from bettercompute.client.api_error import ApiError
+from bettercompute.client.area import Area, call, listing
+from bettercompute.client.script_result import ScriptResult
+from bettercompute.client.session import Session, Transport, given, target_of
+from bettercompute.client.transports import TIMEOUT_S, Asyncio, Blocking
+from bettercompute.client.units import Duration, in_ms
+from bettercompute.errors import Refused
+from bettercompute.protocol import tokens
+from bettercompute.system import environment
+
+if TYPE_CHECKING:
+    from bettercompute.client.api_tokens import ApiTokens
+    from bettercompute.client.bookings import Bookings
+    from bettercompute.client.events import Events
+    from bettercompute.client.images import Images
+    from bettercompute.client.instances import Instances
+    from bettercompute.client.machines import Machines
+    from bettercompute.client.nodes import Nodes
+    from bettercompute.client.rollouts import Rollouts
+    from bettercompute.client.runs import Runs
+    from bettercompute.client.usage import Usage
+    from bettercompute.client.webhooks import Webhooks
+
+__all__ = ["AsyncClient", "Client"]
+
+
+class _Client(Area[Transport]):
+    _transport_type: type[Transport]
+
+    def __init__(
+        self,
+        api: str | None = None,
+        *,
+        token: str | None = None,
+        ca_file: str | Path | None = None,
+        retry_for: Duration = "15s",
+    ) -> None:
+        """What is left out is found as the command line finds it: in the environment, the profile, or the local server.
+
+        A request that is safe to repeat is repeated for `retry_for` after its first failure.
+        """
+        variables = dict(environment())
+        if token is not None:
+            # A customer's token that is empty by mistake must not give way to the provider's own.
+            if not tokens.clean(token):
+                raise ApiError("the token is empty: give one, or leave the argument out", "invalid-config")
+            variables["BETTER_COMPUTE_TOKEN"] = token
+        try:
+            access = profile.find(variables, api=api)
+            trusted = Path(ca_file) if ca_file else access.ca_file
+            http = client_for(access.address, token=access.token, ca_file=trusted, timeout_s=TIMEOUT_S)
+        except Refused as error:
+            raise ApiError(error.message, error.reason) from None
+        transport: Transport = self._transport_type(access.address.rstrip("/"), http)
+        weakref.finalize(transport, http.close)
+        super().__init__(Session(transport, retry_ms=in_ms(retry_for)))
+
+    # An area is imported when it is first used: the models of all of them take longer than the rest of the client.
+
+    @cached_property
+    def api_tokens(self) -> ApiTokens[Transport]:
+        """The tokens of people, programs and customers."""
+        from bettercompute.client.api_tokens import ApiTokens
+
+        return ApiTokens(self._session)
+
+    @cached_property
+    def bookings(self) -> Bookings[Transport]:
+        """Reservations of GPUs."""
+        from bettercompute.client.bookings import Bookings
+
+        return Bookings(self._session)
+
+    @cached_property
+    def events(self) -> Events[Transport]:
+        """What happens in the fleet."""
+        from bettercompute.client.events import Events
+
+        return Events(self._session)
+
+    @cached_property
+    def images(self) -> Images[Transport]:
+        """The disks from which instances and machines start."""
+        from bettercompute.client.images import Images
+
+        return Images(self._session)
+
+    @cached_property
+    def instances(self) -> Instances[Transport]:
+        """Virtual machines."""
+        from bettercompute.client.instances import Instances
+
+        return Instances(self._session)
+
+    @cached_property
+    def machines(self) -> Machines[Transport]:
+        """Bare metal."""
+        from bettercompute.client.machines import Machines
+
+        return Machines(self._session)
+
+    @cached_property
+    def nodes(self) -> Nodes[Transport]:
+        """The machines that run `bcd`."""
+        from bettercompute.client.nodes import Nodes
+
+        return Nodes(self._session)
+
+    @cached_property
+    def rollouts(self) -> Rollouts[Transport]:
+        """Changes that reach a few nodes at a time."""
+        from bettercompute.client.rollouts import Rollouts
+
+        return Rollouts(self._session)
+
+    @cached_property
+    def runs(self) -> Runs[Transport]:
+        """Commands on many nodes at once."""
+        from bettercompute.client.runs import Runs
+
+        return Runs(self._session)
+
+    @cached_property
+    def usage(self) -> Usage[Transport]:
+        """What instances have used."""
+        from bettercompute.client.usage import Usage
+
+        return Usage(self._session)
+
+    @cached_property
+    def webhooks(self) -> Webhooks[Transport]:
+        """The receivers of events."""
+        from bettercompute.client.webhooks import Webhooks
+
+        return Webhooks(self._session)
+
+    @call
+    async def script(
+        self,
+        program: Sequence[str] | str,
+        *,
+        nodes: Sequence[str] | None = None,
+        selector: str | None = None,
+        root: bool = False,
+        env: Mapping[str, str] | None = None,
+        secrets: Mapping[str, str] | None = None,
+        stdin: bytes | None = None,
+        directory: str | None = None,
+        timeout: Duration | None = None,
+        not_after: Duration = "30s",
+        idempotency_key: str | None = None,
+        **fields: Any,
+    ) -> list[ScriptResult]:
+        """Run a program on `nodes`, on a `selector` or with `all=True`, and return the result of every node.
+
+        `program` is a list of words, which no shell reads, or the text of a script. `secrets` gives variables the
+        values of references such as `secret://key`. A node that has not begun within `not_after` is left out: its
+        command expires. A program that fails raises nothing, so look at `ok`.
+        """
+        from bettercompute.client.runs import Runs
+
+        payload = given(
+            argv=None if isinstance(program, str) else program,
+            script=program if isinstance(program, str) else None,
+            variables=[
+                *({"name": name, "value": value} for name, value in (env or {}).items()),
+                *({"name": name, "value_ref": value} for name, value in (secrets or {}).items()),
+            ],
+            input=None if stdin is None else base64.b64encode(stdin).decode(),
+            directory=directory,
+        )
+        run = await Runs.start(
+            self.runs,
+            "script.root" if root else "script.run",
+            payload,
+            nodes=nodes,
+            selector=selector,
+            timeout=timeout,
+            not_after=not_after,
+            idempotency_key=idempotency_key,
+            **fields,
+        )
+        return [ScriptResult.of(command) async for command in Runs.results(self.runs, run)]
+
+    @call
+    async def request(
+        self,
+        method: str,
+        path: str,
+        json: object = None,
+        *,
+        query: Mapping[str, object] | None = None,
+        idempotency_key: str | None = None,
+    ) -> Any:
+        """Call any route. Return its JSON, its bytes if it answers something else, or None if it answers nothing.
+
+        Only a GET is repeated, and a request with a key. Give one only if the route honours it.
+        """
+        target = target_of(_checked(path), query or {})
+        response = await self._session.send(method.upper(), target, json, key=idempotency_key)
+        if response.content and response.headers.get_content_type() == "application/json":
+            return json_module.loads(response.content)
+        return response.content or None
+
+    @listing
+    def pages(self, path: str, *, query: Mapping[str, object] | None = None) -> AsyncGenerator[Any]:
+        """Yield the items of any list as JSON values, page after page."""
+        return self._session.items(_checked(path), query or {})
+
+    @call
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._session.transport.close()
+
+
+class Client(_Client[Blocking]):
+    """The synchronous client. Threads may share one."""
+
+    _transport_type = Blocking
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class AsyncClient(_Client[Asyncio]):
+    """The client for asyncio. It has the same methods: `await` calls, and read lists with `async for`."""
+
+    _transport_type = Asyncio
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+def _checked(path: str) -> str:
+    # Appended to the address, anything else could name another host.
+    if not path.startswith("/"):
+        raise ApiError(f"{path!a} is not a path: begin it with a slash, as in /v1/networks", "invalid-request")
+    return path

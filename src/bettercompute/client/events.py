@@ -1,0 +1,72 @@
+"""`client.events`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+from datetime import datetime
+
+from bettercompute.api_access.http_client import HttpResponse
+from bettercompute.client.api_error import ApiError
+from bettercompute.client.area import Area, listing
+from bettercompute.client.session import Backoff, Transport, built, target_of
+from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.models.events import EventShape
+
+__all__ = ["Events"]
+
+
+class Events(Area[Transport]):
+    """What happens in the fleet, in one order."""
+
+    @listing
+    def list(
+        self, *, after: int | None = None, since: datetime | None = None, node_id: str | None = None
+    ) -> AsyncGenerator[EventShape]:
+        """List the events that are kept, the oldest first."""
+        return self._session.pages(EventShape, "/v1/events", after=after, since=since, node_id=node_id)
+
+    @listing
+    async def follow(self, *, after: int | None = None, node_id: str | None = None) -> AsyncGenerator[EventShape]:
+        """Yield events for ever: from now, after a position, or with `after=0` from the oldest that is kept.
+
+        A broken connection is resumed without a loss. If retention has removed events meanwhile, `reason` is `gap`.
+        """
+        session, backoff = self._session, None
+        while True:
+            failure = ApiError("the API keeps ending the event stream", "unavailable")
+            target, frame = target_of("/v1/events", {"after": after, "node_id": node_id}), {}
+            try:
+                async with aclosing(session.transport.lines(target, {"accept": "text/event-stream"})) as lines:
+                    async for line in lines:
+                        if isinstance(line, HttpResponse):
+                            failure = session.refusal(line)
+                            if line.status_code < 500 and line.status_code != 429:
+                                raise failure
+                            break
+                        if line:
+                            name, _, value = line.partition(": ")
+                            frame[name] = value
+                        elif "id" in frame:
+                            if event := _event(frame, after=after):
+                                yield event
+                            after, frame, backoff = int(frame["id"]), {}, None
+            except BetterComputeError as error:
+                failure = ApiError(error.message, error.reason)
+                if not isinstance(error, Unavailable):
+                    raise failure from None
+            # The API ends every stream after an hour, so even a client that repeats nothing connects again once.
+            backoff = backoff or Backoff(session.transport, within_ms=max(session.retry_ms, 10))
+            if not await backoff.pause():
+                raise failure
+
+
+def _event(frame: Mapping[str, str], *, after: int | None) -> EventShape | None:
+    """Return the event in a frame. None: the frame only moves the position."""
+    if frame.get("event") != "gap":
+        return built(EventShape).model_validate_json(frame["data"]) if "data" in frame else None
+    if after:
+        raise ApiError(
+            f"retention has removed the events from {after + 1} to {frame['id']}: follow after {frame['id']}", "gap"
+        )
+    return None

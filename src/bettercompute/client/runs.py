@@ -1,0 +1,74 @@
+"""`client.runs`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from typing import Any, Final, Literal
+
+from bettercompute.client.area import Area, call, listing
+from bettercompute.client.session import Transport, given, parse, path_of
+from bettercompute.client.units import Duration, in_ms
+from bettercompute.models.commands import Batch, BatchSummary, CancelBatchAnswer, CommandShape, RunAnswer
+
+__all__ = ["LONG_POLL_MS", "Runs"]
+
+LONG_POLL_MS: Final = 20_000
+# How long after its last deadline a node may still take to report.
+_GRACE_MS: Final = 15_000
+
+
+class Runs(Area[Transport]):
+    """One command on many nodes at once. The API calls it a batch."""
+
+    @call
+    async def start(
+        self,
+        kind: str,
+        payload: Mapping[str, Any] | None = None,
+        *,
+        nodes: Sequence[str] | None = None,
+        selector: str | None = None,
+        timeout: Duration | None = None,
+        not_after: Duration | None = None,
+        idempotency_key: str | None = None,
+        **fields: Any,
+    ) -> RunAnswer:
+        """Start a run on `nodes`, on a `selector`, or with `all=True`. `fields` are the others of `RunRequest`."""
+        body = given(kind=kind, payload=payload, nodes=nodes, selector=selector, **fields)
+        body |= given(timeout_ms=in_ms(timeout), not_after_ms=in_ms(not_after))
+        return await self._session.once(RunAnswer, "/v1/commands", body, key=idempotency_key)
+
+    @listing
+    async def results(self, run: RunAnswer) -> AsyncGenerator[CommandShape]:
+        """Wait until all commands have ended, and list them. That of a node that stays silent is unfinished."""
+        until_s, cursor = time.monotonic() + (run.gives_up_after_ms + _GRACE_MS) / 1000, None
+        while (left_ms := int((until_s - time.monotonic()) * 1000)) > 0:
+            path, wait_ms = path_of("batches", run.batch_id), min(left_ms, LONG_POLL_MS)
+            batch = await self._session.get(Batch, path, since=cursor, wait_ms=wait_ms, size=len(run.commands))
+            if not batch.open:
+                break
+            cursor = batch.cursor
+        async for command in self._session.pages(CommandShape, "/v1/commands", batch_id=run.batch_id):
+            yield command
+
+    @listing
+    def list(self) -> AsyncGenerator[BatchSummary]:
+        """List runs, the newest first."""
+        return self._session.pages(BatchSummary, "/v1/batches")
+
+    @listing
+    def commands(self, batch_id: str, *, state: str | None = None) -> AsyncGenerator[CommandShape]:
+        """List the commands of a run or a rollout as they are now."""
+        return self._session.pages(CommandShape, "/v1/commands", batch_id=batch_id, state=state)
+
+    @call
+    async def output(self, command_id: str, stream: Literal["stdout", "stderr"] = "stdout") -> bytes:
+        """Return all that a script has written to one stream. More than 64 KiB need its node to be connected."""
+        return (await self._session.send("GET", path_of("commands", command_id, "output", stream))).content
+
+    @call
+    async def cancel(self, batch_id: str, *, reason: str = "") -> CancelBatchAnswer:
+        """Cancel the unfinished commands of a run."""
+        path = path_of("batches", batch_id, "cancel")
+        return parse(CancelBatchAnswer, await self._session.send("POST", path, {"reason": reason}, safe=True))

@@ -1,0 +1,188 @@
+"""Requests as every area of the client makes them: with keys, repetitions, pages and one exception."""
+
+from __future__ import annotations
+
+import json
+import random
+import threading
+import time
+import uuid
+from collections.abc import AsyncGenerator, Mapping
+from datetime import date
+from typing import Any, Final, Generic, TypeVar
+from urllib.parse import urlencode
+
+from pydantic import BaseModel, ValidationError
+from pydantic_core import to_json
+
+from bettercompute.api_access import requests
+from bettercompute.api_access.http_client import HttpResponse
+from bettercompute.client.api_error import ApiError
+from bettercompute.client.transports import Asyncio, Blocking
+from bettercompute.errors import BetterComputeError, Refused, Unavailable
+
+__all__ = ["Backoff", "Session", "Transport", "built", "given", "parse", "path_of", "target_of"]
+
+Transport = TypeVar("Transport", Blocking, Asyncio)
+
+_Shape = TypeVar("_Shape", bound=BaseModel)
+
+_PAUSE_S_MIN: Final = 0.1
+_PAUSE_S_MAX: Final = 2.0
+_PASSING_STATUSES: Final = frozenset({408, 502, 503, 504})
+_BUILDING: Final = threading.Lock()
+
+
+class Backoff:
+    """Pauses that grow, until a time is up."""
+
+    def __init__(self, transport: Blocking | Asyncio, *, within_ms: int) -> None:
+        self._transport = transport
+        self._until_s = time.monotonic() + within_ms / 1000
+        self._pause_s = _PAUSE_S_MIN
+
+    async def pause(self, *, at_least_s: int = 0) -> bool:
+        """Sleep for the next pause. False: no time is left for it."""
+        left_s = self._until_s - time.monotonic()
+        if left_s <= at_least_s:
+            return False
+        # Clients that have lost the API together must not return together.
+        pause_s = self._pause_s * random.uniform(0.5, 1)  # noqa: S311 - no secret
+        await self._transport.sleep(max(at_least_s, min(pause_s, left_s)))
+        self._pause_s = min(1.5 * self._pause_s, _PAUSE_S_MAX)
+        return True
+
+
+class Session(Generic[Transport]):
+    """The requests of one client. All methods raise `ApiError`."""
+
+    def __init__(self, transport: Transport, *, retry_ms: int) -> None:
+        self.transport: Transport = transport
+        self.retry_ms = retry_ms
+
+    async def send(
+        self, method: str, target: str, body: object = None, *, key: str | None = None, safe: bool = False
+    ) -> HttpResponse:
+        """Return a successful response. The request is repeated if it is `safe`, only reads, or has a key."""
+        headers = {} if key is None else {"idempotency-key": key}
+        if body is not None:
+            headers["content-type"] = "application/json"
+        safe = safe or key is not None or method in {"GET", "HEAD"}
+        backoff = None
+        while True:
+            asked_s = 0
+            try:
+                response = await self.transport.send(method, target, headers, None if body is None else to_json(body))
+            except ValueError as error:
+                raise ApiError(f"cannot send this request: {error}", "invalid-request") from None
+            except BetterComputeError as error:
+                failure, again = ApiError(error.message, error.reason), safe and isinstance(error, Unavailable)
+            else:
+                if response.is_success:
+                    return response
+                failure, asked = self.refusal(response), response.headers.get("retry-after", "")
+                asked_s = int(asked[:9]) if asked.isdecimal() else 0
+                # A 429 with `retry-after` says that nothing was done.
+                again = asked.isdecimal() if failure.status == 429 else safe and failure.status in _PASSING_STATUSES
+            backoff = backoff or Backoff(self.transport, within_ms=self.retry_ms)
+            if not again or not await backoff.pause(at_least_s=asked_s):
+                raise failure
+
+    async def get(self, shape: type[_Shape], path: str, **query: object) -> _Shape:
+        """Return one thing."""
+        return parse(shape, await self.send("GET", target_of(path, query)))
+
+    async def once(
+        self, shape: type[_Shape], path: str, body: object = None, *, key: str | None = None, method: str = "POST"
+    ) -> _Shape:
+        """Make a change on a route that honours `Idempotency-Key`."""
+        return parse(shape, await self.send(method, path, body, key=str(uuid.uuid4()) if key is None else key))
+
+    async def remove(self, path: str, **query: object) -> None:
+        """Delete a thing. It is no error if it is gone: an attempt whose answer was lost may have deleted it."""
+        try:
+            await self.send("DELETE", target_of(path, query), safe=True)
+        except ApiError as error:
+            if error.reason != "not-found":
+                raise
+
+    async def items(self, path: str, query: Mapping[str, object]) -> AsyncGenerator[Any]:
+        """Yield the items of all pages as JSON values. A page is fetched when its first item is needed."""
+        while True:
+            response = await self.send("GET", target_of(path, query))
+            try:
+                page = json.loads(response.content)
+                items, after = (page, None) if isinstance(page, list) else (page["items"], page.get("next"))
+            except (ValueError, KeyError, TypeError):
+                raise _unexpected(response, "it is no list") from None
+            for item in items:
+                yield item
+            if after is None:
+                return
+            query = {**query, "after": after}
+
+    async def pages(self, shape: type[_Shape], path: str, **query: object) -> AsyncGenerator[_Shape]:
+        """Yield the items of all pages."""
+        async for item in self.items(path, query):
+            try:
+                yield built(shape).model_validate(item)
+            except ValidationError as error:
+                raise _unexpected(None, _first_fault(error)) from None
+
+    def refusal(self, response: HttpResponse) -> ApiError:
+        """Return the error for a response that is no success."""
+        error = requests.explain_answer(response, address=self.transport.address)
+        return ApiError(error.message, error.reason, response.status_code)
+
+
+def built(shape: type[_Shape]) -> type[_Shape]:
+    """Return a model that is ready for use. Pydantic would build it at its first use, but not safely among threads."""
+    with _BUILDING:
+        shape.model_rebuild()
+    return shape
+
+
+def parse(shape: type[_Shape], response: HttpResponse) -> _Shape:
+    """Return the body of a response. Fields that this release does not know are dropped."""
+    try:
+        return built(shape).model_validate_json(response.content)
+    except ValidationError as error:
+        raise _unexpected(response, _first_fault(error)) from None
+
+
+def path_of(*parts: str) -> str:
+    """Return the path of a route. Each part is one segment, so a name cannot select another route."""
+    if slashed := [part for part in parts if "/" in part]:  # the server routes by the decoded path
+        raise ApiError(f"{slashed[0]!a} is not an id", "invalid-request")
+    try:
+        return requests.path_of(*parts)
+    except Refused as error:
+        raise ApiError(error.message, "invalid-request") from None
+
+
+def target_of(path: str, query: Mapping[str, object]) -> str:
+    """Return a path with its query, in which None is left out."""
+    pairs = [
+        (name, str(one).lower() if isinstance(one, bool) else one.isoformat() if isinstance(one, date) else one)
+        for name, value in given(**query).items()
+        for one in (value if isinstance(value, list | tuple) else [value])
+    ]
+    return f"{path}{'&' if '?' in path else '?'}{urlencode(pairs, errors='replace')}" if pairs else path
+
+
+def given(**fields: object) -> dict[str, object]:
+    """Return the fields that are not None. The API has the defaults of the others."""
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def _first_fault(error: ValidationError) -> str:
+    first = error.errors()[0]
+    return f"{'.'.join(map(str, first['loc'])) or 'its body'}: {first['msg']}"
+
+
+def _unexpected(response: HttpResponse | None, fault: str) -> ApiError:
+    return ApiError(
+        f"the answer is not understood ({fault}): the address is wrong, or the API runs an older release",
+        "unexpected-answer",
+        None if response is None else response.status_code,
+    )

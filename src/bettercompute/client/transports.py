@@ -1,0 +1,146 @@
+"""The two ways to do I/O. All other code of the client is written once, as coroutines.
+
+`Blocking` blocks inside its coroutines and never suspends them. So one `send` runs a call to its end, without an event
+loop or a thread, and `Client` also works where a loop is running, as in a notebook.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Coroutine, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from email.message import Message
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from bettercompute.api_access.connection import explain_failure
+from bettercompute.api_access.http_client import HttpClient, HttpError, HttpResponse
+from bettercompute.errors import Bug, Unavailable
+from bettercompute.protocol.addresses import authority_of
+
+if TYPE_CHECKING:
+    import httpx
+
+__all__ = ["TIMEOUT_S", "Asyncio", "Blocking"]
+
+# The longest silence. An idle event stream sends something every 30 s at the latest.
+TIMEOUT_S = 60.0
+
+_T = TypeVar("_T")
+
+
+class Blocking:
+    """I/O on the command line's HTTP client. A missing answer raises `Unavailable`, or `Refused` if TLS is at fault."""
+
+    def __init__(self, address: str, http: HttpClient) -> None:
+        self.address = address
+        self._http = http
+
+    async def send(self, method: str, target: str, headers: Mapping[str, str], body: bytes | None) -> HttpResponse:
+        """Send a request once, and return the whole response."""
+        with self._explained():
+            return self._http.request(method, target, headers=headers, file=body, waits_for_limit=False)
+
+    async def lines(self, target: str, headers: Mapping[str, str]) -> AsyncGenerator[str | HttpResponse]:
+        """Yield the lines of a stream without their ends, or else the response that refuses it."""
+        with self._explained(), self._http.stream("GET", target, headers=headers, waits_for_limit=False) as response:
+            if response.status != 200:
+                yield HttpResponse(response.status, response.read(), response.headers)
+            for line in response:
+                yield line.decode(errors="replace").rstrip("\r\n")
+
+    async def sleep(self, duration_s: float) -> None:
+        """Do nothing for a while."""
+        time.sleep(duration_s)  # noqa: ASYNC251 - see the module's docstring
+
+    async def close(self) -> None:
+        """Close the connections."""
+        self._http.close()
+
+    @staticmethod
+    def finish(call: Coroutine[Any, Any, _T]) -> _T:
+        """Run a call, and return its result."""
+        try:
+            call.send(None)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return] # StopIteration is not generic
+        raise Bug("a call of the synchronous client has waited for an event loop")
+
+    @staticmethod
+    def iterate(items: AsyncGenerator[_T]) -> Generator[_T]:
+        """Yield the items of a listing."""
+        try:
+            while True:
+                yield Blocking.finish(items.asend(None))
+        except StopAsyncIteration:
+            return
+        finally:
+            Blocking.finish(items.aclose())
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except HttpError as error:
+            raise explain_failure(error, address=self.address) from None
+
+
+class Asyncio:
+    """I/O on httpx, with the CAs and the proxy that the command line's client has found. Its methods are as above."""
+
+    def __init__(self, address: str, http: HttpClient) -> None:
+        import httpx  # slow to import, and only this transport needs it
+
+        self.address = address
+        proxy = None
+        if found := http.route.proxy:
+            headers = {"proxy-authorization": found.authorization} if found.authorization else {}
+            proxy = httpx.Proxy(f"http://{authority_of(found.host, found.port)}", headers=headers)
+        self._http = httpx.AsyncClient(
+            headers=http.headers, verify=http.route.context or True, proxy=proxy, trust_env=False, timeout=TIMEOUT_S
+        )
+
+    async def send(self, method: str, target: str, headers: Mapping[str, str], body: bytes | None) -> HttpResponse:
+        """Send a request once, and return the whole response."""
+        with self._explained():
+            return await _whole(await self._http.request(method, self.address + target, headers=headers, content=body))
+
+    async def lines(self, target: str, headers: Mapping[str, str]) -> AsyncGenerator[str | HttpResponse]:
+        """Yield the lines of a stream without their ends, or else the response that refuses it."""
+        with self._explained():
+            async with self._http.stream("GET", self.address + target, headers=headers) as response:
+                if response.status_code != 200:
+                    yield await _whole(response)
+                async for line in response.aiter_lines():
+                    yield line
+
+    async def sleep(self, duration_s: float) -> None:
+        """Let other tasks run for a while."""
+        import asyncio
+
+        await asyncio.sleep(duration_s)
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._http.aclose()
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        import httpx
+
+        try:
+            yield
+        except (httpx.InvalidURL, httpx.LocalProtocolError) as error:
+            raise ValueError(str(error)) from None
+        except httpx.ConnectError as error:
+            raise explain_failure(error, address=self.address) from None
+        except httpx.RequestError as error:
+            # Under TLS, any failed read has an `ssl` error among its causes, which `explain_failure` would blame.
+            cause = str(error) or type(error).__name__
+            raise Unavailable(f"the API at {self.address} did not answer: {cause}") from None
+
+
+async def _whole(response: httpx.Response) -> HttpResponse:
+    headers = Message()
+    for name, value in response.headers.items():
+        headers[name] = value
+    return HttpResponse(response.status_code, await response.aread(), headers)
