@@ -92,6 +92,7 @@ from bettercompute.transport.grpc_call import MessageReader
 from bettercompute.transport.h2_client import H2Client
 from bettercompute.transport.h2_server import H2Server
 from bettercompute.transport.limits import DEFAULT_LIMITS
+from bettercompute.transport.retry_after import parse_retry_after_s
 from tests import clouds
 from tests.e2e.releases import make_release
 from tests.unit.capacity import test_image_header
@@ -188,6 +189,7 @@ def headers(data: bytes) -> None:
     for parse in (parse_pushback, parse_decimal):
         found = parse(text)
         assert found is None or found >= 0
+    assert 0 <= parse_retry_after_s(text, now_ms=0) <= 86_400
 
 
 def jwe(data: bytes) -> None:
