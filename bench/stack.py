@@ -194,7 +194,8 @@ def stack(
                 f'[api]\nhost = "127.0.0.1"\nport = {api_port}\n'
                 f'[gateway]\nname = "bench"\nhost = "127.0.0.1"\nport = {port}\n'
                 f'advertise_url = "https://127.0.0.1:{port}"\n'
-                f"max_streams = {streams}\nhandshakes_per_s = {handshakes_per_s}\n",
+                f"max_streams = {streams}\nhandshakes_per_s = {handshakes_per_s}\n"
+                "[webhooks]\nallow_loopback = true\n",
                 encoding="utf-8",
             )
             running = BenchStack(

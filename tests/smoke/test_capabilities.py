@@ -10,6 +10,7 @@ import pytest
 
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, WAIT_S, dev_stack, until
 from tests.e2e.metal.rack import missing_programs, require_programs
+from tests.webhook_receiver import Receiver
 
 NODE = "node-1"
 
@@ -91,6 +92,15 @@ def test_a_viewer_reads_and_changes_nothing(stack):
     with httpx.Client(base_url=stack.ready["api"], headers=headers, trust_env=False, timeout=WAIT_S) as api:
         assert api.get(f"/v1/nodes/{NODE}").status_code == 200
         assert api.delete(f"/v1/nodes/{NODE}").status_code == 403
+
+
+def test_a_webhook_gets_an_event(stack):
+    with Receiver() as receiver:
+        secret = stack.run("webhooks", "add", "smoke", "--url", receiver.url, "--event", "dispatch.*").stdout.strip()
+        stack.client.post("/v1/dispatch/pause", {"kind": "node.reboot", "reason": "smoke"})
+        stack.client.post("/v1/dispatch/resume", {"kind": "node.reboot"})
+        assert until(lambda: receiver.requests, what="the event")[0].verify(secret)["type"] == "dispatch.paused"
+        stack.run("webhooks", "remove", "smoke")
 
 
 def test_the_console_is_served(stack):

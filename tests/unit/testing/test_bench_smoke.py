@@ -31,6 +31,7 @@ from bench import (
     rollouts,
     site_agent,
     tunnel,
+    webhooks,
 )
 from bench.echo_reference import reference
 from bench.stack import BenchStack, stack
@@ -42,6 +43,7 @@ ROWS = {
     "commands": {"per_s", "cpu_us", "paced_cpu_us", "p50_ms", "p99_ms"},
     "caller_limit": {"p50_ms", "alone_p50_ms", "refused"},
     "events": {"per_s", "cpu_us"},
+    "webhooks": {"per_s", "cpu_us"},
     "journal": {"accept_p50_ms", "per_s"},
     "rollout_step": {"step_ms", "half_way_step_ms", "begin_ms"},
     "machine_rollout_step": {"step_ms", "changing_step_ms", "begin_ms"},
@@ -113,6 +115,11 @@ def test_caller_limit(running: BenchStack, printed: Printed) -> None:
 def test_events(running: BenchStack, printed: Printed) -> None:
     uvloop.run(events.measure(running, events.QUICK))
     assert printed()["events"]["streams_lost"] >= 0
+
+
+def test_webhooks(running: BenchStack, printed: Printed) -> None:
+    uvloop.run(webhooks.measure(running, webhooks.QUICK))
+    assert printed()["webhooks"]["events"] == webhooks.QUICK.events
 
 
 def test_journal(printed: Printed) -> None:
