@@ -10,6 +10,7 @@ import pytest
 
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, WAIT_S, dev_stack, until
 from tests.e2e.metal.rack import missing_programs, require_programs
+from tests.message_schemas import mismatches
 from tests.webhook_receiver import Receiver
 
 NODE = "node-1"
@@ -111,3 +112,19 @@ def test_the_console_is_served(stack):
 def test_the_doctor_finds_no_fault(stack):
     # 4 stands for warnings, such as of a disk that is almost full.
     assert stack.run("doctor", check=False).returncode in {0, 4}
+
+
+def test_what_a_real_node_reports_has_the_schemas_of_the_document(stack):
+    stack.run("script", NODE, "--", "uname", "-r")
+    schemas = stack.client.get("/openapi.json")["components"]["schemas"]
+    assert stack.client.get(f"/v1/nodes/{NODE}")["inventory"]["cpu"]
+    for node in stack.client.get("/v1/nodes")["items"]:
+        path = f"/v1/nodes/{node['node_id']}"
+        assert mismatches(stack.client.get(path)["inventory"], schemas["NodeInventory"], schemas) == []
+        assert mismatches(stack.client.get(f"{path}/spec")["spec"], schemas["NodeSpec"], schemas) == []
+    commands = stack.client.get("/v1/commands")["items"]
+    assert commands[0]["result"]
+    for command in commands:
+        for part in ("payload", "result"):
+            schema = {"$ref": schemas["CommandShape"]["properties"][part]["x-schema-by-kind"][command["kind"]]}
+            assert mismatches(command[part] or {}, schema, schemas) == [], command["kind"]

@@ -9,14 +9,15 @@ from __future__ import annotations
 import base64
 from typing import Annotated
 
-from fastapi import APIRouter, Depends
+from fastapi import APIRouter, Depends, Query
 from pydantic import Field
 
 from bettercompute.api.approvers import Base64, read_signature
 from bettercompute.api.auth import Principal, Role, require
-from bettercompute.api.context import ApiContext, Context
+from bettercompute.api.context import Context
 from bettercompute.api.id_prefixes import BatchId
-from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
+from bettercompute.api.idempotent import OptionalOnce
+from bettercompute.api.paging import PAGE_ROWS, AfterId, IdCursor, Limit, Page
 from bettercompute.api.schemas import rfc3339
 from bettercompute.models.commands import ApprovalState
 from bettercompute.models.fields import Body, Text
@@ -28,7 +29,7 @@ from bettercompute.services.approvals import approve as service
 from bettercompute.store import approvers as stored
 from bettercompute.store import rollouts
 from bettercompute.store.approvers import ApprovalBatch, StoredSet
-from bettercompute.store.database import Queries
+from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.rollouts import StoredRollout
 
 router = APIRouter(prefix="/v1/approvals", tags=["approvers"])
@@ -124,14 +125,25 @@ class RefuseRequest(Body):
 
 
 @router.get("")
-async def list_waiting(context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]) -> list[ApprovalShape]:
-    """List the batches that wait for approval, the first to expire first."""
+async def list_waiting(
+    context: Context,
+    _: Annotated[Principal, Depends(require(Role.VIEWER))],
+    after: Annotated[IdCursor | None, Query(description="The `batch_id` of the previous page's last entry.")] = None,
+    limit: Annotated[
+        int | None,
+        Query(ge=1, le=stored.BATCHES_SHOWN_MAX, description="Rows per page. A shorter page is the last one."),
+    ] = None,
+) -> list[ApprovalShape]:
+    """List the batches that wait for approval: up to 500, the first to expire first.
+
+    With `limit` or `after`, they are in the order of `not_after`, so that pages follow each other.
+    """
     current_set = await stored.current(context.database)
-    batches = await stored.waiting_batches(context.database)
+    batches = await stored.waiting_batches(context.database, after=after, page_size=limit or stored.BATCHES_SHOWN_MAX)
     found = await rollouts.get(context.database, rollout_ids=[batch.batch_id for batch in batches])
     by_id = {rollout.rollout_id: rollout for rollout in found}
     shapes = [_shape(batch, current_set, by_id.get(batch.batch_id)) for batch in batches]
-    return sorted(shapes, key=lambda shape: shape.expires_at or "")
+    return shapes if after or limit else sorted(shapes, key=lambda shape: shape.expires_at or "")
 
 
 @router.get("/{batch_id}")
@@ -139,7 +151,7 @@ async def get_approval(
     batch_id: BatchId, context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]
 ) -> ApprovalShape:
     """Return one batch."""
-    return await _read_approval(context, batch_id)
+    return await _read_approval(context.database, batch_id)
 
 
 @router.get("/{batch_id}/scope")
@@ -175,10 +187,21 @@ async def approve(
     request: ApproveRequest,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR))],
+    once: OptionalOnce = None,
 ) -> ApprovalShape:
     """Add an approver's signature. The last required signature releases the commands."""
-    await service.approve(context, batch_id=batch_id, signature=read_signature(request.signature), sent_by=caller.name)
-    return await _read_approval(context, batch_id)
+
+    async def work(transaction: Transaction) -> ApprovalShape:
+        await service.approve(
+            context,
+            batch_id=batch_id,
+            signature=read_signature(request.signature),
+            sent_by=caller.name,
+            within=transaction,
+        )
+        return await _read_approval(transaction, batch_id)
+
+    return await (context.database.retrying(work) if once is None else once(ApprovalShape, work))
 
 
 @router.post("/{batch_id}/refusal", status_code=201)
@@ -187,14 +210,20 @@ async def refuse_batch(
     request: RefuseRequest,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR))],
+    once: OptionalOnce = None,
 ) -> ApprovalShape:
     """Refuse a batch that waits for approval. None of its commands is sent."""
-    await service.refuse_run(context, batch_id=batch_id, refused_by=caller.name, reason=request.reason)
-    return await _read_approval(context, batch_id)
+
+    async def work(transaction: Transaction) -> ApprovalShape:
+        await service.refuse_run(
+            context, batch_id=batch_id, refused_by=caller.name, reason=request.reason, within=transaction
+        )
+        return await _read_approval(transaction, batch_id)
+
+    return await (context.database.retrying(work) if once is None else once(ApprovalShape, work))
 
 
-async def _read_approval(context: ApiContext, batch_id: str) -> ApprovalShape:
-    queries: Queries = context.database
+async def _read_approval(queries: Queries, batch_id: str) -> ApprovalShape:
     batch = await stored.batch(queries, batch_id=batch_id)
     if batch is None:
         raise service.no_approval(batch_id)

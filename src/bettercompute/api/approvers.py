@@ -15,6 +15,7 @@ from pydantic import Field
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
+from bettercompute.api.idempotent import OptionalOnce
 from bettercompute.api.schemas import rfc3339
 from bettercompute.models.fields import Body, Text
 from bettercompute.models.model import Model, OneOf, Time
@@ -26,6 +27,7 @@ from bettercompute.services.approvals import approvers as service
 from bettercompute.services.approvals.approvers import ProposedSet
 from bettercompute.store import approvers as stored
 from bettercompute.store.approvers import StoredSet
+from bettercompute.store.database import Queries, Transaction
 
 SIGNATURE_CHARACTERS_MAX = 1024
 
@@ -114,12 +116,15 @@ class SignRequest(Body):
 @router.get("")
 async def get_approvers(context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]) -> ApproversShape:
     """Return the approver sets."""
-    return await _read_sets(context)
+    return await _read_sets(context, context.database)
 
 
 @router.post("/proposal", status_code=201)
 async def propose(
-    request: ProposeRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
+    request: ProposeRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.ADMIN))],
+    once: OptionalOnce = None,
 ) -> ApproversShape:
     """Propose a set. The first set takes effect at once. The current approvers must sign any later one."""
     proposal = ProposedSet(
@@ -128,34 +133,48 @@ async def propose(
         tiers=request.tiers,
         unbatched_per_hour=request.unbatched_per_hour,
     )
-    await service.propose(context, proposal, trust=context.trust, proposed_by=caller.name, why=request.why)
-    return await _read_sets(context)
+
+    async def work(transaction: Transaction) -> ApproversShape:
+        await service.propose(
+            context, proposal, trust=context.trust, proposed_by=caller.name, why=request.why, within=transaction
+        )
+        return await _read_sets(context, transaction)
+
+    return await (context.database.retrying(work) if once is None else once(ApproversShape, work))
 
 
 @router.post("/signatures", status_code=201)
 async def sign(
-    request: SignRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
+    request: SignRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR))],
+    once: OptionalOnce = None,
 ) -> ApproversShape:
     """Add an approver's signature. A proposed set is in force once enough approvers of the current set have signed it.
 
     The current set also accepts signatures from approvers of earlier sets. A node that was offline during two changes
     knows only those approvers, and needs their signatures to verify the current set.
     """
-    await service.sign(
-        context,
-        epoch=request.epoch,
-        signature=read_signature(request.signature),
-        trust=context.trust,
-        sent_by=caller.name,
-    )
-    return await _read_sets(context)
+
+    async def work(transaction: Transaction) -> ApproversShape:
+        await service.sign(
+            context,
+            epoch=request.epoch,
+            signature=read_signature(request.signature),
+            trust=context.trust,
+            sent_by=caller.name,
+            within=transaction,
+        )
+        return await _read_sets(context, transaction)
+
+    return await (context.database.retrying(work) if once is None else once(ApproversShape, work))
 
 
 @router.delete("/proposal")
 async def withdraw(context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]) -> ApproversShape:
     """Withdraw the proposed set."""
     await service.withdraw(context, withdrawn_by=caller.name)
-    return await _read_sets(context)
+    return await _read_sets(context, context.database)
 
 
 def read_signature(text: str) -> messages.Signature:
@@ -174,8 +193,8 @@ def _decode_base64(text: str) -> bytes:
         raise refuse(Reason.BAD_REQUEST, "a public key or signature in this request is not base64") from error
 
 
-async def _read_sets(context: ApiContext) -> ApproversShape:
-    sets = await stored.sets(context.database)
+async def _read_sets(context: ApiContext, queries: Queries) -> ApproversShape:
+    sets = await stored.sets(queries)
     current = next((stored_set for stored_set in sets if stored_set.state == stored.CURRENT), None)
     proposed = next((stored_set for stored_set in sets if stored_set.state == stored.PROPOSED), None)
     domain = context.trust_domain

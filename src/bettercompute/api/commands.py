@@ -11,7 +11,7 @@ from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import CommandId, FilteredBatchId, FilteredNodeId
-from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, SelectorText, command_state
+from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, SelectorQuery, command_state
 from bettercompute.api.schemas import command_shape, message_json, next_offset, output_shapes
 from bettercompute.delivery import selectors
 from bettercompute.models.commands import (
@@ -118,10 +118,12 @@ async def list_commands(
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
     node_id: FilteredNodeId = None,
-    kind: LowerText | None = None,
-    state: Text | None = None,
+    kind: Annotated[LowerText | None, Query(description="Only commands of this kind.")] = None,
+    state: Annotated[
+        Text | None, Query(description="Only commands in one of these states, separated by commas.")
+    ] = None,
     batch_id: FilteredBatchId = None,
-    selector: SelectorText | None = None,
+    selector: SelectorQuery = None,
 ) -> Page[CommandShape]:
     """List commands, newest first. Commands of one batch come in the order in which they were made."""
     if selector is not None and (node_id is not None or batch_id is not None):
@@ -197,7 +199,7 @@ async def get_output(
     command_id: CommandId,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
-    from_offset: Annotated[int, Query(ge=0, le=MAX_BIGINT)] = 0,
+    from_offset: Annotated[int, Query(ge=0, le=MAX_BIGINT, description="The previous answer's `next_offset`.")] = 0,
 ) -> Output:
     """Return the next pieces of a command's output. About the last 64 KiB are kept.
 

@@ -83,7 +83,11 @@ class Examination(Model):
 async def examine(
     context: Context,
     _: Annotated[Principal, Depends(require(Role.VIEWER))],
-    check: Annotated[list[Text] | None, Field(max_length=NAMES_MAX), Query()] = None,
+    check: Annotated[
+        list[Text] | None,
+        Field(max_length=NAMES_MAX),
+        Query(description="The name of a check to run; may be repeated. Left out: all."),
+    ] = None,
 ) -> Examination:
     """Run all checks, or only the named ones. One caller is served at a time."""
     if context.doctor is None:

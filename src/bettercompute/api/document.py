@@ -17,6 +17,7 @@ from starlette.routing import BaseRoute
 from bettercompute.api import problems
 from bettercompute.api.bounds import needs_principal
 from bettercompute.api.gate import declared_access
+from bettercompute.api.message_schemas import with_message_schemas
 from bettercompute.api.operation_ids import operation_id
 from bettercompute.models.event_payloads import PAYLOADS
 from bettercompute.models.problems import Problem
@@ -75,7 +76,7 @@ def build_document(app: FastAPI, routes: Iterable[BaseRoute]) -> dict[str, Any]:
                     parameter.setdefault("description", _IDEMPOTENCY_KEY)
             _complete_responses(operation["responses"])
     components = document["components"]
-    schemas = components["schemas"] | {"Problem": Problem.model_json_schema()}
+    schemas = with_message_schemas(components["schemas"]) | {"Problem": Problem.model_json_schema()}
     # `payload` stays an open object, so that a generated client survives a type that a later release adds.
     schemas |= {model.__name__: model.model_json_schema() for model in PAYLOADS.values()}
     schemas["EventShape"]["x-payloads"] = {

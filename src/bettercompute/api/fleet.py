@@ -254,7 +254,7 @@ async def get_fleet(
         Annotated[str, StringConstraints(max_length=TAG_CHARACTERS_MAX), Storable],
         Query(description="The previous response's `tag`. Returns only later changes."),
     ] = "",
-    accept_encoding: Annotated[str, Header()] = "",
+    accept_encoding: Annotated[str, Header(description="With `gzip`, the answer is compressed.")] = "",
 ) -> Response:
     """Return every node in a few columns, or what has changed. The header `Age` says how many seconds old it is."""
     copy: FleetCopy = request.app.state.fleet

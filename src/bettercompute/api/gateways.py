@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Depends
+from fastapi import APIRouter, Depends, Path
 from pydantic import Field
 
 from bettercompute.api.auth import Principal, Role, require
@@ -18,6 +18,8 @@ from bettercompute.models.model import Model, Time
 from bettercompute.services import gateways
 from bettercompute.store import leases
 from bettercompute.store.leases import GatewayLease
+
+_GatewayId = Annotated[Id, Path(description="The gateway's name, as `GET /v1/gateways` lists it.")]
 
 router = APIRouter(prefix="/v1/gateways", tags=["gateways"])
 
@@ -53,6 +55,13 @@ class GatewayShape(Model):
     """When it stopped, or was given up for dead. Null: it is in service."""
 
 
+class GatewayList(Model):
+    """The gateways of the installation. They are few, so there are no pages."""
+
+    items: list[GatewayShape]
+    """All that are not retired."""
+
+
 class GatewayDetail(GatewayShape):
     """A gateway and its connected nodes. The nodes are current; `sessions` may lag by one lease renewal."""
 
@@ -73,16 +82,14 @@ class GatewayDetail(GatewayShape):
 
 
 @router.get("")
-async def list_gateways(
-    context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]
-) -> dict[str, list[GatewayShape]]:
+async def list_gateways(context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]) -> GatewayList:
     """List the gateways that are not retired."""
-    return {"items": [GatewayShape(**_fields(lease)) for lease in await leases.list_all(context.database)]}
+    return GatewayList(items=[GatewayShape(**_fields(lease)) for lease in await leases.list_all(context.database)])
 
 
 @router.get("/{gateway_id}")
 async def get_gateway(
-    gateway_id: Id, context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]
+    gateway_id: _GatewayId, context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]
 ) -> GatewayDetail:
     """Return one gateway, even a retired one, with the nodes that it holds."""
     return await _detail(context, await gateways.find(context.database, gateway_id))
@@ -90,7 +97,7 @@ async def get_gateway(
 
 @router.post("/{gateway_id}/drain")
 async def drain(
-    gateway_id: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
+    gateway_id: _GatewayId, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
 ) -> GatewayDetail:
     """Ask a gateway to refuse new sessions and to send the ones it has elsewhere, spread over time."""
     return await _detail(context, await gateways.drain(context, gateway_id=gateway_id, requested_by=caller.name))
@@ -98,7 +105,7 @@ async def drain(
 
 @router.delete("/{gateway_id}/drain")
 async def undo_drain(
-    gateway_id: Id, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
+    gateway_id: _GatewayId, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
 ) -> GatewayDetail:
     """Let a gateway take sessions again; those that have left stay where they are."""
     return await _detail(context, await gateways.undo_drain(context, gateway_id=gateway_id, requested_by=caller.name))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Annotated, Final
 
-from fastapi import Depends, Query
+from fastapi import Depends, Path, Query
 from starlette.requests import HTTPConnection
 
 from bettercompute.api import label_scopes
@@ -36,22 +36,31 @@ async def _caller(request: HTTPConnection) -> Principal:
 
 
 _Caller = Annotated[Principal, Depends(_caller)]
+_IdOrPrefix = Annotated[
+    Id, Path(description=f"The id, or its first {CHARACTERS_MIN} or more characters if they are unique.")
+]
 
 
-async def _node(node_id: NodeId, context: Context, caller: _Caller) -> str:
+async def _node(
+    node_id: Annotated[NodeId, Path(description="The node's id, in any case.")], context: Context, caller: _Caller
+) -> str:
     await label_scopes.check_nodes(context.database, caller, [node_id])
     return node_id
 
 
-async def _filtered_node(context: Context, caller: _Caller, node_id: NodeId | None = None) -> str | None:
+async def _filtered_node(
+    context: Context,
+    caller: _Caller,
+    node_id: Annotated[NodeId | None, Query(description="Only what belongs to this node.")] = None,
+) -> str | None:
     return None if node_id is None else await _node(node_id, context, caller)
 
 
-async def _command(command_id: Id, context: Context, caller: _Caller) -> str:
+async def _command(command_id: _IdOrPrefix, context: Context, caller: _Caller) -> str:
     return await _resolve(context, caller, "commands", command_id)
 
 
-async def _batch(batch_id: Id, context: Context, caller: _Caller) -> str:
+async def _batch(batch_id: _IdOrPrefix, context: Context, caller: _Caller) -> str:
     return await _resolve(context, caller, "batches", batch_id)
 
 
@@ -63,15 +72,15 @@ async def _filtered_batch(
     return None if batch_id is None else await _batch(batch_id, context, caller)
 
 
-async def _rollout(rollout_id: Id, context: Context, caller: _Caller) -> str:
+async def _rollout(rollout_id: _IdOrPrefix, context: Context, caller: _Caller) -> str:
     return await _resolve(context, caller, "rollouts", rollout_id)
 
 
-async def _token(token_id: Id, context: Context, caller: _Caller) -> str:
+async def _token(token_id: _IdOrPrefix, context: Context, caller: _Caller) -> str:
     return await _resolve(context, caller, "tokens", token_id)
 
 
-async def _tunnel(tunnel_id: Id, context: Context, caller: _Caller) -> str:
+async def _tunnel(tunnel_id: _IdOrPrefix, context: Context, caller: _Caller) -> str:
     return await _resolve(context, caller, "tunnels", tunnel_id)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends
+from fastapi import APIRouter, Depends, Query
 
 from bettercompute.api import hosts
 from bettercompute.api.auth import LabelScope, Principal, Role, require
@@ -64,7 +64,7 @@ async def forget(
     node_id: ScopedNodeId,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.ADMIN, LabelScope.BY_ID))],
-    reason: Why = "",
+    reason: Annotated[Why, Query(description="An explanation, for the audit log.")] = "",
 ) -> EndedAnswer:
     """Remove a node that is gone, with its labels, spec and inventory. A node that has a session is refused."""
     ended = await services.forget(context, node_id=node_id, forgotten_by=caller.name, reason=reason)

@@ -8,14 +8,14 @@ from typing import Annotated, Any, Literal
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
-from fastapi import APIRouter, Depends
+from fastapi import APIRouter, Depends, Query
 from pydantic import Field
 
 from bettercompute.api import hosts, label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.id_prefixes import ScopedNodeId
-from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page, SelectorText
+from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page, SelectorQuery
 from bettercompute.api.schemas import labels_of, node_detail, node_fields
 from bettercompute.api.secret_labels import check_labels
 from bettercompute.delivery import selectors
@@ -81,7 +81,10 @@ _node_filters.__signature__ = Signature(  # type: ignore[attr-defined] # `inspec
             name,
             Parameter.KEYWORD_ONLY,
             default=None,
-            annotation=(Annotated[Literal[field.values], AnyCase] if field.values else Text) | None,
+            annotation=Annotated[
+                (Annotated[Literal[field.values], AnyCase] if field.values else Text) | None,
+                Query(description=f"Only nodes with this {name}."),
+            ],
         )
         for name, field in NODE_FIELDS.items()
     ]
@@ -95,7 +98,7 @@ async def list_nodes(
     filters: Annotated[tuple[Requirement, ...], Depends(_node_filters)],
     after: AfterNode = None,
     limit: Limit = PAGE_ROWS,
-    selector: SelectorText | None = None,
+    selector: SelectorQuery = None,
 ) -> Page[NodeShape]:
     """List nodes in the order of their ids."""
     requirements = [*label_scopes.requirements(caller), *filters]

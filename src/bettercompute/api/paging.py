@@ -16,7 +16,18 @@ from bettercompute.pki.identity import is_node_id
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import shown
 
-__all__ = ["PAGE_ROWS", "PAGE_ROWS_MAX", "AfterId", "AfterNode", "Limit", "Page", "SelectorText", "command_state"]
+__all__ = [
+    "PAGE_ROWS",
+    "PAGE_ROWS_MAX",
+    "AfterId",
+    "AfterNode",
+    "IdCursor",
+    "Limit",
+    "Page",
+    "SelectorQuery",
+    "SelectorText",
+    "command_state",
+]
 
 PAGE_ROWS_MAX = 500
 PAGE_ROWS = 100
@@ -39,13 +50,13 @@ def _check_after_node(text: str) -> str:
     return text
 
 
-SelectorText = Annotated[
-    Selector,
-    Query(description="Which nodes: gpu=h100,site!=x; also in (a,b), notin (a,b), key, !key."),
-]
+_SELECTOR = Query(description="Which nodes: gpu=h100,site!=x; also in (a,b), notin (a,b), key, !key.")
+SelectorText = Annotated[Selector, _SELECTOR]
+SelectorQuery = Annotated[Selector | None, _SELECTOR]
 
 _AFTER = Query(description="The previous page's `next`.")
-AfterId = Annotated[Annotated[Id, AfterValidator(_check_after_id)] | None, _AFTER]
+IdCursor = Annotated[Id, AfterValidator(_check_after_id)]
+AfterId = Annotated[IdCursor | None, _AFTER]
 AfterNode = Annotated[Annotated[Id, AfterValidator(_check_after_node)] | None, _AFTER]
 
 

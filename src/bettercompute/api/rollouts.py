@@ -155,7 +155,7 @@ async def list_nodes(
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     after: AfterNode = None,
     limit: Limit = PAGE_ROWS,
-    state: Text | None = None,
+    state: Annotated[Text | None, Query(description="Only nodes in this state, such as failed.")] = None,
     since: Annotated[
         int, Query(ge=0, le=MAX_BIGINT, description="Only nodes that have changed after this revision.")
     ] = 0,

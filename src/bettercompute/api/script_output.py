@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncGenerator
 from typing import Annotated, Final, Literal
 
-from fastapi import APIRouter, Depends, Query, Request, Response
+from fastapi import APIRouter, Depends, Path, Query, Request, Response
 from starlette.types import Receive, Scope, Send
 
 from bettercompute.api.auth import LabelScope, Principal, Role, require
@@ -60,7 +60,7 @@ class _Download(Response):
 )
 async def download_output(
     command_id: CommandId,
-    stream: Literal["stdout", "stderr"],
+    stream: Annotated[Literal["stdout", "stderr"], Path(description="Standard output or standard error.")],
     request: Request,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     from_offset: Annotated[int, Query(ge=0, le=MAX_KEPT_OUTPUT_BYTES, description="Resume at this byte.")] = 0,

@@ -177,7 +177,7 @@ async def get_spec(
     node_id: ScopedNodeId,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
-    generation: Annotated[int | None, Query(ge=1, le=GENERATION_MAX)] = None,
+    generation: Annotated[int | None, Query(ge=1, le=GENERATION_MAX, description="Left out: the newest one.")] = None,
 ) -> SpecShape:
     """Return a node's current spec, or an older generation that is still kept."""
     newest = await _newest(context, node_id)
@@ -198,7 +198,7 @@ async def history(
     node_id: ScopedNodeId,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
-    before: Annotated[int, Query(ge=1, le=GENERATION_MAX)] = GENERATION_MAX,
+    before: Annotated[int, Query(ge=1, le=GENERATION_MAX, description="The previous page's `next`.")] = GENERATION_MAX,
     limit: Limit = PAGE_ROWS,
 ) -> History:
     """List the generations that are kept, newest first."""

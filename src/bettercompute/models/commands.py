@@ -68,7 +68,7 @@ class CommandShape(Model):
     batch_id: str | None
     """The run or rollout that it belongs to. Null: none."""
     payload: dict[str, Any]
-    """Its arguments, in the schema of its kind.
+    """Its arguments as its creator spelled them. `x-schema-by-kind` names the schema of each kind.
 
     Lists shorten the long strings of a script. `GET /v1/commands/ID` has them whole.
     """

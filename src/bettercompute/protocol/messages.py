@@ -21,3 +21,10 @@ ProtoMessage = Message
 PackedMessage = AnyMessage
 site = site_pb2
 driver = driver_pb2
+
+
+def comments() -> dict[str, str]:
+    """Return the comments of the .proto files, by the full name of the message, field, enum or value."""
+    from bettercompute.protocol.gen.comments import COMMENTS  # a daemon never needs them
+
+    return COMMENTS

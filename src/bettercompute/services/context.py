@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.capacity.backup_store import Store
 from bettercompute.store import audit
-from bettercompute.store.database import Database, Queries
+from bettercompute.store.database import Database, Queries, Transaction
 from bettercompute.store.signing import Signing
 from bettercompute.world import World
 
@@ -38,6 +39,10 @@ class ServiceContext:
     """Patterns of the external secret references (`env://`, `vault://`) that commands may contain."""
     backup_store: Store | None = None
     """None: backups and moves are refused."""
+
+    def transaction(self, within: Transaction | None) -> AbstractAsyncContextManager[Transaction]:
+        """Go on in the caller's transaction, or open one if the caller has none."""
+        return self.database.transaction() if within is None else nullcontext(within)
 
     async def record(
         self,

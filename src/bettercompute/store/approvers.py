@@ -178,9 +178,11 @@ async def lock_batch(transaction: Transaction, *, batch_id: str) -> ApprovalBatc
     return await batch(transaction, batch_id=batch_id)
 
 
-async def waiting_batches(queries: Queries) -> list[ApprovalBatch]:
-    """Return the waiting batches, the first to expire first."""
-    return [_batch(row) for row in await queries.fetch("approvers.waiting_batches", batches_max=BATCHES_SHOWN_MAX)]
+async def waiting_batches(
+    queries: Queries, *, after: str | None = None, page_size: int = BATCHES_SHOWN_MAX
+) -> list[ApprovalBatch]:
+    """Return the waiting batches, the first to expire first. `after` is the id of the last one seen."""
+    return [_batch(row) for row in await queries.fetch("approvers.waiting_batches", after=after, batches_max=page_size)]
 
 
 async def sign_batch(transaction: Transaction, *, batch_id: str, signatures: Sequence[bytes]) -> None:

@@ -50,7 +50,7 @@ class RecordingProvisioner:
     """Answers with what it was asked, so that tests see it."""
 
     async def provision(
-        self, *, node_id: str, site: str, role: str, csr_der: bytes, asked_by: str, replace: bool = False
+        self, *, node_id: str, site: str, role: str, csr_der: bytes, asked_by: str, replace: bool = False, **_
     ) -> Provisioned:
         identity = {"site": site, "role": role, "csr_bytes": len(csr_der), "asked_by": asked_by, "replace": replace}
         return Provisioned(

@@ -388,3 +388,44 @@ async def test_a_rollout_is_signed_for_a_week_but_must_be_approved_by_its_own_de
     assert (ended["state"], ended["message"]) == ("cancelled", "its approval is expired")
     assert not await database.query("SELECT batch_id FROM approval_batches WHERE state = 'waiting'")
     assert not await database.query("SELECT id FROM commands WHERE finished_at IS NULL")
+
+
+async def test_a_repeated_proposal_signature_or_refusal_gets_its_first_answer(api):
+    async def twice(path, body):
+        first, second = [await api.post(path, json=body, headers={"idempotency-key": path}) for _ in range(2)]
+        assert (first.status_code, second.status_code, second.json()) == (201, 201, first.json())
+        assert (await api.post(path, json=body)).status_code == 409
+        return first.json()
+
+    await found(api, ALICE, BOB)
+    sets = await twice("/v1/approvers/proposal", {"approvers": [CAROL.shape], "threshold": 1, "tiers": [1]})
+    signature = ALICE.sign(set_of(sets["proposed"]).signing_input(trust_domain=DOMAIN))
+    await twice("/v1/approvers/signatures", {"epoch": sets["proposed"]["epoch"], "signature": signature})
+
+    batch_id = (await api.post("/v1/commands", json=REBOOT)).json()["batch_id"]
+    offered = (await api.get(f"/v1/approvals/{batch_id}")).json()
+    approval = messages.BatchApproval(
+        batch_id=batch_id,
+        scope_root=bytes.fromhex(offered["scope_root"]),
+        scope_size=offered["scope_size"],
+        not_after_ms=offered["not_after_ms"],
+    )
+    signature = ALICE.sign(batch_approval_input(approval, trust_domain=DOMAIN))
+    assert (await twice(f"/v1/approvals/{batch_id}/signatures", {"signature": signature}))["approved_by"] == ["alice"]
+    assert (await twice(f"/v1/approvals/{batch_id}/refusal", {"reason": "not today"}))["state"] == "refused"
+
+
+async def test_waiting_batches_are_read_in_pages_even_while_they_are_decided(api):
+    await found(api, ALICE, BOB)
+    late, middle, soon = [
+        (await api.post("/v1/commands", json=REBOOT | {"not_after_ms": hours * 3_600_000})).json()["batch_id"]
+        for hours in (3, 2, 1)
+    ]
+
+    async def listed(**query):
+        return [one["batch_id"] for one in (await api.get("/v1/approvals", params=query)).json()]
+
+    assert await listed() == [soon, middle, late]
+    assert await listed(limit=2) == [soon, middle]
+    await api.post(f"/v1/approvals/{middle}/refusal", json={"reason": "not today"})
+    assert await listed(limit=2, after=middle) == [late]

@@ -20,12 +20,19 @@ from bettercompute.store.approvers import ApprovalBatch
 from bettercompute.store.database import Transaction
 
 
-async def approve(context: ServiceContext, *, batch_id: str, signature: messages.Signature, sent_by: str) -> None:
+async def approve(
+    context: ServiceContext,
+    *,
+    batch_id: str,
+    signature: messages.Signature,
+    sent_by: str,
+    within: Transaction | None = None,
+) -> None:
     """Add an approver's signature to a waiting run, and release the run once enough approvers have signed.
 
     `sent_by` is the user of the API, who need not be the approver.
     """
-    async with context.database.transaction() as transaction:
+    async with context.transaction(within) as transaction:
         # The rollout is locked before its batch, as the controller locks them.
         rollout = await rollouts.lock_waiting(transaction, rollout_id=batch_id)
         batch = await _lock_waiting(transaction, batch_id)
@@ -71,9 +78,11 @@ async def approve(context: ServiceContext, *, batch_id: str, signature: messages
         )
 
 
-async def refuse_run(context: ServiceContext, *, batch_id: str, refused_by: str, reason: str) -> None:
+async def refuse_run(
+    context: ServiceContext, *, batch_id: str, refused_by: str, reason: str, within: Transaction | None = None
+) -> None:
     """End a run that waits for approvals: none of its commands is sent."""
-    async with context.database.transaction() as transaction:
+    async with context.transaction(within) as transaction:
         await _lock_waiting(transaction, batch_id)
         await stored.decide_batch(
             transaction, batch_id=batch_id, state=stored.REFUSED, decided_by=refused_by, why=reason

@@ -58,7 +58,8 @@ SELECT batch_id, kind, scope_root, scope_size, to_ms(not_after) AS not_after_ms,
        to_ms(asked_at) AS asked_at_ms, signatures, to_ms(decided_at) AS decided_at_ms, decided_by, why,
        stepwise, to_ms(compute_now()) AS now_ms
   FROM approval_batches WHERE state = 'waiting' AND not_after > compute_now()
- ORDER BY not_after LIMIT :batches_max;
+   AND coalesce((not_after, batch_id) > (SELECT not_after, batch_id FROM approval_batches WHERE batch_id = :after), true)
+ ORDER BY not_after, batch_id LIMIT :batches_max;
 
 -- name: approvers.sign_batch
 -- other: under approvers.lock_batch

@@ -1,0 +1,181 @@
+"""JSON schemas of the protocol's messages that the API carries: payloads, results, specs and the inventory.
+
+They are derived from the descriptors and the comments of proto/, and follow protobuf's JSON with the field names of the
+.proto files. Answers leave out every field that has its default value, so no field is required.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final, cast
+
+from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
+
+from bettercompute.errors import Bug
+from bettercompute.models.messages import ANY_PAYLOAD, GIVES, TAKES
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import KINDS
+from bettercompute.protocol.versions import RELEASE_KINDS
+from bettercompute.text.quantities import parse_for_field
+
+__all__ = ["BY_KIND", "with_message_schemas"]
+
+BY_KIND: Final = "x-schema-by-kind"
+
+_Schema = dict[str, Any]
+
+_UNSIGNED: Final = frozenset({FieldDescriptor.CPPTYPE_UINT32, FieldDescriptor.CPPTYPE_UINT64})
+_WIDE: Final = frozenset({FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64})
+_PLAIN_TYPES: Final = {
+    FieldDescriptor.CPPTYPE_STRING: "string",
+    FieldDescriptor.CPPTYPE_BOOL: "boolean",
+    FieldDescriptor.CPPTYPE_FLOAT: "number",
+    FieldDescriptor.CPPTYPE_DOUBLE: "number",
+}
+# What a field of the type Any holds.
+_PACKED: Final = {"bettercompute.agent.v1.NodeSpec.site": messages.site.SiteSpec}
+# Text in the message, which a request may also give as the object that it encodes.
+_JSON_TEXTS: Final = frozenset({"bettercompute.agent.v1.DriverInvokePayload.input"})
+_OTHER_SPELLINGS: Final = "Whatever else the field's description allows. The server checks it, and names any mistake."
+
+
+def with_message_schemas(schemas: Mapping[str, _Schema]) -> dict[str, _Schema]:
+    """Return the schemas of the models and those of the messages. Marked fields of models are changed in place."""
+    payloads = {name: _descriptor(kind.payload) for name, kind in KINDS.items()}
+    results = {name: _descriptor(kind.result) for name, kind in KINDS.items()}
+    given = _reachable([*payloads.values(), _descriptor(messages.NodeSpec)])
+    found = given | _reachable(
+        [*results.values(), *map(_descriptor, (messages.NodeInventory, messages.CommandProgress))]
+    )
+    derived = {
+        _name(one): _message(one, is_given=name in given) if isinstance(one, Descriptor) else _enum(one)
+        for name, one in found.items()
+    }
+    if len(derived) < len(found) or derived.keys() & schemas.keys():
+        raise Bug(f"messages and models need names of their own: {sorted(derived.keys() & schemas.keys())}")
+    requested = {name: one for name, one in payloads.items() if not KINDS[name].internal and name not in RELEASE_KINDS}
+    for schema in schemas.values():
+        for field in schema.get("properties", {}).values():
+            _replace_mark(field, requested)
+    _describe_commands(schemas["CommandShape"], payloads=payloads, results=results)
+    return {**schemas, **derived}
+
+
+def _replace_mark(field: _Schema, payloads: Mapping[str, Descriptor]) -> None:
+    marked, *others = field.get("anyOf", [field])  # an optional field has null as its other choice
+    if GIVES not in marked and TAKES not in marked:
+        return
+    free = {"type": marked.pop("type"), "additionalProperties": marked.pop("additionalProperties")}
+    if GIVES in marked:
+        marked.update(_reference(marked.pop(GIVES)))
+        return
+    names = [marked.pop(TAKES)]
+    if names == [ANY_PAYLOAD]:
+        names = sorted({one.name for one in payloads.values()})
+        field[BY_KIND] = _by_kind(payloads)
+    # A request may also write null, `camelCase` or `host.telemetry`, so the free object stays a choice.
+    free |= {"title": field["title"], "description": _OTHER_SPELLINGS}
+    field["anyOf"] = [*map(_reference, names), free, *others]
+
+
+def _describe_commands(
+    command: _Schema, *, payloads: Mapping[str, Descriptor], results: Mapping[str, Descriptor]
+) -> None:
+    """Tie a command's payload and result to its kind.
+
+    Both stay free objects for generators of clients. Given a union, those would take the first member that fits, and
+    every member fits. A payload is shown as its creator spelled it, so only the result is bound to its schema.
+    """
+    command["properties"]["payload"][BY_KIND] = _by_kind(payloads)
+    command["properties"]["result"][BY_KIND] = _by_kind(results)
+    rules = [
+        {
+            "if": {"properties": {"kind": {"const": kind}}},
+            "then": {"properties": {"result": {"anyOf": [_reference(result.name), {"type": "null"}]}}},
+        }
+        for kind, result in sorted(results.items())
+    ]
+    command["dependentSchemas"] = {"kind": {"allOf": rules}}
+
+
+def _by_kind(descriptors: Mapping[str, Descriptor]) -> dict[str, str]:
+    return {kind: _reference(one.name)["$ref"] for kind, one in sorted(descriptors.items())}
+
+
+def _name(one: Descriptor | EnumDescriptor) -> str:
+    # Models have some of the same enums, with their values in lower case.
+    return one.name if isinstance(one, Descriptor) else f"Proto{one.name}"
+
+
+def _reference(name: str) -> _Schema:
+    return {"$ref": f"#/components/schemas/{name}"}
+
+
+def _descriptor(message: type[messages.ProtoMessage]) -> Descriptor:
+    return cast("Descriptor", message.DESCRIPTOR)  # or the C implementation, a separate type in the stubs
+
+
+def _type_of(field: FieldDescriptor) -> Descriptor | EnumDescriptor | None:
+    packed = _PACKED.get(field.full_name)
+    return _descriptor(packed) if packed else field.message_type or field.enum_type
+
+
+def _reachable(roots: Iterable[Descriptor]) -> dict[str, Descriptor | EnumDescriptor]:
+    """Return these messages, and all messages and enums within them, by their full names."""
+
+    def within(one: Descriptor | EnumDescriptor | None) -> Iterator[Descriptor | EnumDescriptor]:
+        if one is not None:
+            yield one
+            for field in getattr(one, "fields", ()):
+                yield from within(_type_of(field))
+
+    return {one.full_name: one for root in roots for one in within(root)}
+
+
+def _message(message: Descriptor, *, is_given: bool) -> _Schema:
+    comments = messages.comments()
+    properties = {}
+    for field in message.fields:
+        value = _value(field, is_given=is_given)
+        schema = {"type": "array", "items": value} if field.is_repeated else value
+        properties[field.name] = {**schema, "description": comments[field.full_name]}
+    if message in map(_descriptor, _PACKED.values()):
+        url = f"type.googleapis.com/{message.full_name}"
+        properties["@type"] = {"type": "string", "description": f"Always `{url}`. A request must have it too."}
+    return {
+        "type": "object",
+        "title": message.name,
+        "description": comments[message.full_name],
+        "properties": properties,
+    }
+
+
+def _enum(enum: EnumDescriptor) -> _Schema:
+    comments = messages.comments()
+    meanings = "\n".join(f"- `{value.name}`: {comments[f'{enum.full_name}.{value.name}']}" for value in enum.values)
+    return {
+        "type": "string",
+        "title": _name(enum),
+        "description": f"{comments[enum.full_name]}\n\n{meanings}",
+        "enum": [value.name for value in enum.values],
+    }
+
+
+def _value(field: FieldDescriptor, *, is_given: bool) -> _Schema:
+    """Return the schema of one value. `is_given`: requests contain the message too, and may spell it in more ways."""
+    if (inner := _type_of(field)) is not None:
+        return _reference(_name(inner))
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        return {"type": "string", "contentEncoding": "base64"}
+    if field.full_name in _JSON_TEXTS:
+        return {"anyOf": [{"type": "string"}, {"type": "object", "additionalProperties": True}]}
+    if field.cpp_type in _PLAIN_TYPES:
+        return {"type": _PLAIN_TYPES[field.cpp_type]}
+    number = {"type": "integer", **({"minimum": 0} if field.cpp_type in _UNSIGNED else {})}
+    # JavaScript's numbers lack the 64 bits, so protobuf writes these as text.
+    digits = {"type": "string", "pattern": "^-?[0-9]+$"}
+    if is_given and field.cpp_type in _UNSIGNED and parse_for_field(field.name, "1") is not None:
+        return {"anyOf": [number, {"type": "string", "description": "Digits, or with a unit: `10m`, `2GiB`."}]}
+    if field.cpp_type in _WIDE:
+        return {"anyOf": [number, digits]} if is_given else digits
+    return number
