@@ -5,6 +5,7 @@ Middleware checks the token, and exception handlers write the errors, so neither
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Any
@@ -48,14 +49,17 @@ _DEPRECATED = {"HTTPValidationError": ("detail",), "ValidationError": ("loc", "m
 
 def build_document(app: FastAPI, routes: Iterable[BaseRoute]) -> dict[str, Any]:
     """Return the document of `app`. `routes` are those of the routers that it includes."""
-    document = get_openapi(
-        title=app.title,
-        version=app.version,
-        summary=app.summary,
-        description=_DESCRIPTION,
-        routes=app.routes,
-        webhooks=app.webhooks.routes,
-    )
+    with warnings.catch_warnings():
+        # FastAPI hides this needless warning, except for a body whose model is built late, as that of a webhook is.
+        warnings.filterwarnings("ignore", "The 'alias' attribute")
+        document = get_openapi(
+            title=app.title,
+            version=app.version,
+            summary=app.summary,
+            description=_DESCRIPTION,
+            routes=app.routes,
+            webhooks=app.webhooks.routes,
+        )
     for delivery in document["webhooks"].values():
         del delivery["post"]["responses"]["422"]  # the receiver answers, not the framework
     roles = {
