@@ -9,7 +9,6 @@ from fastapi import APIRouter, Depends, Header, Path
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.idempotent import Once
-from bettercompute.models.events import EventShape
 from bettercompute.models.fields import Id
 from bettercompute.models.times import rfc3339
 from bettercompute.models.webhooks import (
@@ -35,6 +34,8 @@ __all__ = ["deliveries", "router"]
 router = APIRouter(prefix="/v1/webhooks", tags=["webhooks"])
 deliveries = APIRouter(tags=["webhooks"])
 """Describes the requests that we make, for `webhooks` in the OpenAPI document. Nothing serves it."""
+
+_EVENT_SCHEMA = {"$ref": "#/components/schemas/EventShape"}
 
 
 async def _name(name: Annotated[Id, Path(description="The webhook's name.")]) -> str:
@@ -114,9 +115,9 @@ async def test_webhook(name: _Name, context: Context, caller: _Admin) -> Webhook
     operation_id="receive_event",
     status_code=204,
     response_description="Any status from 200 to 299 accepts the event.",
+    openapi_extra={"requestBody": {"required": True, "content": {"application/json": {"schema": _EVENT_SCHEMA}}}},
 )
 async def receive_event(
-    event: EventShape,
     webhook_id: Annotated[str, Header(description="The event's `id`. An event that comes twice has the same one.")],
     webhook_timestamp: Annotated[int, Header(description="The time of this attempt, in Unix seconds.")],
     webhook_signature: Annotated[

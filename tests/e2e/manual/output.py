@@ -14,6 +14,7 @@ MASKS = {
     TIME: TIME,
     DURATION: DURATION,
     r"(?<=bc[jt]1_)\w*\.\.\.": r"\S+",
+    r"(?<=whsec_)\.\.\.": r"\S+",
     r"\b[0-9a-f]{64}\b": r"[0-9a-f]{64}",
     r"(?<=dev-)[0-9a-f]{8}": r"\w{8}",
     r"(?<=127\.0\.0\.1:)\d+": r"\d+",

@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -26,6 +27,7 @@ from tests.e2e.test_drivers import running
 from tests.e2e.test_roles import connected
 from tests.ports import free_port
 from tests.unit.cli.test_guest_files import KEY
+from tests.webhook_receiver import Receiver
 
 HOW_MANY = "Type the number of nodes"
 HOW_MANY_MACHINES = "Type the number of machines"
@@ -100,6 +102,18 @@ def test_integrations(page):
 def test_kill_switch(page):
     page.start_stack()
     page.play()
+
+
+@plays("webhooks.md", commands=7)
+def test_webhooks(page):
+    page.start_stack()
+    port = str(free_port())
+    page.instead |= {"9000": port, "9001": str(page.enter_context(Receiver()).server_port)}
+    secret = re.search(r"whsec_\S+", page.run("webhooks add"))[0]
+    program = page.write("receiver.py", page.block("python"))
+    receiver = page.enter_context(subprocess.Popen([sys.executable, program], env={"WEBHOOK_SECRET": secret}))
+    page.callback(receiver.kill)
+    page.run("webhooks test", retry=True)
 
 
 @plays("instances.md", commands=12)

@@ -51,6 +51,7 @@ export const json = (value) => pre(JSON.stringify(value, null, 2));
 /** @type {Record<string, string>} */
 const MARKS = {
   failed: "red",
+  failing: "red",
   halted: "red",
   rejected: "red",
   unreachable: "red",

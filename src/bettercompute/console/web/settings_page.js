@@ -1,14 +1,14 @@
 // @ts-check
-/** Who and what has access: tokens, sessions, open tunnels, secrets, and releases of bcd. */
+/** Who and what has access: tokens, sessions, open tunnels, secrets, webhooks, and releases of bcd. */
 import { ask } from "./api.js";
 import { copyable } from "./copy.js";
-import { choice, closeButton, field, fields, formDialog, openDialog } from "./dialog.js";
+import { attempt, checkbox, choice, closeButton, field, fields, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { act, frame, go, LOGINS, OWNER_LABEL, refusal, ROLES } from "./frame.js";
-import { base64, duration_ms, labels } from "./inputs.js";
-import { nodeLink, pages, quiet, table, tabs, time, top } from "./lists.js";
+import { act, draw, frame, go, LOGINS, OWNER_LABEL, refusal, ROLES } from "./frame.js";
+import { base64, duration_ms, entries, labels } from "./inputs.js";
+import { marked, nodeLink, pages, quiet, table, tabs, time, top } from "./lists.js";
 import { shellLine } from "./run_request.js";
-import { labelled, lasting, size } from "./words.js";
+import { counted, labelled, lasting, size } from "./words.js";
 
 const ADMIN = { needs: "admin" }, OPERATOR = { needs: "operator" };
 
@@ -21,6 +21,7 @@ export const settingsPage = () => [
     "Join tokens": only(OPERATOR, joinTokens),
     Tunnels: only({ ...OPERATOR, login: "user" }, tunnels),
     Secrets: only(OPERATOR, secrets),
+    Webhooks: only(ADMIN, webhooks),
     Releases: releases,
   }, refusal(ADMIN) ? "Sessions" : "API tokens"),
 ];
@@ -43,6 +44,13 @@ const removal = (verb, right, { name, path, effect }) =>
         content: () => h("p", null, effect),
         submit: () => ask(path, { method: "DELETE" }),
       }),
+  );
+
+/** @param {string} title @param {string} secret */
+const showOnce = (title, secret) =>
+  openDialog(
+    title,
+    () => [h("p", null, "It is shown only now."), copyable(secret), h("div", { class: "buttons" }, closeButton())],
   );
 
 const apiTokens = () => [
@@ -109,10 +117,7 @@ function tokenDialog() {
     },
     submit: async () => {
       const { token } = await ask("/v1/api-tokens", { method: "POST", body: body() });
-      openDialog(
-        `The token of ${values.name.trim()}`,
-        () => [h("p", null, "It is shown only now."), copyable(token), h("div", { class: "buttons" }, closeButton())],
-      );
+      showOnce(`The token of ${values.name.trim()}`, token);
     },
   });
 }
@@ -231,6 +236,124 @@ function secretDialog() {
       return ask(`/v1/secrets/${encodeURIComponent(values.name.trim())}`, { method: "PUT", body });
     },
   });
+}
+
+const FORMATS = [{ value: "json", text: "the event, for a program" }, {
+  value: "slack",
+  text: "a sentence, for a chat",
+}];
+
+/** @param {string} name */
+const webhookPath = (name) => `/v1/webhooks/${encodeURIComponent(name)}`;
+
+const webhooks = () => [
+  about("Programs and chats to which events are posted.", act("New webhook…", ADMIN, newWebhookDialog)),
+  pages("/v1/webhooks", "There is no webhook.", (all) =>
+    table(all, "id", {
+      name: ({ name }) => name,
+      to: ({ origin, format }) => format === "slack" ? `${origin} (chat)` : origin,
+      events: ({ events }) => events.join(", "),
+      state: (webhook) => h("div", null, marked(webhook.state), webhookTrouble(webhook)),
+      delivered: ({ delivered, delivered_at }) =>
+        delivered_at ? [`${counted(delivered, "event")}, last `, time(delivered_at)] : "nothing yet",
+      "": (webhook) =>
+        h(
+          "div",
+          { class: "acts" },
+          act("Test", ADMIN, () => attempt(() => testWebhook(webhook.name))),
+          act("Change…", ADMIN, () => changeWebhookDialog(webhook)),
+          act("New secret…", ADMIN, () => rotationDialog(webhook.name)),
+          removal("Remove", ADMIN, {
+            name: webhook.name,
+            path: webhookPath(webhook.name),
+            effect: "Events that wait for it are not sent.",
+          }),
+        ),
+    })),
+];
+
+/** @param {any} webhook */
+function webhookTrouble({ paused_reason, failure, gap }) {
+  if (paused_reason) return quiet(paused_reason);
+  if (failure) return quiet("since ", time(failure.since), `: ${failure.error}`);
+  return gap && quiet(`missed the events ${gap.after + 1} to ${gap.first_position - 1}, `, time(gap.at));
+}
+
+/** @param {Record<string, any>} values @param {Record<string, any>} url the properties of the URL's box */
+const webhookFields = (values, url) => [
+  field("URL", values, "url", url),
+  field("Events", values, "events", { required: true, placeholder: "instance.*, rollout.halted" }),
+  choice("Send", values, "format", FORMATS),
+];
+
+function newWebhookDialog() {
+  const values = { name: "", url: "", events: "", format: "json" };
+  formDialog("New webhook", {
+    button: "Add",
+    content: () => [
+      field("Name", values, "name", { required: true }),
+      webhookFields(values, { required: true, placeholder: "https://…; its path is never shown again" }),
+    ],
+    submit: async (key) => {
+      const body = { ...values, events: entries(values.events) };
+      const { name, secret } = await ask("/v1/webhooks", { method: "POST", body, key });
+      showOnce(`The signing secret of ${name}`, secret);
+    },
+  });
+}
+
+/** @param {any} webhook */
+function changeWebhookDialog({ name, origin, events, format, state, failure }) {
+  const wasPaused = state === "paused";
+  const values = { url: "", events: events.join(", "), format, paused: wasPaused, skip: false };
+  formDialog(`Change ${name}`, {
+    button: "Save",
+    content: () => [
+      webhookFields(values, { placeholder: `empty: as before, at ${origin}` }),
+      checkbox("Paused: events wait", values, "paused"),
+      failure && checkbox(`Skip the event ${failure.position}, which the receiver does not accept`, values, "skip"),
+    ],
+    submit: () => {
+      const body = {
+        url: values.url.trim() || null,
+        events: entries(values.events),
+        format: values.format,
+        // Untouched, it must not undo a pause that began while the dialog was open.
+        paused: values.paused === wasPaused ? null : values.paused,
+        position: values.skip ? failure.position : null,
+      };
+      return ask(webhookPath(name), { method: "PATCH", body });
+    },
+  });
+}
+
+/** @param {string} name */
+function rotationDialog(name) {
+  const values = { overlap: "24h" };
+  formDialog(`Replace the secret of ${name}`, {
+    button: "Replace",
+    content: () =>
+      field("The former secret signs as well for", values, "overlap", {
+        required: true,
+        placeholder: "0s after a leak",
+      }),
+    submit: async (key) => {
+      const body = { overlap_ms: duration_ms(values.overlap) };
+      const { secret } = await ask(`${webhookPath(name)}/rotate`, { method: "POST", body, key });
+      showOnce(`The signing secret of ${name}`, secret);
+    },
+  });
+}
+
+/** @param {string} name */
+async function testWebhook(name) {
+  let outcome = quiet("Waiting for the receiver, for 15 s at most…");
+  openDialog(`Test of ${name}`, () => [outcome, h("div", { class: "buttons" }, closeButton())]);
+  const { error, status, took_ms } = await ask(`${webhookPath(name)}/test`, { method: "POST", body: {} });
+  outcome = error
+    ? h("p", { key: "error", role: "alert" }, `The receiver has not accepted it: ${error}`)
+    : h("p", null, `It was accepted with ${status} in ${took_ms} ms.`);
+  draw();
 }
 
 const releases = () => [
