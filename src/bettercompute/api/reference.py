@@ -8,6 +8,7 @@ import html
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import starmap
 from typing import Any
 
 from fastapi import APIRouter, Request
@@ -72,6 +73,8 @@ def render(document: _Json) -> str:
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
             by_tag.setdefault(operation["tags"][0], {})[f"{method.upper()} {path}"] = operation
+    for methods in document["webhooks"].values():
+        by_tag.setdefault("webhooks", {})["POST to your receiver"] = methods["post"]
     chapters = {tag: _chapter(by_tag[tag], schemas) for tag in sorted(by_tag)}
     chapters["schemas"] = (_schema(name, one) for name, one in schemas.items() if not one.get("deprecated"))
     info = document["info"]
@@ -94,7 +97,7 @@ def _chapter(operations: Mapping[str, _Json], schemas: _Json) -> Iterator[str]:
 
 
 def _operation(operation: _Json, schemas: _Json) -> Iterator[str]:
-    needs = f"needs the role {operation['x-role']}" if operation["security"] else "needs no token"
+    needs = f"needs the role {operation['x-role']}" if "x-role" in operation else "needs no token"
     yield f"<small>{html.escape(operation['operationId'])} · {needs}</small>{_prose(operation)}"
     for place, caption in (("path", "Path"), ("query", "Query"), ("header", "Headers")):
         parameters = [one for one in operation.get("parameters", ()) if one["in"] == place]
@@ -107,7 +110,16 @@ def _operation(operation: _Json, schemas: _Json) -> Iterator[str]:
 
 
 def _schema(name: str, schema: _Json) -> str:
-    return _section(name, name, [_prose(schema), _table("", _fields(schema)) or f"<p>{_type(schema)}</p>"])
+    parts = [_prose(schema), _table("", _fields(schema)) or f"<p>{_type(schema)}</p>"]
+    for field, one in schema.get("properties", {}).items():
+        by_kind = one.get("x-schema-by-kind", {}).items()
+        parts.append(_table(f"{field}, by kind", (_choice(kind, {"$ref": target}) for kind, target in by_kind)))
+    parts.append(_table("payload, by type", starmap(_choice, schema.get("x-payloads", {}).items())))
+    return _section(name, name, parts)
+
+
+def _choice(value: str, schema: _Json) -> str:
+    return _row(f"<code>{html.escape(value)}</code>", _type(schema))
 
 
 def _fields(schema: _Json) -> list[str]:
@@ -156,9 +168,9 @@ def _type(schema: _Json) -> str:
 
 
 def _prose(described: _Json) -> str:
-    """Return the description. Of Markdown, docstrings use paragraphs and code."""
+    """Return the description. Of Markdown, docstrings use paragraphs, lists and code."""
     text = re.sub(r"`([^`]+)`", r"<code>\1</code>", html.escape(described.get("description", "")))
-    return "".join(f"<p>{paragraph}</p>" for paragraph in text.split("\n\n") if paragraph)
+    return "".join(f"<p>{paragraph}</p>" for paragraph in re.split(r"\n\n|\n(?=- )", text) if paragraph)
 
 
 def _section(anchor: str, heading: str, parts: Iterable[str]) -> str:
