@@ -194,3 +194,12 @@ async def test_usage_adds_up_over_months_pages_and_a_name_that_is_used_again(adm
     assert [list(month.values()) for month in months] == [[7, 11], [7 * 8, 11 * 8], [7 * 7, 11 * 7]]
     assert await bill(admin, limit=3, owner="acme") == totals
     assert await bill(admin, limit=3, instance_id=instance_id) == {instance_id: totals[instance_id]}
+
+
+async def test_a_state_filters_in_any_case_and_a_mistyped_one_is_refused(admin, plane):
+    await plane.delete(await plane.create("gone", "h1"))
+    await plane.create("web", "h1")
+    assert [one["name"] for one in await admin.walk("instances", state="Deleted")] == ["gone"]
+    for path, known in (("instances", "running"), ("bookings", "active"), ("machines", "deployed")):
+        refused = await admin.send("GET", path, state="runing")
+        assert (refused.is_client_error, known in refused.json()["detail"]) == (True, True), path

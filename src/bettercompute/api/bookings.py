@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 
 from fastapi import APIRouter, Depends, Path, Query
 from pydantic import AwareDatetime
@@ -32,7 +32,6 @@ from bettercompute.models.bookings import (
     ExtendRequest,
 )
 from bettercompute.models.fields import AnyCase, Id, NodeId, Text
-from bettercompute.models.model import OneOf
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.assignments import KUBERNETES, cdi_name, slice_of
 from bettercompute.protocol.statuses import Reason, refuse
@@ -56,6 +55,9 @@ async def _visible(booking_id: _BookingId, context: Context, request: HTTPConnec
 
 
 _Visible = Annotated[Booking, Depends(_visible)]
+# Not the enum itself: the document would have two schemas named State.
+_StateName = Literal[tuple(map(str, State))]  # type: ignore[valid-type]
+_State = Annotated[_StateName, AnyCase]
 _Viewer = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))]
 _Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]
 _Creator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))]
@@ -72,9 +74,7 @@ async def list_bookings(
         Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
     ] = None,
     node_id: Annotated[NodeId | None, Query(description="Only those on this node.")] = None,
-    state: Annotated[
-        Annotated[State, AnyCase, OneOf(State)] | None, Query(description="Only those in this state.")
-    ] = None,
+    state: Annotated[_State | None, Query(description="Only those in this state.")] = None,
     since: Annotated[AwareDatetime | None, Query(alias="from", description="Only those that end later.")] = None,
     until: Annotated[AwareDatetime | None, Query(description="Only those that start earlier.")] = None,
     with_ended: Annotated[bool, Query(alias="all", description="Ended ones too, as with `from`.")] = False,
@@ -85,10 +85,10 @@ async def list_bookings(
         return Page(items=[], next=None)
     wanted = Filter(
         node_id=node_id,
-        state=state,
+        state=None if state is None else State(state),
         from_ms=None if since is None else _ms(since),
         until_ms=None if until is None else _ms(until),
-        with_ended=with_ended or since is not None or state is State.ENDED,
+        with_ended=with_ended or since is not None or state == State.ENDED,
     )
     scope = scope if owner is None else Scope(owner=owner, labels=scope.labels)
     page = await bookings.search(context.database, wanted, scope, after=after or "", page_size=limit)

@@ -6,7 +6,7 @@ import base64
 from collections.abc import Awaitable, Callable
 from datetime import date
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 
 from fastapi import APIRouter, Depends, Path, Query
 from starlette.requests import HTTPConnection
@@ -34,7 +34,6 @@ from bettercompute.models.instances import (
     VolumeShape,
     WorkflowShape,
 )
-from bettercompute.models.model import OneOf
 from bettercompute.models.times import rfc3339
 from bettercompute.pki.passwords import new_password
 from bettercompute.protocol.statuses import Reason, refuse
@@ -77,6 +76,9 @@ async def _visible(instance_id: _InstanceId, context: Context, request: HTTPConn
 VisibleInstance = Annotated[Instance, Depends(_visible)]
 """The instance that the path names by id, name or the beginning of its id. Another's is `not-found`."""
 
+# Not the enum itself: the document would have two schemas named State.
+_StateName = Literal[tuple(map(str, State))]  # type: ignore[valid-type]
+_State = Annotated[_StateName, AnyCase]
 _Viewer = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))]
 _Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]
 _Creator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))]
@@ -94,9 +96,7 @@ async def list_instances(
     ] = None,
     node_id: Annotated[NodeId | None, Query(description="Only those on this host.")] = None,
     name: Annotated[LowerText | None, Query(description="Only those with this name. Each owner may have one.")] = None,
-    state: Annotated[
-        Annotated[State, AnyCase, OneOf(State)] | None, Query(description="Only those in this state.")
-    ] = None,
+    state: Annotated[_State | None, Query(description="Only those in this state.")] = None,
     with_deleted: Annotated[bool, Query(alias="all", description="Deleted ones too.")] = False,
 ) -> Page[InstanceShape]:
     """List instances, the oldest first."""
@@ -110,8 +110,8 @@ async def list_instances(
         page_size=limit,
         name=name,
         node_id=node_id,
-        state=state,
-        with_deleted=with_deleted or state is State.DELETED,
+        state=None if state is None else State(state),
+        with_deleted=with_deleted or state == State.DELETED,
     )
     following = page[-1].instance_id if len(page) == limit else None
     workflows = await instance_workflows.latest(context.database, [instance.instance_id for instance in page])
