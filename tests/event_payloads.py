@@ -9,7 +9,7 @@ import pytest
 from bettercompute.models.event_payloads import PAYLOADS
 
 
-async def published(database, event_type):
+async def payloads_of(database, event_type):
     """Return the payloads of the events of one type, the oldest first."""
     rows = await database.query("SELECT payload::text FROM outbox WHERE type = $1 ORDER BY id", event_type)
     return [json.loads(row["payload"]) for row in rows]

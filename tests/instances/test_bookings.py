@@ -12,6 +12,7 @@ from bettercompute.services.bookings import lifecycle
 from bettercompute.services.capacity import hosts as capacity_hosts
 from bettercompute.services.instances import losses
 from bettercompute.store import bookings, conditions
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
 from tests.instances.gpu_fleet import HOUR_MS, WORLD
 from tests.instances.gpu_fleet import fleet as fleet  # noqa: PLC0414 - a fixture
 

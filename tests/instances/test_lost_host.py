@@ -3,6 +3,8 @@
 import asyncio
 
 from tests.e2e.in_process import in_process_site as in_process_site  # noqa: PLC0414 - a fixture
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
+from tests.event_payloads import payloads_of
 from tests.instances.hosting_site import hosting as hosting  # noqa: PLC0414 - a fixture
 from tests.instances.hosting_site import until
 
@@ -29,6 +31,8 @@ async def test_a_lost_host_keeps_what_nobody_deleted_and_is_forgotten_once_it_is
     await hosting.settled()
     shown = await hosting.get(stays)
     assert (shown["state"], shown["reason"]) == ("lost", "host-lost")
+    failed = await payloads_of(hosting.database, "instance.failed")
+    assert [event["state"] for event in failed if event["instanceId"] == shown["instance_id"]] == ["lost"]
     assert [one["addresses_used"] for one in (await hosting.ask("GET", "networks"))["items"]] == [1]
     [record] = await hosting.database.query("SELECT target, why FROM audit_log WHERE action = 'capacity.lost'")
     assert (record["target"], record["why"]) == ("node/h1", WHY["why"])

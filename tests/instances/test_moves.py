@@ -11,6 +11,7 @@ from bettercompute.errors import Unavailable
 from bettercompute.services.instances import moves
 from bettercompute.store import instance_workflows as stored_workflows
 from tests.e2e.in_process import in_process_site as in_process_site  # noqa: PLC0414 - a fixture
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
 from tests.instances.hosting_site import GIB, until
 from tests.instances.moving_site import moving as moving  # noqa: PLC0414 - a fixture
 from tests.instances.moving_site import store as store  # noqa: PLC0414 - a fixture

@@ -19,6 +19,7 @@ from bettercompute.protocol.envelopes import attested_report_input, command_upda
 from bettercompute.store.database import Database
 from bettercompute.system import system_world
 from tests.contract.gateway import seed
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
 
 WORLD = system_world()
 SUCCEEDED, FAILED, EXPIRED = 5, 6, 8

@@ -16,6 +16,7 @@ from bettercompute.services.keys import load_service_keys
 from bettercompute.store import sessions, specs
 from bettercompute.system import system_world
 from tests.contract.gateway import seed
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
 
 SPEC = messages.NodeSpec(daemon=messages.DaemonSection(log_level="debug"))
 

@@ -23,6 +23,7 @@ from bettercompute.testing.profiles import NEVER_ENDS
 from bettercompute.testing.transport.memory import MemoryServer
 from tests.contract.gateway import seed
 from tests.contract.gateway.rig import WAIT_S, Rig
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
 
 
 @contextlib.asynccontextmanager

@@ -15,6 +15,7 @@ from bettercompute.store import sessions
 from bettercompute.store.database import Transaction
 from bettercompute.store.errors import Conflict
 from tests.contract.gateway import seed
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
 
 
 @pytest.fixture

@@ -31,6 +31,8 @@ from bettercompute.services.rotation import RotationService
 from bettercompute.store import audit, delivery
 from bettercompute.store import trust as stored_trust
 from bettercompute.system import system_world
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
+from tests.event_payloads import payloads_of
 
 DOMAIN = "bc.test"
 REBOOT = {"kind": "node.reboot", "nodes": ["n1", "n2"]}
@@ -151,6 +153,8 @@ async def test_a_batch_is_released_by_the_last_approval_and_its_nodes_believe_it
     assert made["approvals_required"] == 2
     batch_id = made["batch_id"]
     [command_id, _] = [command["id"] for command in made["commands"]]
+    [waiting] = await payloads_of(context.database, "approval.waiting")
+    assert (waiting["batchId"], waiting["kind"], waiting["commands"]) == (batch_id, "node.reboot", 2)
     rows = await context.database.query("SELECT not_before = not_after AS held, batch_proof FROM commands")
     assert all(row["held"] and row["batch_proof"] for row in rows)
     assert [item["batch_id"] for item in (await api.get("/v1/approvals")).json()] == [batch_id]
@@ -255,10 +259,11 @@ async def test_a_run_in_steps_that_is_stopped_before_it_is_approved_ends(api: ht
     assert (await api.get(f"/v1/approvals/{batch_id}")).json()["state"] == "refused"
 
 
-async def test_a_run_that_needs_no_approval_goes_in_steps_too(api: httpx.AsyncClient) -> None:
+async def test_a_run_that_needs_no_approval_goes_in_steps_too(api: httpx.AsyncClient, database) -> None:
     made = (await api.post("/v1/commands", json=REBOOT | {"stepwise": True})).json()
     batch_id, (first, second) = made["batch_id"], (command["id"] for command in made["commands"])
     assert (made["approvals_required"], (await api.get("/v1/approvals")).json()) == (0, [])
+    assert await payloads_of(database, "approval.waiting") == []
     [why] = (await api.get(f"/v1/commands/{first}/why")).json()["reasons"][-1:]
     assert why["sentence"].startswith("it is waiting for its step in a rolling run driven by")
     assert await step(api, batch_id, first) == {"batch_id": batch_id, "state": "approved", "released": 1}
@@ -309,6 +314,7 @@ async def test_the_set_changes_by_the_word_of_the_set_in_force(api: httpx.AsyncC
     before = await published(context)
     shown = await found(api, BOB, CAROL)
     assert (shown["proposed"]["epoch"], shown["proposed"]["signatures_missing"]) == (2, 2)
+    assert [event["epoch"] for event in await payloads_of(context.database, "approval.set-proposed")] == [2]
     assert (await published(context)).version == before.version
     assert (await sign_set(api, CAROL, shown["proposed"])).status_code == 403
     forged = {"epoch": 2, "signature": ALICE.sign(b"another set")}

@@ -8,6 +8,7 @@ from bettercompute.controllers.expiry import ExpiryController
 from bettercompute.delivery.event_sentences import describe_event
 from bettercompute.services.doctor.dispatch import check_paused as doctor
 from bettercompute.services.doctor.finding import Level
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
 
 PAUSED = "dispatch is paused by a-operator ([red]bad script)"
 

@@ -21,6 +21,7 @@ from bettercompute.store import audit, certificates, node_locks, nodes, pending_
 from bettercompute.store.database import Database
 from bettercompute.store.sessions import SessionKey
 from tests.contract.gateway import seed
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
 
 Clients = Mapping[str, httpx.AsyncClient]
 

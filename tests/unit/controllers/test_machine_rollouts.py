@@ -14,6 +14,8 @@ from bettercompute.services.machines.requests import Action, MachineRequest, Sta
 from bettercompute.services.tunnels import TunnelService
 from bettercompute.services.workflow_types.machine_steps import cancel_machine
 from bettercompute.store import api_tokens, approvers, doctor, erasures, machines, nodes, rollouts, tokens
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
+from tests.event_payloads import payloads_of
 from tests.unit.controllers.made_up_rack import AGENT, MadeUpRack
 
 
@@ -251,6 +253,8 @@ async def test_one_approval_covers_all_and_nothing_goes_down_before_it(deployed)
     rollout_id = await deployed.do("deploy", interrupt=True, wipe_level=WipeLevel.CLEAR)
     assert sorted(await deployed.open_commands()) == [*["deploy.image"] * 2, *["disk.wipe"] * 2, "node.reboot"]
     assert (deployed.leases, deployed.machines["m1"].story) == ({}, [])
+    [waiting] = await payloads_of(deployed.database, "approval.waiting")
+    assert (waiting["batchId"], waiting["commands"]) == (rollout_id, 5)
     async with deployed.database.transaction() as transaction:
         await approvers.decide_batch(transaction, batch_id=rollout_id, state=approvers.APPROVED, decided_by="ben")
     deployed.machines["m2"].disks[1] = "replaced"
@@ -275,6 +279,8 @@ async def test_a_failure_halts_the_rest_and_only_an_admin_goes_on(rack):
         await label_scopes.check_rollout(rack.database, scoped, rollout_id)
     await resume(rack, rollout_id)
     assert (await rack.outcome(), await state_of(rack, rollout_id)) == (("deployed", "succeeded"), "failed")
+    [failure] = await payloads_of(rack.database, "machine.failed")
+    assert (failure["name"], failure["type"], failure["reason"]) == ("m2", "deploy", "not-bootable")
     with pytest.raises(Refused, match="user data was deleted"):
         await resume(rack, rollout_id, retry_failed=True)
 

@@ -20,6 +20,7 @@ from bettercompute.store import audit, nodes, outbox, tokens
 from bettercompute.store import certificates as stored_certificates
 from bettercompute.store.database import Database
 from bettercompute.testing import postgres
+from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
 from tests.unit.services.joining import INSTALLATION, Node, Plane, make_plane
 
 
