@@ -83,6 +83,7 @@ from bettercompute.services.commands import payloads
 from bettercompute.services.installation import Installation
 from bettercompute.services.issuing import Issuer, Request
 from bettercompute.services.keys import ServiceKeys
+from bettercompute.services.webhooks.destinations import parse_url, why_refused
 from bettercompute.store import dsn
 from bettercompute.system import system_world
 from bettercompute.testing.postgres import MEMORY
@@ -747,6 +748,10 @@ TARGETS = {
     ),
     "journal_file": Target(journal_file, lambda: [_journal()[DATABASE_NAME]], slow=True),
     "login_file": Target(test_login_files.any_file, lambda: test_login_files.SEEDS),
+    "webhook_url": Target(
+        lambda data: why_refused(parse_url(_text(data)).host, allow_loopback=False),
+        lambda: [b"https://me:p%40@chat.test:8443/a?b#c", b"http://[::ffff:10.0.0.1]/"],
+    ),
     "selector": Target(selector, lambda: [b"gpu=h100,site!=x"]),
     "stream_frames": Target(
         lambda data: [(frame.cause, frame.credit_bytes) for frame in stream_frames.decode_frames(data)],

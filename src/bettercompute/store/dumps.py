@@ -18,7 +18,7 @@ from typing import IO, TypeVar
 
 from bettercompute.errors import Unavailable
 from bettercompute.protocol.statuses import Reason
-from bettercompute.store import client_programs, migrations, roles, trust
+from bettercompute.store import client_programs, migrations, roles, trust, webhooks
 from bettercompute.store.client_programs import ClientPrograms
 from bettercompute.store.database import DedicatedConnection
 from bettercompute.store.dsn import ServerInfo
@@ -217,7 +217,7 @@ def load(dsn: str, source: IO[bytes], *, dumped_by: int, into: Facts) -> None:
 
 
 async def finish_restore(dsn: str, *, restored: ServerInfo) -> None:
-    """Migrate a restored database, retire its leases, and grant the gateways' role the privileges that no dump has.
+    """Migrate a restored database, retire its leases, pause its webhooks, and grant the privileges that no dump has.
 
     Raises Unavailable if another server became the primary after the restore began.
     """
@@ -232,6 +232,8 @@ async def finish_restore(dsn: str, *, restored: ServerInfo) -> None:
         await migrations.migrate(dsn)
         await roles.refresh(connection)
         await connection.script(_RETIRE_LEASES)
+        # The copy may be a drill's, or have a webhook that was removed since. Neither may post unasked.
+        await webhooks.pause_all(connection, paused_reason="the database was restored")
     finally:
         await connection.close()
 

@@ -25,6 +25,7 @@ __all__ = [
     "move",
     "next_events",
     "note_new_secret",
+    "pause_all",
     "pause_edited_by",
     "record_gap",
     "record_progress",
@@ -185,6 +186,11 @@ async def note_new_secret(transaction: Transaction, webhook_id: str) -> None:
 async def retry_now(queries: Queries, webhook_id: str) -> None:
     """End the pause after a failure, if there is one."""
     await queries.execute("webhooks.retry_now", webhook_id=webhook_id)
+
+
+async def pause_all(queries: Queries, *, paused_reason: str) -> None:
+    """Pause the webhooks that are not paused, in a database that no process uses."""
+    await queries.execute("webhooks.pause_all", paused_reason=paused_reason)
 
 
 async def pause_edited_by(transaction: Transaction, *, editor: str, paused_reason: str) -> list[str]:

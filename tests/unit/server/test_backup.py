@@ -59,16 +59,21 @@ def restore(config, path, *, replace=False):
     return backup.restore(config, path, replace=replace, now_ms=time.time_ns() // 1_000_000)
 
 
-def test_a_restore_retires_the_gateways_of_the_backup(tmp_path, installation, empty_dsn):
+def test_a_restore_retires_the_gateways_and_pauses_the_webhooks_of_the_backup(tmp_path, installation, empty_dsn):
     with ThreadConnection(installation.database.dsn, application_name="tests") as connection:
         connection.script(
             "INSERT INTO leases (name, token, expires_at, advertise_url, internal_url, version, stream_limit,"
             " stream_count) VALUES ('gw-1', 't', compute_now() + interval '1 hour', 'https://gw:1', '', '1', 5000, 2)"
         )
+        connection.script(
+            "INSERT INTO webhooks (webhook_id, name, origin, events, format, created_by, editors, position)"
+            " VALUES ('w', 'panel', 'https://panel.test', '{*}', 'json', 'ops', '{ops}', 7)"
+        )
     save(installation, tmp_path / "backup")
     restore(configured(tmp_path / "to", empty_dsn), tmp_path / "backup")
     retired = "SELECT retired_at IS NOT NULL AS retired, expires_at <= compute_now() AS ended, stream_count FROM leases"
     assert ask(empty_dsn, retired) == [(True, True, 0)]
+    assert ask(empty_dsn, "SELECT paused_reason, position FROM webhooks") == [("the database was restored", 7)]
 
 
 def test_a_restore_elsewhere_is_the_same_installation(tmp_path, installation, empty_dsn):

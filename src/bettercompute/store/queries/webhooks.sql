@@ -55,6 +55,10 @@ UPDATE webhooks SET secret_created_at = compute_now() WHERE webhook_id = :webhoo
 UPDATE webhooks SET revision = revision + 1, next_attempt_at = compute_now()
  WHERE webhook_id = :webhook_id AND attempts > 0;
 
+-- name: webhooks.pause_all
+-- other: after a restore, while no process is connected
+UPDATE webhooks SET paused_reason = :paused_reason WHERE paused_reason IS NULL;
+
 -- name: webhooks.pause_edited_by
 -- other: in the transaction that revokes the editor
 WITH locked AS MATERIALIZED (
