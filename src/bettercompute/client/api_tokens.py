@@ -19,6 +19,7 @@ class ApiTokens(Area[Transport]):
     @call
     async def create(
         self,
+        /,
         name: str,
         *,
         role: Literal["viewer", "operator", "admin"] = "viewer",

@@ -20,6 +20,7 @@ class Bookings(Area[Transport]):
     @call
     async def create(
         self,
+        /,
         *,
         gpus: int,
         duration: Duration | None = None,

@@ -5,12 +5,13 @@ from __future__ import annotations
 import base64
 import json as json_module
 import weakref
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from bettercompute.api_access import profile
+from bettercompute.api_access.http_client import HttpClient
 from bettercompute.api_access.requests import client_for
 from bettercompute.client.api_error import ApiError
 from bettercompute.client.area import Area, call, listing
@@ -39,7 +40,7 @@ __all__ = ["AsyncClient", "Client"]
 
 
 class _Client(Area[Transport]):
-    _transport_type: type[Transport]
+    _transport_type: Callable[[str, HttpClient], Transport]
 
     def __init__(
         self,
@@ -57,7 +58,7 @@ class _Client(Area[Transport]):
         if token is not None:
             # A customer's token that is empty by mistake must not give way to the provider's own.
             if not tokens.clean(token):
-                raise ApiError("the token is empty: give one, or leave the argument out", "invalid-config")
+                raise ApiError("the token is empty: give one, or leave the argument out", "INVALID_CONFIG")
             variables["BETTER_COMPUTE_TOKEN"] = token
         try:
             access = profile.find(variables, api=api)
@@ -65,7 +66,7 @@ class _Client(Area[Transport]):
             http = client_for(access.address, token=access.token, ca_file=trusted, timeout_s=TIMEOUT_S)
         except Refused as error:
             raise ApiError(error.message, error.reason) from None
-        transport: Transport = self._transport_type(access.address.rstrip("/"), http)
+        transport = self._transport_type(access.address.rstrip("/"), http)
         weakref.finalize(transport, http.close)
         super().__init__(Session(transport, retry_ms=in_ms(retry_for)))
 
@@ -151,6 +152,7 @@ class _Client(Area[Transport]):
     @call
     async def script(
         self,
+        /,
         program: Sequence[str] | str,
         *,
         nodes: Sequence[str] | None = None,

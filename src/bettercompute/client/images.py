@@ -18,6 +18,7 @@ class Images(Area[Transport]):
     @call
     async def add(
         self,
+        /,
         name: str,
         *,
         url: str,

@@ -27,6 +27,7 @@ class Instances(Area[Transport]):
     @call
     async def create(
         self,
+        /,
         name: str,
         *,
         image: str,
@@ -71,7 +72,7 @@ class Instances(Area[Transport]):
 
     @call
     async def update(
-        self, instance: str, *, memory: Size | None = None, disk: Size | None = None, **fields: Any
+        self, /, instance: str, *, memory: Size | None = None, disk: Size | None = None, **fields: Any
     ) -> InstanceShape:
         """Change sizes, volumes, rules, limits, protection or suspension. `fields` are those of `SettingsRequest`."""
         body = fields | given(memory_bytes=in_bytes(memory), disk_bytes=in_bytes(disk))
@@ -95,6 +96,7 @@ class Instances(Area[Transport]):
     @call
     async def rebuild(
         self,
+        /,
         instance: str,
         *,
         image: str | None = None,

@@ -23,7 +23,7 @@ class Machines(Area[Transport]):
     """Bare metal."""
 
     @call
-    async def add(self, name: str, *, mac: str | None = None, **fields: Any) -> AddAnswer:
+    async def add(self, /, name: str, *, mac: str | None = None, **fields: Any) -> AddAnswer:
         """Add a machine, or update it. `fields` are the others of `MachineEntry`."""
         return await self._session.once(AddAnswer, "/v1/machines", {"machines": [given(name=name, mac=mac, **fields)]})
 
@@ -41,7 +41,7 @@ class Machines(Area[Transport]):
 
     @call
     async def power(
-        self, name: str, action: Literal["status", "on", "off", "soft-off", "cycle"], **fields: Any
+        self, /, name: str, action: Literal["status", "on", "off", "soft-off", "cycle"], **fields: Any
     ) -> BmcCommand:
         """Send a command to a machine's BMC. `fields` are the others of `PowerRequest`."""
         return await self._session.once(BmcCommand, path_of("machines", name, "power"), given(action=action, **fields))
@@ -49,6 +49,7 @@ class Machines(Area[Transport]):
     @call
     async def roll_out(
         self,
+        /,
         action: Literal["inspect", "deploy", "wipe"],
         machines: Sequence[str] | None = None,
         *,

@@ -22,6 +22,7 @@ class Rollouts(Area[Transport]):
     @call
     async def start(
         self,
+        /,
         kind: str | None = None,
         payload: Mapping[str, Any] | None = None,
         *,
@@ -67,7 +68,7 @@ class Rollouts(Area[Transport]):
         return parse(RolloutShape, await self._session.send("POST", path_of("rollouts", rollout_id, "pause")))
 
     @call
-    async def resume(self, rollout_id: str, **fields: Any) -> RolloutShape:
+    async def resume(self, /, rollout_id: str, **fields: Any) -> RolloutShape:
         """Go on after a pause or a halt. `fields` are those of `ResumeRollout`."""
         return parse(RolloutShape, await self._session.send("POST", path_of("rollouts", rollout_id, "resume"), fields))
 

@@ -24,6 +24,7 @@ class Runs(Area[Transport]):
     @call
     async def start(
         self,
+        /,
         kind: str,
         payload: Mapping[str, Any] | None = None,
         *,

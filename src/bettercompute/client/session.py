@@ -23,7 +23,7 @@ from bettercompute.errors import BetterComputeError, Refused, Unavailable
 
 __all__ = ["Backoff", "Session", "Transport", "built", "given", "parse", "path_of", "target_of"]
 
-Transport = TypeVar("Transport", Blocking, Asyncio)
+Transport = TypeVar("Transport", bound=Blocking | Asyncio)
 
 _Shape = TypeVar("_Shape", bound=BaseModel)
 

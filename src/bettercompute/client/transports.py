@@ -6,6 +6,7 @@ loop or a thread, and `Client` also works where a loop is running, as in a noteb
 
 from __future__ import annotations
 
+import ssl
 import time
 from collections.abc import AsyncGenerator, Coroutine, Generator, Iterator, Mapping
 from contextlib import contextmanager
@@ -95,8 +96,10 @@ class Asyncio:
         if found := http.route.proxy:
             headers = {"proxy-authorization": found.authorization} if found.authorization else {}
             proxy = httpx.Proxy(f"http://{authority_of(found.host, found.port)}", headers=headers)
+        # Without TLS the context is not used, and the default one would take long to load its CAs.
+        context = http.route.context or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._http = httpx.AsyncClient(
-            headers=http.headers, verify=http.route.context or True, proxy=proxy, trust_env=False, timeout=TIMEOUT_S
+            headers=http.headers, verify=context, proxy=proxy, trust_env=False, timeout=TIMEOUT_S
         )
 
     async def send(self, method: str, target: str, headers: Mapping[str, str], body: bytes | None) -> HttpResponse:

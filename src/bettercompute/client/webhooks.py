@@ -17,7 +17,7 @@ class Webhooks(Area[Transport]):
 
     @call
     async def add(
-        self, name: str, *, url: str, events: Sequence[str], idempotency_key: str | None = None, **fields: Any
+        self, /, name: str, *, url: str, events: Sequence[str], idempotency_key: str | None = None, **fields: Any
     ) -> NewWebhookShape:
         """Add a webhook for events such as `instance.*`. `fields` are the others of `WebhookRequest`."""
         body = given(name=name, url=url, events=events, **fields)
@@ -34,7 +34,7 @@ class Webhooks(Area[Transport]):
         return await self._session.get(WebhookShape, path_of("webhooks", name))
 
     @call
-    async def update(self, name: str, **fields: Any) -> WebhookShape:
+    async def update(self, /, name: str, **fields: Any) -> WebhookShape:
         """Change, pause or rewind a webhook. `fields` are those of `WebhookChange`."""
         return parse(WebhookShape, await self._session.send("PATCH", path_of("webhooks", name), fields, safe=True))
 

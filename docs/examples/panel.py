@@ -1,0 +1,95 @@
+"""A provider's shop: `panel.py sell CUSTOMER` sells a virtual machine, and `panel.py bill CUSTOMER` prints a bill.
+
+It needs an admin's token, which it finds as `better-compute` does, and the package `standardwebhooks`.
+"""
+
+import argparse
+import sys
+import time
+import uuid
+from datetime import UTC, datetime
+from decimal import Decimal
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from typing import Any
+
+from standardwebhooks import Webhook, WebhookVerificationError
+
+from bettercompute.client import ApiError, Client
+
+PER_HOUR, PER_GB_SENT = Decimal("0.02"), Decimal("0.01")
+
+
+class Shop(HTTPServer):
+    """Receives the webhook, and keeps the latest state of each instance."""
+
+    timeout = 1
+    webhook: Webhook
+    states: dict[str, str]
+
+
+class Receiver(BaseHTTPRequestHandler):
+    """Takes one event. The same event may come twice, which does no harm here."""
+
+    server: Shop
+    timeout = 10
+
+    def do_POST(self) -> None:
+        """Believe an event only if the control plane has signed it."""
+        try:
+            body = self.rfile.read(max(0, min(int(self.headers["content-length"] or 0), 1 << 20)))
+            event: dict[str, Any] = self.server.webhook.verify(body, dict(self.headers))
+        except (ValueError, WebhookVerificationError):
+            self.send_error(400)
+            return
+        if event["type"] == "instance.changed":
+            self.server.states[event["payload"]["instanceId"]] = event["payload"]["state"]
+        self.send_response(204)
+        self.end_headers()
+
+
+def sell(cloud: Client, customer: str, *, image: str, host: str) -> None:
+    order = f"order-{uuid.uuid4().hex[:8]}"
+    with Shop((host, 0), Receiver) as shop:
+        # The webhook comes first, so that no event is missed. A real panel adds one, and keeps it.
+        webhook = cloud.webhooks.add(order, url=f"http://{host}:{shop.server_port}/", events=["instance.changed"])
+        shop.webhook, shop.states = Webhook(webhook.secret), {}
+        try:
+            instance = cloud.instances.create(order, image=image, memory="2GiB", owner=customer)
+            print(f"ordered {instance.name} for {customer}")
+            print(f"token: {cloud.api_tokens.create(order, role='operator', owner=customer).token}")
+            until = time.monotonic() + 300
+            while (state := shop.states.get(instance.instance_id, "starting")) == "starting":
+                if time.monotonic() > until:
+                    sys.exit(f"no webhook has said within 5 minutes that {order} runs")
+                shop.handle_request()
+        finally:
+            cloud.webhooks.remove(order)
+    if state != "running":
+        sys.exit(f"{order} is {state}: {cloud.instances.get(instance.instance_id).message}")
+    print(f"{order} is running at {', '.join(instance.addresses)}")
+
+
+def bill(cloud: Client, customer: str) -> None:
+    total = Decimal(0)
+    for used in cloud.usage.list(owner=customer, since=datetime.now(UTC).date().replace(day=1)):
+        hours, gigabytes = Decimal(used.running_ms) / 3_600_000, Decimal(used.sent_bytes) / 10**9
+        price = hours * PER_HOUR + gigabytes * PER_GB_SENT
+        print(f"{used.day}  {used.name}  {hours:.4f} h  {gigabytes:.3f} GB  {price:.4f} EUR")
+        total += price
+    print(f"{customer} owes {total:.2f} EUR for this month")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("action", choices=["sell", "bill"])
+    parser.add_argument("customer")
+    parser.add_argument("--image", default="demo")
+    parser.add_argument("--host", default="127.0.0.1", help="this machine's address, as the control plane reaches it")
+    asked = parser.parse_args()
+    try:
+        with Client() as client:
+            if asked.action == "sell":
+                sell(client, asked.customer, image=asked.image, host=asked.host)
+            bill(client, asked.customer)
+    except ApiError as error:
+        sys.exit(f"{error.reason}: {error}")
