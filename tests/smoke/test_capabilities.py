@@ -8,6 +8,7 @@ import subprocess
 import httpx
 import pytest
 
+from bettercompute.client import Client
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, WAIT_S, dev_stack, until
 from tests.e2e.metal.rack import missing_programs, require_programs
 from tests.message_schemas import mismatches
@@ -77,6 +78,11 @@ def test_an_instance_is_created_and_deleted(stack):
     made = stack.run("instances", "create", "a", "--image", "demo", "--wait", "2m")
     assert made.stdout.startswith(f"a: running on {NODE}")
     assert stack.run("instances", "delete", "a", "--wait", "2m").stdout == "a: deleted\n"
+
+
+def test_the_python_client_runs_a_script(stack):
+    with Client(stack.ready["api"], token=stack.ready["operator_token"]) as cloud:
+        assert [result.stdout for result in cloud.script(["echo", "hello"], nodes=[NODE])] == ["hello\n"]
 
 
 def test_a_machine_is_deployed(stack):

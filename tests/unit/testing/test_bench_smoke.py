@@ -19,6 +19,7 @@ from bench import (
     bmc_status,
     booking_room,
     caller_limit,
+    client_import,
     commands,
     deploy_image,
     events,
@@ -42,6 +43,7 @@ ROWS = {
     "gateway_streams": {"streams", "cpu_percent", "ratio_to_bare_h2", "rss_kb_per_stream"},
     "commands": {"per_s", "cpu_us", "paced_cpu_us", "p50_ms", "p99_ms"},
     "caller_limit": {"p50_ms", "alone_p50_ms", "refused"},
+    "client_import": {"import_ms", "import_cpu_ms", "first_use_ms"},
     "events": {"per_s", "cpu_us"},
     "webhooks": {"per_s", "cpu_us"},
     "journal": {"accept_p50_ms", "per_s"},
@@ -192,3 +194,9 @@ def test_booking_room(printed: Printed, postgres_server: postgres.TestServer) ->
 def test_placement(printed: Printed, postgres_server: postgres.TestServer) -> None:
     placement.measure(placement.QUICK, repeats=1, server=postgres_server)
     assert printed()["placement"]["place_ms"] > 0
+
+
+@pytest.mark.long
+def test_client_import(printed: Printed) -> None:
+    client_import.measure(repeats=1)
+    assert printed()["client_import"]["import_ms"] > 0
