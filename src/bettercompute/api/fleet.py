@@ -221,7 +221,7 @@ def _encoded(
     in_use: dict[str, bool],
     level: int,
 ) -> bytes:
-    label_indexes: dict[str, int] = Field(default_factory=dict)
+    label_indexes: dict[str, int] = {}
     rows, details = [], {}
     for node in fleet_nodes:
         host = known_hosts.get(node.node_id, _UNREPORTED)
@@ -236,7 +236,7 @@ def _encoded(
 
 
 def _details(node: FleetNode, host: _Host) -> dict[str, Any]:
-    details: dict[str, Any] = Field(default_factory=dict)
+    details: dict[str, Any] = {}
     if host.hostname not in {"", node.node_id}:
         details["hostname"] = host.hostname
     if host.address and node.address not in {"", host.address}:
