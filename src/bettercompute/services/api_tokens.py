@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 from bettercompute import telemetry
@@ -56,7 +55,7 @@ async def create(
             f"a viewer runs no programs, so it cannot have login {login.name.lower()}: use role operator",
         )
     text = token_text(secret or context.world.ids.random_bytes(SECRET_BYTES))
-    async with context.database.transaction() if within is None else nullcontext(within) as transaction:
+    async with context.transaction(within) as transaction:
         former = await api_tokens.newest_named(transaction, name=name)
         # While the former token is not revoked, its name makes the insertion fail.
         actor = name if former is None else former.name if former.revoked_at_ms is None else former.successor_name

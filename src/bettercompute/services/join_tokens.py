@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -76,7 +75,7 @@ async def create(
         account = _parse_account(attestor, account, node_id=node_id)
         secret, lookup_sha256 = join_token.NO_SECRET, cloud_documents.account_sha256(account)
     token_id = context.world.ids.uuid7()
-    async with context.database.transaction() if within is None else nullcontext(within) as transaction:
+    async with context.transaction(within) as transaction:
         text = await join_string(transaction, endpoint, secret=secret, attestor=attestor)
         if secret == join_token.NO_SECRET:
             await tokens.replace_expected(transaction, secret_sha256=lookup_sha256, replaced_by=created_by)
