@@ -84,7 +84,7 @@ class ApprovalShape(Model):
     decided_at: Time | None
     """When it was approved or refused. Null: it was neither."""
     decided_by: str | None
-    """The name of the API token or user whose request decided it. Null: none has."""
+    """The approver who signed last, or the API token or user that refused it. Null: it is undecided."""
     why: str
     """The explanation that was recorded with the batch or its refusal. It may be empty."""
     stepwise: bool
@@ -197,7 +197,7 @@ async def approve(
             batch_id=batch_id,
             signature=read_signature(request.signature),
             sent_by=caller.name,
-            within=transaction,
+            transaction=transaction,
         )
         return await _read_approval(transaction, batch_id)
 
@@ -216,7 +216,7 @@ async def refuse_batch(
 
     async def work(transaction: Transaction) -> ApprovalShape:
         await service.refuse_run(
-            context, batch_id=batch_id, refused_by=caller.name, reason=request.reason, within=transaction
+            context, batch_id=batch_id, refused_by=caller.name, reason=request.reason, transaction=transaction
         )
         return await _read_approval(transaction, batch_id)
 

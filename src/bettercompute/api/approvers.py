@@ -136,7 +136,7 @@ async def propose(
 
     async def work(transaction: Transaction) -> ApproversShape:
         await service.propose(
-            context, proposal, trust=context.trust, proposed_by=caller.name, why=request.why, within=transaction
+            context, proposal, trust=context.trust, proposed_by=caller.name, why=request.why, transaction=transaction
         )
         return await _read_sets(context, transaction)
 
@@ -163,7 +163,7 @@ async def sign(
             signature=read_signature(request.signature),
             trust=context.trust,
             sent_by=caller.name,
-            within=transaction,
+            transaction=transaction,
         )
         return await _read_sets(context, transaction)
 

@@ -48,7 +48,7 @@ class CertificatesAnswer(Model):
     node_id: str
     """The node that they were issued to."""
     identity_generation: int
-    """The present generation of the node's identity. Certificates name theirs."""
+    """Grows when the node joins again. Certificates of an older generation are refused."""
     items: list[CertificateShape]
     """The newest 20, the newest first."""
 

@@ -47,7 +47,7 @@ class NodeEventShape(Model):
     id: str
     """A UUID that the node gave it."""
     type: str
-    """What happened, as a dotted name."""
+    """What happened, such as `daemon.started`."""
     at: Time
     """When it happened, by the node's clock."""
     received_at: Time

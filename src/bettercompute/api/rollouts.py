@@ -19,6 +19,7 @@ from bettercompute.api.spec_json import read_parts
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.models.fields import Text
+from bettercompute.models.model import OneOf
 from bettercompute.models.rollouts import ExcludeNode, NewRollout, NodeCounts, ResumeRollout, RolloutNode, RolloutShape
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_BIGINT
@@ -155,7 +156,9 @@ async def list_nodes(
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
     after: AfterNode = None,
     limit: Limit = PAGE_ROWS,
-    state: Annotated[Text | None, Query(description="Only nodes in this state, such as failed.")] = None,
+    state: Annotated[
+        Annotated[Text, OneOf(WorkflowState)] | None, Query(description="Only nodes in this state, such as failed.")
+    ] = None,
     since: Annotated[
         int, Query(ge=0, le=MAX_BIGINT, description="Only nodes that have changed after this revision.")
     ] = 0,

@@ -19,7 +19,7 @@ from bettercompute.api.programs import program_of
 from bettercompute.api.rollouts import snapshot_of
 from bettercompute.delivery.commands import CommandState
 from bettercompute.models.fields import Id, LowerText
-from bettercompute.models.model import Model
+from bettercompute.models.model import Model, OneOf
 from bettercompute.models.rollouts import WorkflowState
 from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.statuses import Reason, refuse
@@ -159,7 +159,9 @@ async def list_run_nodes(
     request: Request,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
-    state: Annotated[LowerText | None, Query(description="Only nodes in this state, such as failed.")] = None,
+    state: Annotated[
+        Annotated[LowerText, OneOf(_BY_URGENCY)] | None, Query(description="Only nodes in this state, such as failed.")
+    ] = None,
     group: Annotated[Id | None, Query(description="Only the nodes that are now in this group.")] = None,
 ) -> RunNodes:
     """Return the ids of the nodes of a run or a rollout."""

@@ -83,7 +83,7 @@ class CommandShape(Model):
     progress: Progress | None
     """The node's last report of progress. Null: there is none, or the command has finished."""
     attempt: int
-    """How often it has been sent. The node runs it once, however often it arrives."""
+    """How often it has been sent. It is sent again if a session ends before the node has confirmed it."""
     age_ms: int
     """How long ago it was made, by the database's clock."""
     created_at: Time
@@ -107,7 +107,7 @@ class CommandShape(Model):
     running_at: Time | None
     """When the control plane learned that it runs. Null: no such report has come."""
     started_at: Time | None
-    """When it began, by the node's clock. Null: unknown, or not yet."""
+    """When it began, as the node reports it. Null: unknown, or not yet."""
     finished_at: Time | None
     """When it reached its final state. Null: not yet."""
 

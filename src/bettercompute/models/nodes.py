@@ -71,7 +71,7 @@ class RefusalShape(Model):
     """How often a daemon process refused a message relayed by a gateway."""
 
     what: str
-    """The type of message."""
+    """The type of message, such as `command` or `desired-state`."""
     reason: str
     """Why the daemon refused it, as a code for programs."""
     count: int
@@ -156,7 +156,7 @@ class NodeShape(Model):
     role: Annotated[str, OneOf("pki.identity:ROLES")]
     """What the daemon is: a host's, a site agent, or a ramdisk's."""
     state: NodeState
-    """Whether it has a session. `joined`: it never had one. `unreachable`: it has had none for long."""
+    """Whether it has a session. `joined`: it never had one. `unreachable`: it has had none for minutes."""
     state_reason: str
     """Why it entered this state, as a code for programs. It may be empty."""
     state_changed_at: Time | None

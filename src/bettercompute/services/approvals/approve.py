@@ -26,13 +26,13 @@ async def approve(
     batch_id: str,
     signature: messages.Signature,
     sent_by: str,
-    within: Transaction | None = None,
+    transaction: Transaction | None = None,
 ) -> None:
     """Add an approver's signature to a waiting run, and release the run once enough approvers have signed.
 
     `sent_by` is the user of the API, who need not be the approver.
     """
-    async with context.transaction(within) as transaction:
+    async with context.transaction(transaction) as transaction:
         # The rollout is locked before its batch, as the controller locks them.
         rollout = await rollouts.lock_waiting(transaction, rollout_id=batch_id)
         batch = await _lock_waiting(transaction, batch_id)
@@ -79,10 +79,10 @@ async def approve(
 
 
 async def refuse_run(
-    context: ServiceContext, *, batch_id: str, refused_by: str, reason: str, within: Transaction | None = None
+    context: ServiceContext, *, batch_id: str, refused_by: str, reason: str, transaction: Transaction | None = None
 ) -> None:
     """End a run that waits for approvals: none of its commands is sent."""
-    async with context.transaction(within) as transaction:
+    async with context.transaction(transaction) as transaction:
         await _lock_waiting(transaction, batch_id)
         await stored.decide_batch(
             transaction, batch_id=batch_id, state=stored.REFUSED, decided_by=refused_by, why=reason

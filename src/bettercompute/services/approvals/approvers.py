@@ -44,10 +44,10 @@ async def propose(
     trust: RotationService,
     proposed_by: str,
     why: str = "",
-    within: Transaction | None = None,
+    transaction: Transaction | None = None,
 ) -> None:
     """Propose a set. If there are no current approvers, it takes effect at once."""
-    async with context.transaction(within) as transaction:
+    async with context.transaction(transaction) as transaction:
         await stored_trust.lock(transaction)
         if await stored.proposed(transaction) is not None:
             raise refuse(Reason.CONFLICT, "a set is proposed already: have it signed, or withdraw it")
@@ -87,14 +87,14 @@ async def sign(
     signature: messages.Signature,
     trust: RotationService,
     sent_by: str,
-    within: Transaction | None = None,
+    transaction: Transaction | None = None,
 ) -> None:
     """Add an approver's signature to a set. A proposed set is put in force once enough approvers have signed it.
 
     The current set also accepts signatures from approvers of earlier sets. A node that was offline during two changes
     knows only those approvers, and needs their signatures to verify the current set.
     """
-    async with context.transaction(within) as transaction:
+    async with context.transaction(transaction) as transaction:
         await stored_trust.lock(transaction)
         sets = await stored.sets(transaction)
         target_set = next((stored_set for stored_set in sets if stored_set.approvers.epoch == epoch), None)
