@@ -13,10 +13,14 @@ from tests.e2e.conftest import WAIT_S, dev_stack
 from tests.hosts.namespaces import Namespace
 
 PROGRAM = Path(__file__).parents[2] / "build/schemathesis/bin/schemathesis"
-CHECKS = "not_a_server_error,content_type_conformance,response_headers_conformance,response_schema_conformance"
 # `default` matches every status, so a success that is not declared fails by its content type.
 CONFIGURATION = """
-checks.not_a_server_error.expected-statuses = ["2xx", "3xx", "4xx", "503"]
+[checks]
+enabled = false
+not_a_server_error = {enabled = true, expected-statuses = ["2xx", "3xx", "4xx", "503"]}
+content_type_conformance.enabled = true
+response_headers_conformance.enabled = true
+response_schema_conformance.enabled = true
 
 # Their rows are tuples. Schemathesis 4.32 rewrites `prefixItems` into a form that its own validator refuses.
 [[operations]]
@@ -83,7 +87,7 @@ def findings(stack, folder, *options, named, fields):
     (folder / "schemathesis.toml").write_text("\n".join(lines))
     done = subprocess.run(
         [
-            *(PROGRAM, "run", f"{stack.ready['api']}/openapi.json", "--checks", CHECKS, "--max-redirects", "0"),
+            *(PROGRAM, "run", f"{stack.ready['api']}/openapi.json", "--max-redirects", "0"),
             *("--header", f"authorization: Bearer {stack.ready['operator_token']}", "--request-timeout", str(WAIT_S)),
             *("--seed", "1", "--suppress-health-check", "all", "--warnings", "off", "--no-shrink", *options),
         ],
