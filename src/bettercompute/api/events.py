@@ -72,13 +72,17 @@ EventFilter = Callable[[Sequence[PublishedEvent]], Awaitable[list[PublishedEvent
 async def list_events(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
-    after: Position | None = None,
+    after: Annotated[
+        int | None, Query(ge=0, le=MAX_BIGINT, description="Only events after this position: a page's `next`.")
+    ] = None,
     since: Annotated[AwareDatetime | None, Query(description="Only events since this time.")] = None,
     newest_first: Annotated[bool, Query(description="Newest first; `after` then pages to older events.")] = False,
     limit: Limit = PAGE_ROWS,
     node_id: FilteredNodeId = None,
-    accept: Annotated[str, Header()] = "",
-    last_event_id: Annotated[int | None, Header(ge=0, le=MAX_BIGINT)] = None,
+    accept: Annotated[str, Header(description="`text/event-stream` asks for the stream.")] = "",
+    last_event_id: Annotated[
+        int | None, Header(ge=0, le=MAX_BIGINT, description="Resume the stream after this position. Wins over `after`.")
+    ] = None,
 ) -> EventPage | Response:
     """List events after a position. As `text/event-stream`, keep streaming new events, by default from now."""
     bounds = await outbox.bounds(context.database)

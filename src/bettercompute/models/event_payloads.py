@@ -8,14 +8,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Final
 
-from pydantic import ConfigDict
+from pydantic import ConfigDict, WithJsonSchema
 from pydantic.alias_generators import to_camel
 
 from bettercompute import telemetry
+from bettercompute.delivery.commands import CommandState
 from bettercompute.models.model import Model, OneOf
 
 __all__ = ["PAYLOADS"]
 
+_FINAL_STATES = [int(state) for state in CommandState if state >= CommandState.SUCCEEDED]
 _InstanceState = Annotated[str, OneOf("capacity.states:State")]
 _BookingState = Annotated[str, OneOf("capacity.booking_states:State")]
 
@@ -221,8 +223,8 @@ class CommandFinishedPayload(_Payload):
     """For `GET /v1/commands/ID`, which has the result."""
     kind: str
     """What it was to do, such as `node.reboot`."""
-    state: int
-    """5: succeeded, 6: failed, 7: cancelled, 8: expired."""
+    state: Annotated[int, WithJsonSchema({"type": "integer", "enum": _FINAL_STATES})]
+    """5: succeeded, 6: failed, 7: cancelled, 8: expired, 9: rejected."""
     reason: str
     """Why it did not succeed, as a code. May be empty."""
     batch_id: str | None = None
