@@ -8,7 +8,7 @@ from bettercompute.controllers.fleet_metrics import FleetMetricsController, Slow
 from bettercompute.protocol import messages
 from bettercompute.server.config import validate
 from bettercompute.server.host_checks import make_doctor
-from bettercompute.store import capacity, dispatch_pauses
+from bettercompute.store import capacity, dispatch_pauses, outbox, webhooks
 from bettercompute.store.sessions import SessionKey
 from bettercompute.system import system_world
 from tests.contract.gateway import seed
@@ -69,6 +69,20 @@ async def test_only_the_leader_has_gauges_and_it_hands_over_when_it_stops(databa
     await first.controller.resign()
     await second.controller.reconcile()
     assert [worker.value("commands_open", state="pending") for worker in workers] == [None, 2]
+
+
+async def test_a_webhook_is_as_late_as_its_oldest_waiting_event(database, workers):
+    for name in ("late", "punctual"):
+        await publish(database, "node.locked")
+        await outbox.assign_positions(database)
+        async with database.transaction() as transaction:
+            await webhooks.insert(
+                transaction, webhook_id=name, name=name, origin="", events=["*"], body_format="json", created_by="ops"
+            )
+    await database.query("UPDATE outbox SET created_at = created_at - interval '1 hour'")
+    await workers[0].controller.reconcile()
+    assert workers[0].value("webhook_delay_seconds", webhook="late") >= 3_600
+    assert workers[0].value("webhook_delay_seconds", webhook="punctual") == 0
 
 
 @pytest.mark.parametrize("leap_s", [31, -3600], ids=["the lease runs out", "the clock goes back"])

@@ -144,7 +144,9 @@ def test_a_viewer_sees_every_view_and_has_no_button_that_is_refused(stack, views
     sign_in(page, stack, token=token_of(stack, f"viewer-{with_axe:d}", role="viewer"))
     page.get_by_label("select node-1").check()
     expect(button(page, "Run…")).to_have_attribute("title", "This needs the role operator. Your token is viewer.")
-    closed = {f"settings?tab={tab}": "This needs" for tab in ("api-tokens", "join-tokens", "tunnels", "secrets")}
+    closed = {
+        f"settings?tab={tab}": "This needs" for tab in ("api-tokens", "join-tokens", "tunnels", "secrets", "webhooks")
+    }
     for view in tour(page, views | closed, with_axe=with_axe):
         assert set(page.locator("main button:enabled:visible").all_text_contents()) <= NO_CHANGE, view
     assert refused == []
