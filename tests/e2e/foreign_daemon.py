@@ -1,7 +1,7 @@
 """A small daemon that follows docs/protocol.md and its three further pages, and imports nothing of ours.
 
 It joins, renews, runs `script.run` with secrets, and serves `exec`. Its state is in memory, it has one session at a
-time and does not redial, and it runs no kind that needs an approval.
+time and does not redial, it masks no secret in the output, and it runs no kind that needs an approval.
 """
 
 import base64

@@ -449,7 +449,7 @@ COMMENTS = {
     'bettercompute.agent.v1.CommandUpdate.message': 'A sentence for people.',
     'bettercompute.agent.v1.CommandUpdate.progress': 'While running.',
     'bettercompute.agent.v1.CommandUpdate.output': 'While running.',
-    'bettercompute.agent.v1.CommandUpdate.signature': 'By the node key, purpose `command-update`; on terminal updates of attested kinds and on signed-only sessions.',
+    'bettercompute.agent.v1.CommandUpdate.signature': 'By the node key, purpose `command-update`; on terminal updates of attested kinds, over any transport.',
     'bettercompute.agent.v1.CommandUpdate.at_ms': 'When the state was reached, in confirmed server time.',
     'bettercompute.agent.v1.CommandUpdate.started_at_ms': 'When the effect began, in confirmed server time; 0: it did not.',
     'bettercompute.agent.v1.CommandUpdateBatch': 'News of several commands, in the order in which they happened.',

@@ -1077,7 +1077,7 @@ class CommandUpdate(_message.Message):
 
     @_builtins.property
     def signature(self) -> _common_pb2.Signature:
-        """By the node key, purpose `command-update`; on terminal updates of attested kinds and on signed-only sessions."""
+        """By the node key, purpose `command-update`; on terminal updates of attested kinds, over any transport."""
 
     def __init__(
         self,
