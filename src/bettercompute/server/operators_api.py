@@ -118,9 +118,9 @@ def start_api(
         controllers = ControllerSet([deleter], world=world)
         controllers.start()
         stack.push_async_callback(controllers.stop)
-    _start_webhooks(
-        stack, WebhookService(context=services, secrets=joining.secrets, egress=context.webhook_egress), finished
-    )
+    if joining.secrets is not None:
+        webhooks = WebhookService(context=services, secrets=joining.secrets, egress=context.webhook_egress)
+        _start_webhooks(stack, webhooks, finished)
     return server.url
 
 
