@@ -45,7 +45,7 @@ async def create(
             login=None if request.login is None else Login[request.login.upper()],
             owner=request.owner,
             secret=secret,
-            within=transaction,
+            transaction=transaction,
         )
         return _shape(token)
 

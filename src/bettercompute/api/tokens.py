@@ -120,7 +120,7 @@ async def create(
             created_by=caller.name,
             allowed_kinds=request.allowed_kinds,
             secret=secret,
-            within=transaction,
+            transaction=transaction,
         )
         return token_shape(token)
 

@@ -29,13 +29,13 @@ async def create(
     login: Login | None = None,
     owner: str | None = None,
     secret: bytes | None = None,
-    within: Transaction | None = None,
+    transaction: Transaction | None = None,
 ) -> tuple[ApiToken, str]:
     """Create an API token, limited to nodes with these labels. Return it with its secret, which is not stored.
 
     `login` is the account that the token may run programs as. Its default depends on the role. With `owner`, it is a
     customer's token. A revoked token's name gets a number, so that the new token has none of its work and history.
-    `secret` defaults to random bytes, and `within` to a transaction of its own.
+    `secret` defaults to random bytes, and `transaction` to one of its own.
     """
     owner = labels.get(OWNER_LABEL) if owner is None else owner
     if owner is not None:
@@ -55,7 +55,7 @@ async def create(
             f"a viewer runs no programs, so it cannot have login {login.name.lower()}: use role operator",
         )
     text = token_text(secret or context.world.ids.random_bytes(SECRET_BYTES))
-    async with context.transaction(within) as transaction:
+    async with context.transaction(transaction) as transaction:
         former = await api_tokens.newest_named(transaction, name=name)
         # While the former token is not revoked, its name makes the insertion fail.
         actor = name if former is None else former.name if former.revoked_at_ms is None else former.successor_name

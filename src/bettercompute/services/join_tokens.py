@@ -41,14 +41,14 @@ async def create(
     created_by: str,
     allowed_kinds: Sequence[str] | None = None,
     secret: bytes | None = None,
-    within: Transaction | None = None,
+    transaction: Transaction | None = None,
 ) -> tuple[Token, str]:
     """Create a token for `uses` machines. Return it with its text, which is not stored.
 
     Attestor `provisioned` takes the expected hardware identifiers in `machine`. Attestor `tpm` takes the digest of the
     TPM's endorsement key in `ek_sha256`, and `cloud-iid` takes the cloud account in `account`. The text of a `tpm` or
     `cloud-iid` token has no secret and is the same for all machines. The nodes that join are sent only commands of
-    `allowed_kinds`; None allows all. `secret` defaults to random bytes, and `within` to a transaction of its own.
+    `allowed_kinds`; None allows all. `secret` defaults to random bytes, and `transaction` to one of its own.
     """
     if node_id is not None:
         check_node_id(node_id)
@@ -75,7 +75,7 @@ async def create(
         account = _parse_account(attestor, account, node_id=node_id)
         secret, lookup_sha256 = join_token.NO_SECRET, cloud_documents.account_sha256(account)
     token_id = context.world.ids.uuid7()
-    async with context.transaction(within) as transaction:
+    async with context.transaction(transaction) as transaction:
         text = await join_string(transaction, endpoint, secret=secret, attestor=attestor)
         if secret == join_token.NO_SECRET:
             await tokens.replace_expected(transaction, secret_sha256=lookup_sha256, replaced_by=created_by)
