@@ -89,5 +89,6 @@ def test_a_client_from_the_document_of_the_last_release_goes_on_working(run, tmp
     (tmp_path / "openapi.json").write_bytes(released.stdout)
     generate_python(run, tmp_path)
     statuses = json.loads(run(GENERATOR / "python", "released.py"))
+    assert statuses.pop("get_approval_v1_approvals_batch_id_get") == 404  # the run needs none
     assert len(statuses) > 30
     assert {name: status for name, status in statuses.items() if status != 200} == {}
