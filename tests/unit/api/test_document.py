@@ -70,6 +70,34 @@ def test_operations_since_the_last_release_have_plain_ids_of_their_own(document)
     assert [name for name in set(ids) - released if "_v1_" in name] == []
 
 
+def described(document):
+    """Yield the place, the name and the description's holder of every field and parameter."""
+    for name, schema in document["components"]["schemas"].items():
+        if not schema.get("deprecated"):
+            yield from ((name, field, one) for field, one in schema.get("properties", {}).items())
+    for route, operation in operations(document).items():
+        yield route, "", operation
+        yield from ((route, one["name"], one) for one in operation.get("parameters", ()))
+
+
+def test_every_operation_parameter_and_field_has_a_description(document):
+    assert [f"{place} {name}" for place, name, one in described(document) if not one.get("description")] == []
+
+
+def test_times_are_date_times_and_states_are_enums(document):
+    for pattern, marks in ((r".+_at", ("date-time",)), (r"state", ("'enum'", "'$ref'"))):
+        named = {f"{place} {name}": str(one) for place, name, one in described(document) if re.fullmatch(pattern, name)}
+        named.pop("BrowserSignIn state", None)  # OpenID Connect's word for a nonce
+        named.pop("GET /v1/commands state", None)  # several, with commas
+        assert named
+        assert [name for name, schema in named.items() if not any(mark in schema for mark in marks)] == []
+
+
+def test_no_two_models_share_a_name(document):
+    """The framework would name both after their modules, and generators leave one out."""
+    assert [name for name in document["components"]["schemas"] if "__" in name or "-" in name] == []
+
+
 async def test_the_reference_needs_no_token_and_no_other_host_and_its_links_lead_somewhere(clients, document):
     answer = await clients["nobody"].get("/docs")
     assert answer.headers["content-security-policy"].startswith("default-src 'none'")
