@@ -72,9 +72,7 @@ EventFilter = Callable[[Sequence[PublishedEvent]], Awaitable[list[PublishedEvent
 async def list_events(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
-    after: Annotated[
-        int | None, Query(ge=0, le=MAX_BIGINT, description="Only events after this position: a page's `next`.")
-    ] = None,
+    after: Annotated[Position | None, Query(description="Only events after this position: a page's `next`.")] = None,
     since: Annotated[AwareDatetime | None, Query(description="Only events since this time.")] = None,
     newest_first: Annotated[bool, Query(description="Newest first; `after` then pages to older events.")] = False,
     limit: Limit = PAGE_ROWS,
