@@ -41,6 +41,12 @@ async def test_a_release_is_signed_added_listed_and_removed(bettercompute, datab
     assert [act["action"] for act in acts] == ["release.add", "release.remove"]
 
 
+async def test_one_version_is_read(clients):
+    assert (await clients["viewer"].get("/v1/releases/9.0.0")).status_code == 404
+    added = (await upload(clients["admin"], RELEASE)).json()
+    assert (await clients["viewer"].get("/v1/releases/9.0.0")).json()["items"] == [added]
+
+
 async def test_only_admins_change_releases(clients):
     assert (await upload(clients["operator"], RELEASE)).status_code == 403
     assert (await clients["operator"].delete("/v1/releases/9.0.0")).status_code == 403

@@ -16,7 +16,9 @@ async def test_a_secret_is_set_listed_and_deleted(clients, context):
     assert "secret.set" in row["log"]
     assert BODY["value"] not in row["log"]
     assert (await clients["admin"].post("/v1/secrets/reseal")).json() == {"resealed": 0}
+    assert (await clients["operator"].get("/v1/secrets/ngc-key")).json() == stored.json()
     assert (await clients["admin"].delete("/v1/secrets/ngc-key")).status_code == 204
+    assert (await clients["operator"].get("/v1/secrets/ngc-key")).status_code == 404
     assert (await clients["admin"].delete("/v1/secrets/ngc-key")).status_code == 404
 
 
