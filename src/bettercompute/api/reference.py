@@ -53,6 +53,8 @@ _LIMITS = {
     "maxItems": "up to {} entries",
     "default": "default {}",
 }
+# The bounds of 64 bits, as the document rounds them, tell a reader nothing.
+_ANY_INTEGER = (-(2.0**63), 2.0**63)
 
 router = APIRouter()
 
@@ -124,7 +126,8 @@ def _choice(value: str, schema: _Json) -> str:
 
 def _fields(schema: _Json) -> list[str]:
     required = schema.get("required", ())
-    return [_field(name, one, required=name in required) for name, one in schema.get("properties", {}).items()]
+    fields = sorted(schema.get("properties", {}).items(), key=lambda field: field[0] not in required)
+    return [_field(name, one, required=name in required) for name, one in fields]
 
 
 def _parameter(parameter: _Json) -> str:
@@ -139,7 +142,7 @@ def _field(name: str, schema: _Json, *, required: bool) -> str:
     notes = [
         form.format(json.dumps(int(value) if isinstance(value, float) and value.is_integer() else value))
         for key, form in _LIMITS.items()
-        if (value := facts.get(key)) is not None
+        if (value := facts.get(key)) is not None and value not in _ANY_INTEGER
     ]
     label = f"<code>{html.escape(name)}</code>" + ("" if required else " <small>optional</small>")
     return _row(label, _type(schema), f"{_prose(schema)}<small>{html.escape(', '.join(notes))}</small>")
