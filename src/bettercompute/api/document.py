@@ -87,7 +87,7 @@ def build_document(app: FastAPI, routes: Iterable[BaseRoute]) -> dict[str, Any]:
         name: {"$ref": f"#/components/schemas/{model.__name__}"} for name, model in PAYLOADS.items()
     }
     for name, fields in _DEPRECATED.items():
-        properties = {field: {} for field in fields}
+        properties: dict[str, Any] = {field: {} for field in fields}
         schemas[name] = {"type": "object", "deprecated": True, "description": _UNUSED, "properties": properties}
     components["schemas"] = dict(sorted(schemas.items()))
     components["securitySchemes"] = {"bearer": _BEARER}

@@ -53,8 +53,8 @@ _LIMITS = {
     "maxItems": "up to {} entries",
     "default": "default {}",
 }
-# The bounds of 64 bits, as the document rounds them, tell a reader nothing.
-_ANY_INTEGER = (-(2.0**63), 2.0**63)
+# The bounds of 64 bits, exact or rounded, tell a reader nothing.
+_ANY_INTEGER = (-(2**63), 1 - 2**63, 2**63 - 1, 2**63)
 
 router = APIRouter()
 

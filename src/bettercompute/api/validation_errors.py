@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
 
-from bettercompute.api.fields import UNSTORABLE
+from bettercompute.models.fields import UNSTORABLE
 from bettercompute.text.quantities import SECOND_MS, format_duration
 from bettercompute.text.quoting import shown
 
