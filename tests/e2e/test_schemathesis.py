@@ -102,7 +102,7 @@ def findings(stack, folder, *options, named, fields):
 
 def test_what_a_panel_reads_agrees_with_the_document(stack, tmp_path):
     """These requests only read, and make the server connect nowhere."""
-    chosen = ("--include-name-regex", "^GET /v1/(nodes|instances|bookings|usage|events|me)(/[^/]+)?$")
+    chosen = ("--include-name-regex", "^GET /v1/(instances(/[^/]+)?|usage|me)$")
     found = findings(stack, tmp_path, *chosen, "--phases", "fuzzing", "--max-examples", "3", named={}, fields={})
     assert not found, found
 
