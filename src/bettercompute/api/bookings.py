@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from fastapi import APIRouter, Depends, Path, Query
 from pydantic import AwareDatetime
@@ -56,7 +56,10 @@ async def _visible(booking_id: _BookingId, context: Context, request: HTTPConnec
 
 _Visible = Annotated[Booking, Depends(_visible)]
 # Not the enum itself: the document would have two schemas named State.
-_StateName = Literal[tuple(map(str, State))]  # type: ignore[valid-type]
+if TYPE_CHECKING:
+    _StateName = str
+else:
+    _StateName = Literal[tuple(map(str, State))]
 _State = Annotated[_StateName, AnyCase]
 _Viewer = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))]
 _Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]

@@ -6,7 +6,7 @@ import base64
 from collections.abc import Awaitable, Callable
 from datetime import date
 from functools import partial
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from fastapi import APIRouter, Depends, Path, Query
 from starlette.requests import HTTPConnection
@@ -77,7 +77,10 @@ VisibleInstance = Annotated[Instance, Depends(_visible)]
 """The instance that the path names by id, name or the beginning of its id. Another's is `not-found`."""
 
 # Not the enum itself: the document would have two schemas named State.
-_StateName = Literal[tuple(map(str, State))]  # type: ignore[valid-type]
+if TYPE_CHECKING:
+    _StateName = str
+else:
+    _StateName = Literal[tuple(map(str, State))]
 _State = Annotated[_StateName, AnyCase]
 _Viewer = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))]
 _Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]
