@@ -51,7 +51,9 @@ WITH waiting AS (
 numbered AS (
   SELECT id, (SELECT coalesce(max(position), 0) FROM audit_log) + row_number() OVER (ORDER BY id) AS position
     FROM waiting)
-UPDATE audit_log a SET position = numbered.position FROM numbered WHERE a.id = numbered.id
+UPDATE audit_log a SET position = numbered.position FROM numbered
+ -- The array keeps the planner from reading the whole log for the join.
+ WHERE a.id = numbered.id AND a.id = ANY (ARRAY (SELECT id FROM waiting))
 RETURNING a.position;
 
 -- name: audit.position_of
