@@ -18,7 +18,7 @@ from bettercompute.services.secrets import sealing
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.webhooks import service
 from bettercompute.services.webhooks.receiver import Egress
-from bettercompute.store import channels, outbox
+from bettercompute.store import channels, outbox, retention
 from tests.webhook_receiver import Receiver, publish
 
 PATH = "/services/T0/hidden-part"
@@ -174,6 +174,16 @@ async def test_what_retention_has_removed_is_a_stated_gap(admin, context, databa
     assert receiver.positions == list(range(3, 4 + kept))
     assert (webhook["gap"]["after"], webhook["gap"]["first_position"]) == (0, 4)
     assert "has missed the events 1 to 3" in (await check_delivery(context)).sentence
+
+
+async def test_retention_leaves_no_hole_that_a_receiver_is_not_told_of(admin, database, receiver, senders):
+    await add(admin, receiver)
+    await publish(database, 4)
+    await database.query("UPDATE outbox SET created_at = created_at - interval '1 day' WHERE position IN (1, 3)")
+    await retention.delete_outbox(database, older_than_ms=3_600_000, batch_size=10)
+    async with senders():
+        webhook = await until(admin, at(4))
+    assert (webhook["gap"]["first_position"], receiver.positions) == (2, [1, 2, 3, 4])
 
 
 async def test_a_new_url_secret_and_sealing_key_lose_no_event(admin, context, database, receiver, senders, tmp_path):

@@ -77,10 +77,16 @@ RETURNING t.token_id;
 -- name: retention.outbox
 -- other: retention of published events, from the first position, because positions rise with age
 WITH first AS MATERIALIZED (
-  SELECT o.id, o.created_at FROM outbox o WHERE o.position > 0 ORDER BY o.position LIMIT :batch_size
+  SELECT o.id, o.position, o.created_at FROM outbox o WHERE o.position > 0 ORDER BY o.position LIMIT :batch_size
+), kept AS MATERIALIZED (
+  -- Readers notice a gap only at the beginning, so an event that committed late waits for the younger ones before it.
+  -- One that a wrong clock has dated in the future holds up nothing.
+  SELECT min(position) AS position FROM first
+  WHERE created_at BETWEEN compute_now() - ms(:older_than_ms) AND compute_now()
 ), locked AS MATERIALIZED (
   SELECT o.id FROM outbox o
-  WHERE o.id = ANY (ARRAY (SELECT id FROM first WHERE created_at < compute_now() - ms(:older_than_ms)))
+  WHERE o.id = ANY (ARRAY (SELECT id FROM first, kept WHERE created_at < compute_now() - ms(:older_than_ms)
+                              AND (kept.position IS NULL OR first.position < kept.position)))
   ORDER BY o.id
   FOR UPDATE SKIP LOCKED
 )
