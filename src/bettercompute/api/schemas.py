@@ -232,6 +232,7 @@ def command_shape(command: Command, *, now_ms: int, login: Login) -> CommandShap
         withheld=not is_shown,
         attestation=command.attestation,
         attestation_reason=command.attestation_reason,
+        unauthenticated=command.unauthenticated and command.attestation != "verified",
         progress=None if command.state in TERMINAL else progress_json(command.progress),
         attempt=command.attempt,
         age_ms=max(0, now_ms - command.created_at_ms),

@@ -102,6 +102,9 @@ def show(command_id: str, api: Api = None, json: Json = False) -> None:
             + (f": {command['attestation_reason']}" if command["attestation_reason"] else "")
             if command["attestation"] != "none"
             else None,
+            "unauthenticated": "it came over a WebSocket, without a verified signature"
+            if command.get("unauthenticated")
+            else None,
             "batch": command["batch_id"],
             "lane": command["lane"],
             "attempt": command["attempt"],

@@ -45,7 +45,7 @@ class CommandFact(NamedTuple):
     started_at_ms: int = 0
     """When the command began; 0: it did not, or the daemon does not report it."""
     authenticated: bool = True
-    """False for an unsigned update that came through a TLS-terminating proxy: it is stored, but flagged as such."""
+    """False if a TLS-terminating proxy could have written it, signed or not: a gateway verifies no signature."""
 
 
 class EventRecord(NamedTuple):

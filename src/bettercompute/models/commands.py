@@ -80,6 +80,8 @@ class CommandShape(Model):
     """`none`, `expected`, `verified`, `unsigned` or `forged`: whether the node's own key signed the outcome."""
     attestation_reason: str
     """Why the signature was not accepted. Otherwise empty."""
+    unauthenticated: bool = False
+    """The node's report came over a WebSocket and is not `verified`, so a proxy that ends TLS could have written it."""
     progress: Progress | None
     """The node's last report of progress. Null: there is none, or the command has finished."""
     attempt: int

@@ -90,6 +90,7 @@ class Command:
     result: bytes | None
     """The serialized result message of the kind."""
     unauthenticated: bool
+    """The node's last update came over a WebSocket. Only `attestation` can then vouch for it."""
     attestation: str
     """`pki.attestation.Attestation`."""
     attestation_reason: str

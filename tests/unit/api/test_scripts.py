@@ -120,6 +120,15 @@ async def test_only_who_may_run_a_script_sees_its_text_and_output(clients, datab
     assert (forged.status_code, "a gateway may have made it" in forged.text) == (409, True)
 
 
+async def test_a_result_over_a_websocket_is_unauthenticated_until_verified(clients, database, two_nodes, bettercompute):
+    command_id = (await clients["operator"].post("/v1/commands", json=UNAME)).json()["commands"][0]["id"]
+    await finish(database, "n1")
+    for attestation in ("none", "expected", "verified"):
+        await database.query("UPDATE commands SET unauthenticated = true, attestation = $1", attestation)
+        shown = await bettercompute("commands", "show", command_id)
+        assert ("without a verified signature" in shown.output) == (attestation != "verified"), shown.output
+
+
 async def test_a_listing_cuts_long_texts_and_one_command_has_them_whole(clients, two_nodes) -> None:
     text = "#!/bin/sh\n" + "echo hello\n" * 10_000
     made = await clients["operator"].post("/v1/commands", json=UNAME | {"payload": {"script": text}})

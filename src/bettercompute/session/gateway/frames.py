@@ -95,7 +95,7 @@ def updates(state: GatewaySession, reported: Iterable[messages.CommandUpdate]) -
                 state, put_back = _requeue_busy(state, update)
                 effects += put_back
             continue
-        fact = facts.command_fact(update, authenticated=not state.signed_only or update.HasField("signature"))
+        fact = facts.command_fact(update, authenticated=not state.signed_only)
         if fact is None:
             continue
         new_facts.append(fact)

@@ -207,7 +207,7 @@ def _results(hello: messages.Hello, *, authenticated_only: bool) -> tuple[Comman
     """Return the results in a Hello as facts, skipping those without a terminal state."""
     results = []
     for update in hello.done_results:
-        fact = command_fact(update, authenticated=not authenticated_only or update.HasField("signature"))
+        fact = command_fact(update, authenticated=not authenticated_only)
         if fact is not None and fact.state in TERMINAL:
             results.append(fact)
     return tuple(results)

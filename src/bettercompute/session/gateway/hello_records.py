@@ -116,7 +116,7 @@ class GatewayFacts:
     signed_only: bool = False
     """A WebSocket session, whose TLS a proxy may terminate.
 
-    It is sent only signed content, and its unsigned reports are stored as unauthenticated.
+    It is sent only signed content, and its results are stored as unauthenticated.
     """
     hello_proven: bool = True
     """False for a WebSocket Hello that the node's proof does not cover (no `hsh` claim), so a proxy could forge it.

@@ -284,10 +284,10 @@ def test_a_signed_only_session_withholds_what_is_not_signed():
     assert [command.command_id for command in decided.replay.held] == ["c-1"]
 
 
-def test_an_unsigned_result_of_a_signed_only_session_is_stored_as_unauthenticated():
+def test_every_result_of_a_signed_only_session_is_stored_as_unauthenticated():
     results = [messages.CommandUpdate(command_id=name, state=messages.COMMAND_STATE_SUCCEEDED) for name in ("a", "b")]
     results[1].signature.value = b"signature"
-    for signed_only, authenticated in ((True, [False, True]), (False, [True, True])):
+    for signed_only, authenticated in ((True, [False, False]), (False, [True, True])):
         decided = plan(facts(gateway=gateway_facts(signed_only=signed_only)), done_results=results)
         assert [fact.authenticated for fact in decided.results] == authenticated
 

@@ -348,17 +348,17 @@ def test_busy_puts_back_what_this_session_sent_and_waits_longer():
     assert step(state, gateway_inputs.BackOffOver(held)) == (state, ()), "settled meanwhile"
 
 
-def test_unsigned_updates_of_a_signed_only_session_are_not_authenticated():
+def test_updates_of_a_signed_only_session_are_not_authenticated_by_an_unchecked_signature():
     unsigned = messages.CommandUpdate(command_id="c-1", state=messages.COMMAND_STATE_SUCCEEDED)
     signed = messages.CommandUpdate(
         command_id="c-1", state=messages.COMMAND_STATE_SUCCEEDED, signature=messages.Signature(value=b"v" * 64)
     )
-    for update, authenticated in ((unsigned, False), (signed, True)):
+    for update in (unsigned, signed):
         _, effects = received(session(signed_only=True), update=update)
         assert isinstance(effects[0], RecordFacts)
         (fact,) = effects[0].facts
         assert isinstance(fact, CommandFact)
-        assert fact.authenticated is authenticated
+        assert not fact.authenticated
 
 
 def test_events_status_and_inventory_are_facts():
