@@ -91,6 +91,14 @@ async def list_events(
         first = bounds.last_position + 1 if found is None else found
     if EVENT_STREAM in accept:
         begin = last_event_id if last_event_id is not None else after
+        if begin is not None and begin > bounds.last_position:
+            # The stream would silently pass over every event up to that position.
+            return problem(
+                HTTPStatus.CONFLICT,
+                f"there is no event {begin}, as after a restore of the database: read the present state again, and "
+                f"follow after the latest position, {bounds.last_position}",
+                reason=Reason.CONFLICT,
+            )
         if since is not None:
             begin = max(begin or 0, first - 1)
         return _subscribe(context, begin if begin is not None else bounds.last_position, event_filter, caller)

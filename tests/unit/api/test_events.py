@@ -180,3 +180,10 @@ async def test_what_nodes_told_of_themselves_is_shown_newest_first(
     assert (await clients["viewer"].get("/v1/nodes/n2/events")).json() == {"items": [], "gaps": [], "next": None}
     assert (await clients["viewer"].get("/v1/nodes/n3/events")).status_code == 404
     assert (await clients["nobody"].get("/v1/nodes/n1/events")).status_code == 401
+
+
+async def test_a_stream_after_a_position_that_is_not_reached_is_refused(clients: Clients, context: ApiContext) -> None:
+    await publish(context, event("a"))
+    answer = await clients["viewer"].get("/v1/events", headers={"accept": "text/event-stream", "last-event-id": "2"})
+    assert (answer.status_code, answer.json()["reason"]) == (409, "conflict")
+    assert answer.json()["detail"].endswith("the latest position, 1")
