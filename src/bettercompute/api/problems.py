@@ -86,11 +86,12 @@ def install(app: FastAPI) -> None:
             await attempts.record(request, error)
         return answer(error, path=request.url.path)
 
-    async def validation(_: Request, error: Exception) -> JSONResponse:
+    async def validation(request: Request, error: Exception) -> JSONResponse:
         assert isinstance(error, RequestValidationError)
         errors = error.errors()
         status = HTTPStatus.UNPROCESSABLE_ENTITY if validation_errors.in_body(errors) else HTTPStatus.BAD_REQUEST
-        return problem(status, validation_errors.sentences(errors), reason="invalid-request")
+        detail = validation_errors.sentences(errors, fields=_body_fields(request))
+        return problem(status, detail, reason="invalid-request")
 
     async def http(request: Request, error: Exception) -> JSONResponse:
         assert isinstance(error, HTTPException)
@@ -118,6 +119,13 @@ def install(app: FastAPI) -> None:
     app.add_exception_handler(RequestValidationError, validation)
     app.add_exception_handler(HTTPException, http)
     app.add_exception_handler(Exception, bug)
+
+
+def _body_fields(request: Request) -> list[str]:
+    """Return the names of the fields that the route takes in its body."""
+    body = getattr(request.scope.get("route"), "body_field", None)
+    fields = getattr(body.field_info.annotation, "model_fields", {}) if body else {}
+    return [field.alias or name for name, field in fields.items()]
 
 
 def _methods(request: Request) -> list[str]:

@@ -9,6 +9,7 @@ from typing import Any
 from bettercompute.models.fields import UNSTORABLE
 from bettercompute.text.quantities import SECOND_MS, format_duration
 from bettercompute.text.quoting import shown
+from bettercompute.text.spelling import nearest
 
 # How many errors are reported. Later ones are mostly repetitions.
 SENTENCES_MAX = 5
@@ -29,6 +30,10 @@ _REQUIREMENTS: Mapping[str, str] = MappingProxyType(
         "finite_number": "must be a finite number",
         "bool_type": "must be true or false",
         "bool_parsing": "must be true or false",
+        "date_from_datetime_parsing": "must be a day such as 2026-03-01",
+        "date_from_datetime_inexact": "must be a day without a time, such as 2026-03-01",
+        "datetime_from_date_parsing": "must be a time such as 2026-03-01T12:00:00Z",
+        "timezone_aware": "must have a time zone, as in 2026-03-01T12:00:00Z",
         "list_type": "must be a list",
         "dict_type": "must be an object",
     }
@@ -54,9 +59,9 @@ def in_body(errors: Sequence[Mapping[str, Any]]) -> bool:
     return all(error["loc"][:1] == ("body",) for error in errors)
 
 
-def sentences(errors: Sequence[Mapping[str, Any]]) -> str:
-    """Convert pydantic's errors into readable sentences."""
-    parts = [_sentence(error) for error in errors[:SENTENCES_MAX]]
+def sentences(errors: Sequence[Mapping[str, Any]], *, fields: Sequence[str] = ()) -> str:
+    """Convert pydantic's errors into readable sentences. `fields` are those that the body may have."""
+    parts = [_sentence(error, fields) for error in errors[:SENTENCES_MAX]]
     if len(errors) > SENTENCES_MAX:
         parts.append(f"and {len(errors) - SENTENCES_MAX} more")
     return "; ".join(parts)
@@ -77,7 +82,7 @@ def _with_duration(value: Any) -> str:
     return f"{shown(value)} ({format_duration(value)})"
 
 
-def _sentence(error: Mapping[str, Any]) -> str:
+def _sentence(error: Mapping[str, Any], fields: Sequence[str]) -> str:
     kind, value, limits = error["type"], error.get("input"), error.get("ctx", {})
     if kind == "json_invalid":
         return f"the body is not JSON ({limits['error']} at character {error['loc'][-1]}): {NOT_JSON}"
@@ -85,7 +90,9 @@ def _sentence(error: Mapping[str, Any]) -> str:
     if kind == "missing":
         return f"{field} is missing" + (f": {NOT_JSON}" if field == "the body" else "")
     if kind == "extra_forbidden":
-        return f"{field} is not a field of this request: leave it out; /openapi.json lists the valid fields"
+        meant = nearest(field, fields) if len(error["loc"]) == 2 else None
+        cure = f"write {meant} if you mean that" if meant else "correct it or leave it out"
+        return f"{field} is not a field of this request: {cure}; /openapi.json lists the valid fields"
     if kind in {"model_attributes_type", "model_type"}:
         if isinstance(value, bytes):
             return f"{field} is not JSON: {NOT_JSON}"
@@ -97,7 +104,7 @@ def _sentence(error: Mapping[str, Any]) -> str:
     requirement = (
         _REQUIREMENTS_WITH_LIMITS[kind](limits)
         if kind in _REQUIREMENTS_WITH_LIMITS
-        else _REQUIREMENTS.get(kind, str(error["msg"])[:200])
+        else _REQUIREMENTS.get(kind, str(error["msg"]).removeprefix("Input ")[:200])
     )
     if field.endswith("_ms") and kind in {"greater_than_equal", "less_than_equal"}:
         limit = limits.get("ge", limits.get("le"))

@@ -230,3 +230,13 @@ async def test_what_slips_past_is_stopped_by_the_backstop(clients, context, two_
     answer = await clients["viewer"].get("/v1/nodes/n1")
     check_refused(answer, says="without NUL")
     assert answer.status_code == 400
+
+
+async def test_days_and_times(clients):
+    for target, says in (
+        ("/v1/usage?from=2026-12", "it must be a day such as"),
+        ("/v1/usage?from=2026-12-01T10:00:00", "it must be a day without a time"),
+        ("/v1/events?since=yesterday", "it must be a time such as"),
+        ("/v1/events?since=2026-12-01T10:00:00", "it must have a time zone"),
+    ):
+        check_refused(await clients["viewer"].get(target), says=says)
