@@ -57,8 +57,8 @@ def path_of(*parts: str) -> str:
     return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 
 
-def explain_answer(answer: HttpResponse, *, address: str) -> BetterComputeError:
-    """Return the error for an unsuccessful response."""
+def explain_answer(answer: HttpResponse, *, address: str, token_given: bool = False) -> BetterComputeError:
+    """Return the error for an unsuccessful response. A 401 says where tokens are found, unless a program gave one."""
     try:
         document = answer.json()
         sentence, reason = str(document.get("detail") or document["title"]), str(document.get("reason", "api"))
@@ -66,7 +66,7 @@ def explain_answer(answer: HttpResponse, *, address: str) -> BetterComputeError:
         return not_the_api(answer, address=address)
     if answer.status_code >= 500 or reason == Reason.RATE_LIMITED:
         return Unavailable(sentence, reason=reason)
-    if answer.status_code == 401:
+    if answer.status_code == 401 and not token_given:
         sentence += (
             " (with a company account, run `better-compute login`; otherwise "
             f"set BETTER_COMPUTE_TOKEN, or `token` in {profile.file_path(environment())}; "

@@ -68,7 +68,7 @@ class _Client(Area[Transport]):
             raise ApiError(error.message, error.reason) from None
         transport = self._transport_type(access.address.rstrip("/"), http)
         weakref.finalize(transport, http.close)
-        super().__init__(Session(transport, retry_ms=in_ms(retry_for)))
+        super().__init__(Session(transport, retry_ms=in_ms(retry_for), token_given=token is not None))
 
     # An area is imported when it is first used: the models of all of them take longer than the rest of the client.
 

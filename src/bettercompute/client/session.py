@@ -56,15 +56,16 @@ class Backoff:
 class Session(Generic[Transport]):
     """The requests of one client. All methods raise `ApiError`."""
 
-    def __init__(self, transport: Transport, *, retry_ms: int) -> None:
+    def __init__(self, transport: Transport, *, retry_ms: int, token_given: bool) -> None:
         self.transport: Transport = transport
         self.retry_ms = retry_ms
+        self._token_given = token_given
 
     async def send(
         self, method: str, target: str, body: object = None, *, key: str | None = None, safe: bool = False
     ) -> HttpResponse:
         """Return a successful response. The request is repeated if it is `safe`, only reads, or has a key."""
-        headers = {} if key is None else {"idempotency-key": key}
+        headers = {} if key is None else {"idempotency-key": str(key)}  # an order's id may be a UUID
         if body is not None:
             headers["content-type"] = "application/json"
         safe = safe or key is not None or method in {"GET", "HEAD"}
@@ -131,7 +132,7 @@ class Session(Generic[Transport]):
 
     def refusal(self, response: HttpResponse) -> ApiError:
         """Return the error for a response that is no success."""
-        error = requests.explain_answer(response, address=self.transport.address)
+        error = requests.explain_answer(response, address=self.transport.address, token_given=self._token_given)
         return ApiError(error.message, error.reason, response.status_code)
 
 
@@ -152,6 +153,9 @@ def parse(shape: type[_Shape], response: HttpResponse) -> _Shape:
 
 def path_of(*parts: str) -> str:
     """Return the path of a route. Each part is one segment, so a name cannot select another route."""
+    for part in parts:
+        if not isinstance(part, str):
+            raise ApiError(f"an id or a name must be text, not {type(part).__name__}", "invalid-request")
     if slashed := [part for part in parts if "/" in part]:  # the server routes by the decoded path
         raise ApiError(f"{slashed[0]!a} is not an id", "invalid-request")
     try:

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from bettercompute.api_access.connection import explain_failure
 from bettercompute.api_access.http_client import HttpClient, HttpError, HttpResponse
-from bettercompute.errors import Bug, Unavailable
+from bettercompute.errors import Bug, Refused, Unavailable
 from bettercompute.protocol.addresses import authority_of
+from bettercompute.protocol.statuses import Reason, Status
 
 if TYPE_CHECKING:
     import httpx
@@ -92,6 +93,7 @@ class Asyncio:
         import httpx  # slow to import, and only this transport needs it
 
         self.address = address
+        self._loop: object = None
         proxy = None
         if found := http.route.proxy:
             headers = {"proxy-authorization": found.authorization} if found.authorization else {}
@@ -128,8 +130,18 @@ class Asyncio:
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
+        import asyncio
+
         import httpx
 
+        # A kept connection belongs to the loop that has opened it.
+        self._loop = self._loop or asyncio.get_running_loop()
+        if self._http.is_closed or self._loop is not asyncio.get_running_loop():
+            raise Refused(
+                "this AsyncClient is closed, or belongs to another event loop: make one in each loop, or use Client",
+                status=Status.FAILED_PRECONDITION,
+                reason=Reason.INVALID_CONFIG,
+            )
         try:
             yield
         except (httpx.InvalidURL, httpx.LocalProtocolError) as error:

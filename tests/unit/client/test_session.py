@@ -1,11 +1,13 @@
 """What both clients repeat, page and raise, against scripted answers. tests/e2e/test_client.py has the real API."""
 
+import asyncio
 import contextlib
 import inspect
 import json
 import ssl
 import subprocess
 import sys
+import uuid
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
@@ -108,6 +110,7 @@ async def test_bad_arguments_are_refused_before_anything_is_sent(api, style):
     for attempt in (
         lambda: client.instances.create("a", image="i", wait="soon"),
         lambda: client.instances.create("a", image="i", wait=True),
+        lambda: client.instances.get(None),
         lambda: client.instances.create("a", image="i", memory="much"),
         lambda: client.instances.delete(""),
         lambda: client.instances.get("a/workflows"),
@@ -167,3 +170,24 @@ print(*sys.modules)
     assert "bettercompute.models.machines" in used
     server = {f"bettercompute.{name}" for name in ("api", "cli", "server", "services", "store", "daemon")}
     assert not {*server, "fastapi", "asyncpg", "google.protobuf", "cryptography", "httpx", "typer"} & set(used)
+
+
+async def test_a_key_may_be_a_uuid(api):
+    client, seen = api(OK)
+    key = uuid.uuid4()
+    await done(client.request("POST", "/v1/x", idempotency_key=key))
+    assert seen[0].headers["idempotency-key"] == str(key)
+
+
+async def test_a_customer_whose_token_is_refused_is_not_told_of_the_providers_files(api):
+    client, _ = api(problem(401, "unauthenticated"))
+    assert str(await error_of(lambda: client.instances.get("a"))) == "a sentence"
+
+
+async def test_an_async_client_in_a_second_loop_or_after_closing_says_so():
+    with serving(lambda _: OK) as address:
+        async with AsyncClient(address, token="bct1_own") as client:
+            await client.request("GET", "/v1/x")
+            error = await error_of(lambda: asyncio.to_thread(asyncio.run, client.request("GET", "/v1/x")))
+            assert "another event loop" in str(error)
+        assert (await error_of(lambda: client.request("GET", "/v1/x"))).reason == "INVALID_CONFIG"
