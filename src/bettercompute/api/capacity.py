@@ -245,7 +245,7 @@ class _HostsCopy:
         self._stale_at_ms = 0
         self._lock = asyncio.Lock()
 
-    async def answer(self, since: str, *, after: str, limit: int | None) -> CapacityList:
+    async def answer(self, since: str, *, after: str = "", limit: int | None = None) -> CapacityList:
         """Return the changes since a tag. Without a tag of this process, return all hosts as they are now."""
         async with self._lock:
             # Later pages take the copy that the first one has read, or a walk would read all hosts for each page.
