@@ -33,6 +33,11 @@ class IntentSigner:
     chain_der: tuple[bytes, ...]
     root_sha256: str
     """SHA-256 of the command root's public key, in hex. It is stored with each signature."""
+    _kid: str = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        # Computing it takes half as long as a signature, and a run makes thousands.
+        object.__setattr__(self, "_kid", certificates.spki_sha256(self.key.public_key()))
 
     def sign_command(self, body: bytes) -> bytes:
         """Return the serialized Signature of a stored CommandBody."""
@@ -47,7 +52,9 @@ class IntentSigner:
         return self._sign(secret_value_input(ref=request.ref, epk=request.epk, value=value))
 
     def _sign(self, signing_input: bytes) -> bytes:
-        return signatures.sign(self.key, signing_input, chain_der=self.chain_der).SerializeToString(deterministic=True)
+        value = signatures.sign_raw(self.key, signing_input)
+        signature = messages.Signature(value=value, kid=self._kid, certificate_chain=self.chain_der)
+        return signature.SerializeToString(deterministic=True)
 
 
 def make_signer(
