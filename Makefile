@@ -22,7 +22,7 @@ PYTEST := $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo terminal wheel release test test-system test-long test-tpm api-tools rack-setup test-rack sim check format golden proto fuzz mutation bench docs pictures lock clean
+.PHONY: help setup demo terminal wheel release test test-system test-long test-tpm api-tools rack-setup test-rack sim check format golden proto fuzz mutation bench bench-peers docs pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -125,6 +125,9 @@ mutation: $(VENV)/mutation/.installed  ## change the rules of sessions and comma
 bench: $(VENV)/.dev  ## the figures of docs/performance.md, as JSON lines; QUICK=1 only shows that the benches run
 	@for name in $(BENCHES); do $(BIN)/python bench/$$name.py $(if $(QUICK),--quick); done
 
+bench-peers: $(VENV)/.dev build/peers/.installed  ## beside OpenSSH, Salt, ClusterShell, Ansible and JetStream; ONLY= one part
+	@$(BIN)/python -m bench.peers $(if $(QUICK),--quick) $(addprefix --only ,$(ONLY))
+
 docs: $(VENV)/.dev  ## the generated pages of docs/
 	$(BIN)/python -m docs.generate
 
@@ -140,6 +143,7 @@ lock:  ## recompile the hash locks from the ranges in pyproject.toml
 	$$compile requirements/sushy.in -o requirements/sushy.lock; \
 	$$compile requirements/schemathesis.in -o requirements/schemathesis.lock; \
 	$$compile requirements/generator.in -o requirements/generator.lock; \
+	$$compile requirements/peers.in -o requirements/peers.lock; \
 	$$compile requirements/mutation.in --constraint requirements/dev.lock -o requirements/mutation.lock
 
 clean:  ## remove the environment and all caches

@@ -59,7 +59,7 @@ class TreeMeter:
         for child in self._process.children(recursive=True):
             with contextlib.suppress(psutil.NoSuchProcess):
                 own = child.cpu_times()
-                total += own.user + own.system
+                total += own.user + own.system + own.children_user + own.children_system
         return total
 
 

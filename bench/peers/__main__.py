@@ -1,0 +1,54 @@
+"""better-compute beside OpenSSH, Salt, ClusterShell, Ansible and NATS JetStream, in turns on loopback.
+
+Each part prints one row, which begins with its ratios: `cp_to_scp` is our figure divided by that of scp in the same
+turn, and the median of all turns.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+
+from bench.measure import allow_many_files, options
+from bench.peers import waits
+from bench.peers.sandbox import Missing, isolate
+
+PARTS = ("cp", "one-node", "fleet")
+FLEET_PEERS = ("salt", "clustershell", "ansible")
+
+
+def main() -> None:
+    """Print the rows, and end with an error if a part lacks its peer."""
+    parser = options(__doc__)
+    parser.add_argument("--only", action="append", choices=PARTS, help="measure this part; may be repeated")
+    parser.add_argument("--peer", action="append", choices=FLEET_PEERS, help="of the fleet's peers, only this one")
+    parser.add_argument("--nodes", type=int, help="the size of the fleet")
+    parser.add_argument("--mib", type=int, help="the size of the file that is copied")
+    wanted = parser.parse_args()
+
+    def size(given: int | None, *, full: int, quick: int = 1) -> int:
+        return given or (quick if wanted.quick else full)
+
+    parts = {
+        "cp": lambda: waits.copy(mib=size(wanted.mib, full=300), repeats=size(wanted.repeats, full=3)),
+        "one-node": lambda: waits.one_node(repeats=size(wanted.repeats, full=15)),
+        "fleet": lambda: waits.fleet(
+            nodes=size(wanted.nodes, full=30, quick=2),
+            repeats=size(wanted.repeats, full=5),
+            peers=wanted.peer or FLEET_PEERS,
+        ),
+    }
+    isolate()
+    allow_many_files()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
+    left_out = []
+    for name in wanted.only or PARTS:
+        try:
+            parts[name]()
+        except Missing as missing:
+            left_out.append(f"{name} is not measured: {missing}")
+    sys.exit("\n".join(left_out) or None)
+
+
+if __name__ == "__main__":
+    main()
