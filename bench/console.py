@@ -99,7 +99,7 @@ async def measure(running: BenchStack, sizes: Sizes) -> None:
         report("console", runs, **facts)
         if shutil.which("chromium"):
             async with chromium() as browser:
-                report("console_page", [await _time_page(running, browser) for _ in range(sizes.repeats)], **facts)
+                report("console_page", [await time_page(running, browser) for _ in range(sizes.repeats)], **facts)
         else:
             print("console_page is left out: there is no chromium on the PATH", file=sys.stderr)
         for task in load:
@@ -155,7 +155,7 @@ async def _processor_shares(running: BenchStack, *, window_s: float) -> Figures:
     }
 
 
-async def _time_page(running: BenchStack, browser: Browser) -> Figures:
+async def time_page(running: BenchStack, browser: Browser) -> Figures:
     """Return the time from the link to the first nodes, and that of the slowest filter."""
     async with asyncio.timeout(WAIT_S), await browser.new_page(viewport={"width": 1440, "height": 900}) as page:
         await page.add_init_script(TIMERS)
