@@ -6,6 +6,7 @@ import contextlib
 import fcntl
 import os
 import pty
+import re
 import shutil
 import signal
 import struct
@@ -194,7 +195,7 @@ def _summary(stacks: str) -> str:
     own, whole = Counter[str](), Counter[str]()
     for line in stacks.splitlines():
         stack, _, samples = line.rpartition(" ")
-        functions = [frame.rpartition(":")[0] + ")" for frame in stack.split(";")]
+        functions = re.sub(r":\d+\)", ")", stack).split(";")  # without line numbers
         own[functions[-1]] += int(samples)
         whole.update(dict.fromkeys(functions, int(samples)))
     lines = []

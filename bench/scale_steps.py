@@ -80,7 +80,7 @@ def _with_worker(whole: Installation) -> Iterator[None]:
         yield
     finally:
         for rollout in json.loads(whole.request("/v1/rollouts?limit=1"))["items"]:
-            whole.request(f"/v1/rollouts/{rollout['id']}/cancel", body={})
+            whole.request(f"/v1/rollouts/{rollout['rollout_id']}/cancel", body={})
         whole.end("worker")
 
 
