@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from bettercompute.store import channels, notifications
 from bettercompute.store.database import Database
 
-# How long notifications are collected: too short for a waiting client to notice. Without this window each finished
-# command would cost a statement.
+# How long notifications are collected after one was sent. Without this window each finished command would cost a
+# statement. The first one is sent at once, because somebody may wait for a single command.
 WINDOW_S = 0.05
 
 
@@ -33,8 +33,8 @@ class Notifier:
         """Send until cancelled."""
         while True:
             await self._woken.wait()
-            await asyncio.sleep(WINDOW_S)
             await self.notify()
+            await asyncio.sleep(WINDOW_S)
 
     async def notify(self) -> None:
         """Send what has been collected, without waiting for more."""
