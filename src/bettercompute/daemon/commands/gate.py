@@ -6,22 +6,26 @@ and executes the program. If that works, the socket closes without an answer; ot
 failed, its errno and its path.
 
 The gate is a separate program because `preexec_fn` is unsafe in a process with threads, and uvloop's subprocesses
-cannot do these steps. It costs about 20 ms of CPU, and no memory once the program runs.
+cannot do these steps. It needs no memory once the program runs. It imports only modules that are written in C: `os` and
+`signal`, which wrap `posix` and `_signal`, would double its cost.
 """
 
+import _signal  # type: ignore[import-not-found]  # typeshed describes only `signal`
 import errno
 import marshal
-import os
+import posix
 import resource
-import signal
 import sys
+
+# `os.defpath`
+_DEFAULT_PATH = b"/bin:/usr/bin"
 
 
 def main(control: int) -> None:
     """Carry out the launch order that arrives on the socket `control`."""
-    os.set_inheritable(control, False)
+    posix.set_inheritable(control, False)
     pieces = []
-    while piece := os.read(control, 1 << 16):
+    while piece := posix.read(control, 1 << 16):
         pieces.append(piece)
     try:
         order = marshal.loads(b"".join(pieces))  # noqa: S302 - it comes from our parent
@@ -31,7 +35,7 @@ def main(control: int) -> None:
     step = "terminal"
     try:
         if order["terminal"]:
-            os.login_tty(0)
+            posix.login_tty(0)
         step = "user"
         if order["user"] is not None:
             _apply_login(*order["login_settings"])
@@ -42,28 +46,28 @@ def main(control: int) -> None:
         _execute(order["argv"], order["login"], order["environment"])
     except OSError as error:
         path = error.filename if isinstance(error.filename, bytes) else b""
-        os.write(control, marshal.dumps((step, error.errno, path)))
+        posix.write(control, marshal.dumps((step, error.errno, path)))
 
 
 def _reset_inherited_state() -> None:
     """Reset what the program would inherit from the daemon: ignored signals, and protection from the OOM killer."""
-    for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
-        signal.signal(number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    for number in _signal.valid_signals() - {_signal.SIGKILL, _signal.SIGSTOP}:
+        _signal.signal(number, _signal.SIG_DFL)
+    _signal.pthread_sigmask(_signal.SIG_SETMASK, ())
     try:
-        score = os.open("/proc/self/oom_score_adj", os.O_WRONLY)
-        os.write(score, b"0")
-        os.close(score)
+        score = posix.open("/proc/self/oom_score_adj", posix.O_WRONLY)
+        posix.write(score, b"0")
+        posix.close(score)
     except OSError:  # no /proc, or a container that must not change it
         pass
 
 
 def _apply_login(limits: list[tuple[int, int | None, int | None]], priority: int | None, umask: int) -> None:
     """Apply the user's settings while the gate is still root, because only root can raise a hard limit."""
-    os.umask(umask)
+    posix.umask(umask)
     if priority is not None:
         try:  # noqa: SIM105 - importing contextlib would slow the start
-            os.setpriority(os.PRIO_PROCESS, 0, priority)
+            posix.setpriority(posix.PRIO_PROCESS, 0, priority)
         except PermissionError:
             pass
     for number, soft, hard in limits:
@@ -80,40 +84,40 @@ def _lower(*limits: int) -> int:
 
 
 def _switch_user(uid: int, gid: int, groups: tuple[int, ...]) -> None:
-    if os.geteuid() == 0 and uid != 0:
-        os.setgroups(groups)
-        os.setresgid(gid, gid, gid)
-        os.setresuid(uid, uid, uid)
+    if posix.geteuid() == 0 and uid != 0:
+        posix.setgroups(groups)
+        posix.setresgid(gid, gid, gid)
+        posix.setresuid(uid, uid, uid)
 
 
 def _enter_directory(directories: tuple[bytes, ...]) -> None:
     """Change to the first accessible directory."""
     for directory in directories[:-1]:
         try:
-            return os.chdir(directory)
+            return posix.chdir(directory)
         except OSError:
             continue
-    return os.chdir(directories[-1])
+    return posix.chdir(directories[-1])
 
 
 def _execute(argv: list[bytes], login: bool, environment: dict[bytes, bytes]) -> None:
     """Execute the program as a shell does: search PATH, and run a script without `#!` with /bin/sh."""
-    folders = [b""] if b"/" in argv[0] else environment.get(b"PATH", os.fsencode(os.defpath)).split(b":")
+    folders = [b""] if b"/" in argv[0] else environment.get(b"PATH", _DEFAULT_PATH).split(b":")
     last_error = OSError(errno.ENOENT, "", argv[0])
     for folder in folders:
-        path = os.path.join(folder, argv[0])  # noqa: PTH118 - pathlib would double the start-up time
-        name = b"-" + os.path.basename(argv[0]) if login else argv[0]  # noqa: PTH119
+        path = folder.removesuffix(b"/") + b"/" + argv[0] if folder else argv[0]
+        name = b"-" + argv[0].rpartition(b"/")[2] if login else argv[0]
         try:
-            os.execve(path, [name, *argv[1:]], environment)  # noqa: S606 - no shell is wanted
+            posix.execve(path, [name, *argv[1:]], environment)
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
             if error.errno == errno.ENOEXEC:
-                os.execve("/bin/sh", [b"sh", path, *argv[1:]], environment)  # noqa: S606
+                posix.execve("/bin/sh", [b"sh", path, *argv[1:]], environment)
             last_error = error
     raise last_error
 
 
 if __name__ == "__main__":
     main(int(sys.argv[1]))
-    os._exit(127)  # reached only if nothing was executed
+    sys.exit(127)  # reached only if nothing was executed

@@ -176,10 +176,18 @@ def _live_members(session_id: int, *, among: Sequence[int] | None = None) -> lis
             among = [int(entry.name) for entry in entries if entry.name.isdigit()]
     found = []
     for process_id in among:
-        fields = _stat(process_id)
+        fields = _stat(process_id) if _may_be_member(process_id, session_id) else None
         if fields is not None and fields[3] == str(session_id) and fields[0] not in "ZX":
             found.append(_Member(process_id, int(fields[2])))
     return found
+
+
+def _may_be_member(process_id: int, session_id: int) -> bool:
+    """Ask by one system call: on a host with many processes, reading each `stat` costs more than a short program."""
+    try:
+        return os.getsid(process_id) == session_id
+    except OSError:  # it has ended, or a security module refuses the call
+        return True
 
 
 def _stat(process_id: int) -> list[str] | None:
