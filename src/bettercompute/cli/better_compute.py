@@ -5,6 +5,7 @@ A new command gets a row in `command_list`.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import sys
 from contextlib import suppress
@@ -22,6 +23,8 @@ def main() -> None:
             return
     # Imports make many objects and no garbage. At the default threshold, GC takes a quarter of the startup time.
     gc.set_threshold(20_000)
+    # At exit, Python would search every loaded module for garbage, only to free memory that the kernel frees anyway.
+    atexit.register(gc.freeze)
     entry = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
     command = None
     if entry is not None and entry.light:

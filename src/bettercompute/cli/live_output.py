@@ -11,11 +11,14 @@ import codecs
 import sys
 from collections.abc import Mapping
 from itertools import islice
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.errors import Unavailable
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
 
 # The most commands whose output one request polls. When one finishes, the next in line takes its place.
 FOLLOWED_MAX = 100
@@ -121,32 +124,39 @@ class RunProgress:
     """A bar on a terminal, a line per node elsewhere, nothing when the output is for programs."""
 
     def __init__(self, total: int, *, kind: str, quiet: bool, lines: bool = True) -> None:
-        from rich.progress import BarColumn, TextColumn, TimeElapsedColumn
-        from rich.progress import Progress as Bar
-
         self._lines = lines and not quiet
-        self._bar = Bar(
-            TextColumn("{task.description}"),
-            BarColumn(),
-            TextColumn("{task.completed}/{task.total}"),
-            TimeElapsedColumn(),
-            console=output.error_console.rich,
-            disable=quiet or not sys.stderr.isatty(),
-            # Piped output does not interfere with the bar.
-            redirect_stdout=sys.stdout.isatty(),
-            transient=True,
-        )
-        self._task = self._bar.add_task(kind, total=total)
+        self._bar = _progress_bar(total, kind=kind) if not quiet and sys.stderr.isatty() else None
 
     def __enter__(self) -> RunProgress:
-        self._bar.start()
+        if self._bar is not None:
+            self._bar.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._bar.stop()
+        if self._bar is not None:
+            self._bar.stop()
 
     def __call__(self, node_id: str, state: str) -> None:
         """Count one finished command."""
-        self._bar.advance(self._task)
-        if self._lines and self._bar.disable:
+        if self._bar is not None:
+            self._bar.advance(self._bar.task_ids[0])
+        elif self._lines:
             output.note(f"{node_id}: {state}")
+
+
+def _progress_bar(total: int, *, kind: str) -> Progress:
+    """Return a bar with one task. Importing rich takes longer than a short program takes to run on a node."""
+    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
+    bar = Progress(
+        TextColumn("{task.description}"),
+        BarColumn(),
+        TextColumn("{task.completed}/{task.total}"),
+        TimeElapsedColumn(),
+        console=output.error_console.rich,
+        # Piped output does not interfere with the bar.
+        redirect_stdout=sys.stdout.isatty(),
+        transient=True,
+    )
+    bar.add_task(kind, total=total)
+    return bar

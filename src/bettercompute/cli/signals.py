@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import signal
 import threading
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import asyncio
 
 
 def interrupt_by_signals() -> None:
@@ -17,6 +20,8 @@ def interrupt_by_signals() -> None:
 
 def stop_event() -> asyncio.Event:
     """Return an event that the first stop signal sets, for the graceful shutdown of an async command."""
+    import asyncio  # slow to import, and `run` and `script` do without it
+
     stop = asyncio.Event()
     for number in _signals():
         asyncio.get_running_loop().add_signal_handler(number, stop.set)

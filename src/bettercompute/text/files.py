@@ -14,7 +14,6 @@ import codecs
 import json
 import math
 import re
-import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -92,6 +91,8 @@ def toml_string(text: str) -> str:
 
 def parse_toml(text: str) -> dict[str, Any]:
     """Parse a TOML text."""
+    import tomllib  # slow to import, and a command without a profile file reads no TOML
+
     try:
         return tomllib.loads(text)
     except RecursionError:

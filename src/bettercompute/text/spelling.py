@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from difflib import get_close_matches
 
 # The lowest similarity (difflib's ratio, 0 to 1) at which a name is suggested.
 NEAR = 0.55
@@ -11,6 +10,8 @@ NEAR = 0.55
 
 def nearest(name: str, known: Iterable[str], *, near: float = NEAR) -> str | None:
     """Return the known name that is most similar to `name`, or None. Case, `-`, `_` and spaces are ignored."""
+    from difflib import get_close_matches  # every command imports this module, but only a mistake needs it
+
     by_normal_form = {_normalize(each): each for each in known}
     found = get_close_matches(_normalize(name), by_normal_form, n=1, cutoff=near)
     return by_normal_form[found[0]] if found else None
