@@ -6,7 +6,6 @@ The behaviour follows curl. See docs/proxies.md, "Outbound proxies".
 from __future__ import annotations
 
 import errno
-import http.client
 import os
 import socket
 import ssl
@@ -141,21 +140,6 @@ def _run_blocking(connect: Coroutine[Any, Any, socket.socket]) -> socket.socket:
     return asyncio.run(connect)
 
 
-class RoutedConnection(http.client.HTTPConnection):
-    """An `http.client` connection that connects through an `ApiEndpoint`."""
-
-    def __init__(self, route: ApiEndpoint, *, timeout_s: float) -> None:
-        super().__init__(route.host, route.port)
-        # The Host header omits the default port.
-        self.default_port = route.default_port
-        self._route = route
-        self._timeout_s = timeout_s
-
-    def connect(self) -> None:
-        """Open the socket. `http.client` calls this when it sends the first request."""
-        self.sock = self._route.connect(self._timeout_s)
-
-
 def explain_failure(error: Exception, *, address: str) -> BetterComputeError:
     """Return the error for a failed request: Refused if the user must change something, else Unavailable."""
     why = https.explain(error, cure=CURE)
@@ -187,6 +171,8 @@ def _is_gateways(certificate_der: bytes) -> bool:
 
 def _served_certificate(error: Exception, *, address: str) -> bytes | None:
     """Return the certificate of a server that dropped the connection. None: it does not speak TLS."""
+    import http.client
+
     broken = isinstance(error.__cause__, ssl.SSLError | ConnectionResetError | http.client.HTTPException)
     if not broken or any(name.lower() in _PROXY_VARIABLES for name in environment()):
         return None

@@ -5,7 +5,6 @@ httpx, which the control plane uses, takes 0.2 s to import: as long as a whole c
 
 from __future__ import annotations
 
-import http.client
 import io
 import json as json_module
 import select
@@ -13,13 +12,16 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from email.message import Message
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode, urlsplit
 
-from bettercompute.api_access.connection import ApiEndpoint, RoutedConnection
+from bettercompute.api_access.connection import ApiEndpoint
 from bettercompute.system import environment
+
+if TYPE_CHECKING:
+    import http.client
+    from email.message import Message
 
 
 class HttpError(Exception):
@@ -111,6 +113,8 @@ class HttpClient:
         file: bytes | None,
         headers: Mapping[str, str] | None,
     ) -> Iterator[http.client.HTTPResponse]:
+        import http.client  # slow to import, and a tunnel uses only this client's route and headers
+
         query = "?" + urlencode(_query_pairs(params), doseq=True) if params else ""
         target = self.route.absolute_url_prefix + self.folder + path + query
         request_headers = {**self.headers, **self.route.headers, **(headers or {})}
@@ -146,6 +150,8 @@ class HttpClient:
             return None
 
     def _open(self) -> http.client.HTTPConnection:
+        from bettercompute.api_access.routed_connection import RoutedConnection
+
         idle = self._take_idle()
         if idle is not None:
             # An idle connection becomes readable only when the server closes it.

@@ -10,6 +10,8 @@ import gc
 import sys
 from contextlib import suppress
 from importlib import import_module
+from types import ModuleType
+from typing import Any
 
 from bettercompute.cli.command_list import COMMANDS, help_text
 
@@ -28,11 +30,12 @@ def main() -> None:
     entry = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
     command = None
     if entry is not None and entry.light:
-        module, _, name = entry.where.partition(":")
-        command = getattr(import_module(module), name)
+        _import_websockets()
+        command = _load(entry.where)
     elif entry is not None and entry.more and sys.argv[2:3] and sys.argv[2] in entry.more.names:
-        module, _, name = entry.more.where.partition(":")
-        command = getattr(import_module(module), name)[sys.argv[2]]
+        command = _load(entry.more.where)[sys.argv[2]]
+    elif entry is not None:
+        _load(entry.where)
     if command is not None:
         options = command.parse(sys.argv[1 + len(command.name.split()) :])
         if not options.help:
@@ -42,6 +45,30 @@ def main() -> None:
     from bettercompute.cli.application import app
 
     output.guard(app)
+
+
+def _load(where: str) -> Any:
+    """Import `module:name`. What that creates lives as long as the process, so the garbage collector skips it."""
+    module, _, name = where.partition(":")
+    gc.disable()
+    try:
+        return getattr(import_module(module), name)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def _import_websockets() -> None:
+    """Import the package without `importlib.metadata`, which would take a tenth of the time of an `exec`.
+
+    websockets imports it, but uses it only in unreleased builds. If that changes, the next import is the usual one.
+    """
+    unused = "importlib.metadata"
+    if unused not in sys.modules:
+        sys.modules[unused] = ModuleType(unused)
+        with suppress(AttributeError, ImportError):
+            import_module("websockets")
+        del sys.modules[unused]
 
 
 if __name__ == "__main__":

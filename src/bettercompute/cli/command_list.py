@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-import shutil
-import textwrap
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -97,6 +95,9 @@ _OPTIONS: Final = {
 
 def help_text() -> str:
     """Return the list of commands, as wide as the terminal."""
+    import shutil  # as below: every command imports this module, and only the help needs these
+    import textwrap
+
     columns = max(min(shutil.get_terminal_size().columns - 2, _COLUMNS_MAX), _COLUMNS_MIN)
     lines = [
         "Usage: better-compute [OPTIONS] COMMAND [ARGS]...",
@@ -113,6 +114,8 @@ def help_text() -> str:
 
 
 def _definitions(rows: Iterable[tuple[str, str]], columns: int) -> list[str]:
+    import textwrap
+
     rows = list(rows)
     width = max(len(name) for name, _ in rows) + 2
     lines = []

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from typing import Final, NoReturn
 
 from bettercompute.cli.ca_file import HELP as CA_FILE_HELP
@@ -64,7 +65,9 @@ class LightCommand:
 
     def parser(self) -> PlainParser:
         """Return the parser for the command's options."""
-        parser = PlainParser(prog=f"{PROGRAM} {self.name}", add_help=False)
+        # It prints no help. Without a width, argparse would import shutil to ask for that of the terminal.
+        formatter = partial(argparse.HelpFormatter, width=80)
+        parser = PlainParser(prog=f"{PROGRAM} {self.name}", add_help=False, formatter_class=formatter)
         parser.usage_exit_code = self.failed_exit_code or EXIT_USAGE
         self.add_options(parser)
         parser.add_argument("--api", metavar="URL", help=API_HELP)
