@@ -25,6 +25,8 @@ EXIT_INTERRUPTED: Final = 130
 WAIT_MS: Final = 10_000
 LIVE_WAIT_MS: Final = 500
 STEP_WAIT_MS: Final = 1_000
+# A poll makes the database read every node of the rollout, so a large rollout is polled less often.
+POLLED_NODES_PER_S: Final = 20_000
 
 FINAL_STATES: Final = frozenset({"succeeded", "failed", "cancelled"})
 # The types of rollouts whose subjects are machines, which go through steps.
@@ -47,6 +49,7 @@ class RolloutWatch:
         self._ended: set[str] = set()
         self._reported_waiting = False
         self._reported_pause = ""
+        self._reported_error = ""
         self._shows_steps = steps and rollout["type"] in MACHINE_TYPES
         self._steps: dict[str, str] = {}
         """Maps each running machine to the step that was printed last."""
@@ -68,6 +71,8 @@ class RolloutWatch:
             changed = self.rollout["revision"] != before["revision"]
             self._show_updates(self._nodes(since=before["revision"]) if changed else [], progress)
             self._report_changes(before)
+            if changed and not self._has_stopped():
+                time.sleep(max(0, min(self.rollout["nodes"]["total"] / POLLED_NODES_PER_S, until - time.monotonic())))
 
     def _has_stopped(self) -> bool:
         state = self.rollout["state"]
@@ -85,12 +90,14 @@ class RolloutWatch:
         """Show updates for these nodes and for those still running. A node may appear twice."""
         ended = []
         for node in nodes:
+            is_new = node["state"] == "running"
             if node["state"] in {"waiting", "running"}:
                 self._ended.discard(node["node_id"])
             elif node["node_id"] not in self._ended:
                 self._ended.add(node["node_id"])
                 ended.append(node)
-            if node["command_id"] is not None and (node["state"] == "running" or node in ended):
+                is_new = True
+            if is_new and node["command_id"] is not None:
                 self._running[node["command_id"]] = node["node_id"]
         if self._live is not None and self._running:
             self._live.show(self._id, self._running)
@@ -111,7 +118,7 @@ class RolloutWatch:
             output.note(output.one_line(f"{fold(names)}: {step}"))
 
     def _report_changes(self, before: dict[str, Any]) -> None:
-        """Report an approval or a pause, and how many nodes the rollout waits for."""
+        """Report an approval, a pause or a failing step, and how many nodes the rollout waits for."""
         rollout = self.rollout
         if before["approvals_required"] and not rollout["approvals_required"] and rollout["state"] == "running":
             output.note("approved: starting the first nodes")
@@ -121,6 +128,10 @@ class RolloutWatch:
         if pause and pause != self._reported_pause:
             output.note(output.one_line(f"{pause}: no further node is asked; see `better-compute dispatch show`"))
         self._reported_pause = pause
+        error = rollout.get("step_error", "")
+        if error and error != self._reported_error:
+            output.note(output.one_line(f"the rollout's next step keeps failing, and is retried: {error}"))
+        self._reported_error = error
         waits = rollout["waits_for"] in {"nodes", "canaries"} and not rollout["nodes"]["running"]
         if waits and rollout["nodes"]["waiting"] and not self._reported_waiting and not has_caught_up(rollout):
             self._reported_waiting = True

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from bettercompute.cli.rollout_watch import read_outcome
+from bettercompute.cli.rollout_watch import RolloutWatch, read_outcome
 
 
 def test_a_node_that_failed_without_a_command_counts_once():
@@ -12,3 +12,20 @@ def test_a_node_that_failed_without_a_command_counts_once():
     ]
     outcome = read_outcome(SimpleNamespace(pages=lambda _: nodes), {"rollout_id": "r1"})
     assert (outcome.unable, outcome.not_asked) == ({"offline": ["n1"]}, ["n2"])
+
+
+def test_a_watch_reports_each_node_and_a_failing_step_once(capsys):
+    def status(revision, state="running", **fields):
+        counts = {"total": 2, "running": 0, "waiting": 0}
+        fixed = {"rollout_id": "r1", "type": "command", "approvals_required": 0, "waits_for": "", "nodes": counts}
+        return fixed | {"revision": revision, "state": state, **fields}
+
+    statuses = iter([status(2, step_error="no key"), status(3, step_error="no key"), status(4, "succeeded")])
+    ended = [{"node_id": name, "state": "succeeded", "command_id": f"c-{name}"} for name in ("n1", "n2", "n1")]
+    client = SimpleNamespace(
+        get=lambda *_, **__: next(statuses), pages=lambda _, **query: ended if "since" in query else []
+    )
+    seen = []
+    RolloutWatch(client, status(1)).follow(lambda node_id, _: seen.append(node_id))
+    assert seen == ["n1", "n2"]
+    assert capsys.readouterr().err.count("next step keeps failing, and is retried: no key") == 1
