@@ -9,11 +9,12 @@ from __future__ import annotations
 import signal
 import sys
 
+from bench.commands import FULL, QUICK
 from bench.measure import allow_many_files, options
-from bench.peers import waits
+from bench.peers import command_rate, waits
 from bench.peers.sandbox import Missing, isolate
 
-PARTS = ("cp", "one-node", "fleet")
+PARTS = ("cp", "one-node", "fleet", "commands")
 FLEET_PEERS = ("salt", "clustershell", "ansible")
 
 
@@ -36,6 +37,11 @@ def main() -> None:
             nodes=size(wanted.nodes, full=30, quick=2),
             repeats=size(wanted.repeats, full=5),
             peers=wanted.peer or FLEET_PEERS,
+        ),
+        "commands": lambda: command_rate.measure(
+            nodes=size(wanted.nodes, full=FULL.daemons, quick=QUICK.daemons),
+            count=QUICK.commands if wanted.quick else FULL.commands,
+            repeats=size(wanted.repeats, full=5),
         ),
     }
     isolate()
