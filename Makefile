@@ -10,8 +10,8 @@ export UV_SYSTEM_CERTS ?= 1
 # Many container images set it. Each process of the demo, the tests and the benches would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
-# Each prints one line a figure; together they take about 35 minutes on 2 quiet cores.
-BENCHES := gateway_streams commands events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel rollouts placement instances bookings booking_room backups gpu_calendar machine_list machine_rollout console caller_limit client_import herd herd_sim
+# Each prints one line a figure; together they take about 50 minutes on 2 quiet cores.
+BENCHES := scale_ratios database_growth gateway_streams commands events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel rollouts placement instances bookings booking_room backups gpu_calendar machine_list machine_rollout console caller_limit client_import herd herd_sim
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 # One test process more than cores: tests often wait for other processes. The long runs only compute.
 TEST_JOBS ?= $(shell expr $(JOBS) + 1)
@@ -122,7 +122,7 @@ mutation: $(VENV)/mutation/.installed  ## change the rules of sessions and comma
 	PYTHONPATH=$(VENV)/mutation $(BIN)/python -m mutmut run --max-children $(JOBS)
 	PYTHONPATH=$(VENV)/mutation $(BIN)/python -m mutmut results
 
-bench: $(VENV)/.dev  ## the figures of docs/performance.md, as JSON lines; QUICK=1 only shows that the benches run
+bench: $(VENV)/.dev  ## the figures of docs/performance.md, as JSON lines; BENCHES= some of them; QUICK=1 only shows that the benches run
 	@for name in $(BENCHES); do $(BIN)/python bench/$$name.py $(if $(QUICK),--quick); done
 
 bench-peers: $(VENV)/.dev build/peers/.installed  ## beside OpenSSH, Salt, ClusterShell, Ansible and JetStream; ONLY= one part

@@ -16,7 +16,7 @@ from pathlib import Path
 
 Row = Mapping[str, object]
 
-RATES = ("per_s",)
+RATES = ("per_s", "rate_ratio")
 """Figures by the end of their names of which more is better; of every other less is."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 
 from bench.stack import BenchNode
 from bettercompute.testing.fake_daemon import FakeDaemon
@@ -19,10 +19,17 @@ CONNECT_S = 120.0
 
 @contextlib.asynccontextmanager
 async def connected_fleet(
-    nodes: Sequence[BenchNode], *, world: World, limit_s: float = CONNECT_S
+    nodes: Sequence[BenchNode],
+    *,
+    world: World,
+    limit_s: float = CONNECT_S,
+    inventory: Mapping[str, bytes] | None = None,
 ) -> AsyncIterator[list[FakeDaemon]]:
     """Give one connected FakeDaemon for each node, until the block ends."""
-    daemons = [FakeDaemon(node.node_id, dial=over_tls(node.target, world=world), world=world) for node in nodes]
+    daemons = [
+        FakeDaemon(node.node_id, dial=over_tls(node.target, world=world), world=world, sections=inventory)
+        for node in nodes
+    ]
     tasks: list[asyncio.Task[None]] = []
     waiting = iter(daemons)
 

@@ -11,7 +11,7 @@ import contextlib
 import shlex
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the file also runs by its path
@@ -25,19 +25,28 @@ from bench.scale_steps import CONNECTED, ROWS, Step, command
 def take_turns(
     whole: Installation, steps: Mapping[str, Step], *, turns: int, profiles: Path | None = None
 ) -> dict[str, list[Cost]]:
-    """Do all steps, `turns` times over, and return what each took. Progress goes to standard error."""
-    costs: dict[str, list[Cost]] = {}
+    """Do all steps, `turns` times over, and return what each took. A step that fails is reported and left out."""
+    costs: dict[str, list[Cost]] = {name: [] for name in steps}
     for turn in range(1, turns + 1):
-        for name, step in steps.items():
+        for name in list(costs):
+            step = steps[name]
             try:
                 with step.setting(whole):
                     cost = StepMeter(whole, profiles and profiles / name).measure(step.work)
             except StepFailed as error:
                 print(f"{name} failed: {error}", file=sys.stderr)
+                del costs[name]
                 continue
-            costs.setdefault(name, []).append(cost)
+            costs[name].append(cost)
             print(f"{whole.nodes} nodes, turn {turn}, {name}: {cost}", file=sys.stderr)
     return costs
+
+
+def report_steps(costs: Mapping[str, Sequence[Cost]], *, nodes: int, delay_ms: float = 0) -> None:
+    """Print a row for each step."""
+    for name, turns in costs.items():
+        row = f"scale_{nodes}_{name}" + (f"_database_{delay_ms:g}ms" if delay_ms else "")
+        report(row, [cost.figures() for cost in turns])
 
 
 def main() -> None:
@@ -65,10 +74,11 @@ def main() -> None:
         whole.database_away(wanted.delay_ms) if wanted.delay_ms else contextlib.nullcontext(),
     ):
         print(f"set up in {time.monotonic() - began:.1f} s", file=sys.stderr)
-        for name, costs in take_turns(whole, steps, turns=wanted.repeats or 1, profiles=wanted.profile).items():
-            report(f"scale_{wanted.nodes}_{name}", [cost.figures() for cost in costs], delay_ms=wanted.delay_ms)
+        costs = take_turns(whole, steps, turns=wanted.repeats or 1, profiles=wanted.profile)
+        report_steps(costs, nodes=wanted.nodes, delay_ms=wanted.delay_ms)
         for line in whole.log()[-5:]:
             print(line[:300], file=sys.stderr)
+    sys.exit(len(costs) < len(steps))
 
 
 if __name__ == "__main__":

@@ -11,11 +11,13 @@ from multiprocessing.connection import Connection
 import uvloop
 
 from bench.fakes import connected_fleet
-from bench.stack import BenchNode
+from bench.stack import BenchNode, BenchStack, add_nodes
 from bettercompute.pki import certificates, keyfiles, signatures
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import command_update_input
+from bettercompute.store.database import Database
 from bettercompute.system import system_world
+from bettercompute.testing.fake_daemon import FakeDaemon
 from bettercompute.testing.profiles import Answer
 
 CONNECT_S = 400.0
@@ -51,11 +53,8 @@ class FleetProcess:
         self._pipe.close()
 
 
-def _play(nodes: Sequence[BenchNode], pipe: Connection) -> None:
-    uvloop.run(_answer(nodes, pipe))
-
-
-async def _answer(nodes: Sequence[BenchNode], pipe: Connection) -> None:
+def answer_like_bcd(nodes: Sequence[BenchNode], daemons: Sequence[FakeDaemon]) -> None:
+    """Give results the size of real ones, and sign those of scripts."""
     identities = [node.target.identity for node in nodes if node.target.identity is not None]
     key = keyfiles.key_from_pem(identities[0].private_key_pem, name="the nodes' key")
 
@@ -67,11 +66,30 @@ async def _answer(nodes: Sequence[BenchNode], pipe: Connection) -> None:
         return frame.SerializeToString()
 
     answers = {"inventory.refresh": Answer(result=REFRESHED), "script.run": Answer(result=PRINTED)}
-    async with connected_fleet(nodes, world=system_world(), limit_s=CONNECT_S) as daemons:
-        for identity, daemon in zip(identities, daemons, strict=True):
-            daemon.levers.answers = answers
-            daemon.levers.rewrite = partial(signed, certificates.chain_from_pem(identity.certificate_chain_pem))
-        while True:
-            await asyncio.to_thread(pipe.recv)
-            live = sum(daemon.live for daemon in daemons)
-            pipe.send((live, sum(daemon.welcomes for daemon in daemons) - live))
+    for identity, daemon in zip(identities, daemons, strict=True):
+        daemon.levers.answers = answers
+        daemon.levers.rewrite = partial(signed, certificates.chain_from_pem(identity.certificate_chain_pem))
+
+
+async def add_certified_nodes(running: BenchStack, database: Database, *, count: int, prefix: str) -> list[BenchNode]:
+    """Join nodes in bulk, and store their certificates, by which the worker verifies results."""
+    nodes = await add_nodes(running, database, count=count, prefix=prefix)
+    await database.query(
+        "UPDATE node_certs SET chain = made.chain FROM unnest($1::text[], $2::bytea[]) AS made (node_id, chain)"
+        " WHERE node_certs.node_id = made.node_id",
+        [node.node_id for node in nodes],
+        [node.target.identity.certificate_chain_pem for node in nodes if node.target.identity is not None],
+    )
+    return nodes
+
+
+def _play(nodes: Sequence[BenchNode], pipe: Connection) -> None:
+    async def play() -> None:
+        async with connected_fleet(nodes, world=system_world(), limit_s=CONNECT_S) as daemons:
+            answer_like_bcd(nodes, daemons)
+            while True:
+                await asyncio.to_thread(pipe.recv)
+                live = sum(daemon.live for daemon in daemons)
+                pipe.send((live, sum(daemon.welcomes for daemon in daemons) - live))
+
+    uvloop.run(play())

@@ -22,8 +22,8 @@ import asyncpg
 
 from bench.made_up_fleet import add_fleet, operator_token
 from bench.measure import allow_many_files
-from bench.scale_fleet import FleetProcess
-from bench.stack import SERVE, BenchNode, BenchStack, add_nodes, stack
+from bench.scale_fleet import FleetProcess, add_certified_nodes
+from bench.stack import SERVE, BenchStack, stack
 from bettercompute.server.config import GatewaySection
 from bettercompute.store.database import Database
 
@@ -104,27 +104,16 @@ class Installation:
                 f'advertise_url = "https://127.0.0.1:{port}"\nmax_streams = {streams}\n'
             )
             self.serve(f"gateway{number}", role="gateway", settings=settings)
-        joined = [
-            self.with_database(partial(self._join, port=port, prefix=f"n{number}", count=count))
-            for number, port in enumerate(ports)
-            for count in [len(range(number, self.nodes, len(ports)))]
-        ]
+        joined = []
+        for number, port in enumerate(ports):
+            share = len(range(number, self.nodes, len(ports)))
+            join = partial(add_certified_nodes, replace(self.running, port=port), count=share, prefix=f"n{number}")
+            joined.append(self.with_database(join))
         self.wait_until_ready()
         for nodes in joined:
             for start in range(0, len(nodes), NODES_PER_FLEET_PROCESS):
                 self.fleet.append(FleetProcess(nodes[start : start + NODES_PER_FLEET_PROCESS]))
         self.sessions()
-
-    async def _join(self, database: Database, *, port: int, prefix: str, count: int) -> list[BenchNode]:
-        nodes = await add_nodes(replace(self.running, port=port), database, count=count, prefix=prefix)
-        # The worker verifies results by these.
-        await database.query(
-            "UPDATE node_certs SET chain = made.chain FROM unnest($1::text[], $2::bytea[]) AS made (node_id, chain)"
-            " WHERE node_certs.node_id = made.node_id",
-            [node.node_id for node in nodes],
-            [node.target.identity.certificate_chain_pem for node in nodes if node.target.identity is not None],
-        )
-        return nodes
 
     def sessions(self) -> tuple[int, int]:
         """Return how many sessions are open, and how many have ended."""
@@ -194,16 +183,6 @@ class Installation:
         self.servers["api"] = replace(self.servers["api"], process=self.running.process)
         self.wait_until_ready()
 
-    def environment(self) -> dict[str, str]:
-        """Return the environment of an operator's command line."""
-        return {
-            **os.environ,
-            "HOME": str(self.running.folder),
-            "TERM": "xterm-256color",
-            "BETTER_COMPUTE_API": self.running.api_url,
-            "BETTER_COMPUTE_TOKEN": operator_token(self.running),
-        }
-
     def stop(self) -> None:
         """Kill all processes."""
         for server in self.servers.values():
@@ -228,6 +207,17 @@ def installation(nodes: int, *, rows: bool = False, streams: int = DEFAULT_STREA
             yield whole
         finally:
             whole.stop()
+
+
+def operator_environment(running: BenchStack) -> dict[str, str]:
+    """Return the environment of an operator's command line."""
+    return {
+        **os.environ,
+        "HOME": str(running.folder),
+        "TERM": "xterm-256color",
+        "BETTER_COMPUTE_API": running.api_url,
+        "BETTER_COMPUTE_TOKEN": operator_token(running),
+    }
 
 
 def _free_port() -> int:

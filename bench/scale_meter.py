@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from bench.measure import Figures, Meter, TreeMeter
-from bench.scale_installation import Installation, Server
+from bench.scale_installation import Installation, Server, operator_environment
 
 CLI = (sys.executable, "-m", "bettercompute.cli.better_compute")
 COMMAND_S = 170.0
@@ -88,7 +88,11 @@ class StepMeter:
         if terminal:
             fcntl.ioctl(writing, termios.TIOCSWINSZ, TERMINAL_SIZE)
         process = subprocess.Popen(
-            [*CLI, *words], env=self.whole.environment(), stdin=subprocess.DEVNULL, stdout=writing, stderr=writing
+            [*CLI, *words],
+            env=operator_environment(self.whole.running),
+            stdin=subprocess.DEVNULL,
+            stdout=writing,
+            stderr=writing,
         )
         os.close(writing)
         written, ended = bytearray(), threading.Event()

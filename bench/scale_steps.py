@@ -17,7 +17,8 @@ from bench.measure import Figures
 from bench.scale_installation import Installation
 from bench.scale_meter import COMMAND_S, StepFailed, StepMeter
 
-IDLE_S = 5.0
+IDLE_S = 10.0
+"""One round of heartbeats."""
 SCRIPT = ("script", "--all", "--yes")
 UNAME = ("--", "uname", "-r")
 # Each differs from the one before: a node that has the value already is skipped.

@@ -1,0 +1,222 @@
+"""The steps of `scale.py` with 1,000 and 10,000 connected nodes and with 100,000 rows, and their targets.
+
+The targets are ratios of figures of this one run, so they hold on a slow machine too. Each is the median of the turns.
+Standard error shows the progress, and at the end each ratio beside its target. A step that fails ends the bench with
+status 1; a target that is missed does not.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import uvloop
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the file also runs by its path
+
+from bench import commands
+from bench.fakes import connected_fleet
+from bench.measure import allow_many_files, options, report
+from bench.scale import report_steps, take_turns
+from bench.scale_installation import Installation, installation
+from bench.scale_meter import Cost
+from bench.scale_steps import CONNECTED, IDLE_S, ROWS, Step
+from bench.stack import BenchStack, add_nodes, stack
+from bettercompute.pki.identity import DEFAULT_TRUST_DOMAIN
+from bettercompute.services.context import ServiceContext
+
+Costs = Mapping[str, Sequence[Cost]]
+"""Each step's turns."""
+
+DELAY_MS = 1
+PRODUCT = ("cli", "api", "worker", "gateway", "postgres")
+SERVING = ("api", "gateway")
+# Below this a process's time in a step is a few ticks of the kernel's clock in the small fleet.
+NOTABLE_CPU_S = 1.0
+TICK_S = 0.01
+
+
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    """How much is measured."""
+
+    small: int
+    large: int
+    rows: int
+    idle_s: float
+    unsigned: commands.Sizes
+    repeats: int
+
+
+FULL = Sizes(small=1_000, large=10_000, rows=100_000, idle_s=IDLE_S, unsigned=commands.FULL, repeats=3)
+QUICK = Sizes(small=5, large=10, rows=100, idle_s=0.3, unsigned=commands.QUICK, repeats=1)
+
+
+@dataclass(frozen=True, slots=True)
+class Fleet:
+    """What was measured with one number of connected nodes."""
+
+    nodes: int
+    idle: Sequence[Cost]
+    steps: Costs
+    delayed: Costs
+
+    def work_s(self, step: str, turn: int, roles: Sequence[str]) -> float:
+        """Return the processor time of a step, less what the idle fleet costs in the same time."""
+        cost = self.steps[step][turn]
+        idle_cores = statistics.median(sum(idle.cpu_s[role] for role in roles) / idle.wall_s for idle in self.idle)
+        return max(TICK_S, sum(cost.cpu_s[role] for role in roles) - idle_cores * cost.wall_s)
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A figure of each turn, and the limit of their median."""
+
+    name: str
+    turns: Sequence[float]
+    limit: float
+    figure: str = "ratio"
+    """`rate_ratio` must reach its limit, and every other must stay within it."""
+
+    def __str__(self) -> str:
+        median, at_least = statistics.median(self.turns), self.figure == "rate_ratio"
+        met = median >= self.limit if at_least else median <= self.limit
+        bound = f"at {'least' if at_least else 'most'} {self.limit:g}"
+        return f"{self.name:48} {median:8.2f}  {bound:13} {'' if met else 'missed'}".rstrip()
+
+
+def rate_against_unsigned(fleet: Fleet, unsigned_per_s: Sequence[float]) -> Iterator[Target]:
+    """Compare `run --all` with the bench that neither signs nor uses the API."""
+    if "run" in fleet.steps:
+        turns = zip(fleet.steps["run"], unsigned_per_s, strict=True)
+        yield Target("run_to_unsigned", [fleet.nodes / run.wall_s / per_s for run, per_s in turns], 0.5, "rate_ratio")
+
+
+def time_against(name: str, costs: Costs, step: str, other: str, *, limit: float) -> Iterator[Target]:
+    """Compare the time of a step with that of another in the same turn."""
+    if step in costs and other in costs:
+        turns = zip(costs[step], costs[other], strict=True)
+        yield Target(name, [one.wall_s / reference.wall_s for one, reference in turns], limit)
+
+
+def cpu_for_each_node(small: Fleet, large: Fleet) -> Iterator[Target]:
+    """Compare a node's processor time in the two fleets: of the whole product, and of the process that grows most."""
+
+    def ratios(step: str, roles: Sequence[str]) -> list[float]:
+        return [
+            large.work_s(step, turn, roles) / large.nodes / (small.work_s(step, turn, roles) / small.nodes)
+            for turn in range(len(large.steps[step]))
+        ]
+
+    for step in (step for step in large.steps if step in small.steps):
+        yield Target(f"cpu_large_to_small_{step}", ratios(step, PRODUCT), 1.2)
+        turns = range(len(large.steps[step]))
+        notable = {
+            role: ratios(step, [role])
+            for role in PRODUCT
+            if statistics.median(large.work_s(step, turn, [role]) for turn in turns) >= NOTABLE_CPU_S
+        }
+        if notable:
+            worst = max(notable, key=lambda role: statistics.median(notable[role]))
+            yield Target(f"cpu_large_to_small_{step}_{worst}", notable[worst], 1.2)
+
+
+def healthz_against_idle(fleet: Fleet) -> Iterator[Target]:
+    """Compare the slowest answer of API or gateway in any step of a turn with their slowest while idle."""
+    idle_ms = statistics.median(max(idle.healthz_ms[role] for role in SERVING) for idle in fleet.idle)
+    for role in SERVING:
+        turns = zip(*fleet.steps.values(), strict=True)
+        yield Target(f"healthz_to_idle_{role}", [max(c.healthz_ms[role] for c in turn) / idle_ms for turn in turns], 5)
+
+
+def rollout_over_rows(rows: Costs) -> Iterator[Target]:
+    """Give the time until a rollout has started its first node, and the memory of the largest process."""
+    if "rollout" in rows:
+        yield Target("rows_rollout_begins_s", [cost.wall_s for cost in rows["rollout"]], 30, "begins_s")
+        yield Target("rows_rollout_peak_mb", [max(cost.peak_mb.values()) for cost in rows["rollout"]], 500, "peak_mb")
+
+
+class Run:
+    """Measures, prints each step's row, and remembers the steps that failed."""
+
+    def __init__(self, sizes: Sizes) -> None:
+        self.sizes = sizes
+        self.failed: list[str] = []
+
+    def turns(self, whole: Installation, steps: Mapping[str, Step], *, delay_ms: float = 0) -> Costs:
+        """Measure the steps in turns."""
+        with whole.database_away(delay_ms) if delay_ms else contextlib.nullcontext():
+            costs = take_turns(whole, steps, turns=self.sizes.repeats)
+        report_steps(costs, nodes=whole.nodes, delay_ms=delay_ms)
+        self.failed += [f"{name} with {whole.nodes} nodes" for name in steps if name not in costs]
+        return costs
+
+    def fleet(self, nodes: int) -> Fleet:
+        """Measure connected nodes. Idleness comes first, so that no step's aftermath counts as idle."""
+        steps = {name: step for name, step in CONNECTED.items() if name not in ("idle", "fleet")}
+        with installation(nodes) as whole:
+            idle = self.turns(whole, {"idle": Step(lambda _: time.sleep(self.sizes.idle_s))})["idle"]
+            costs = self.turns(whole, steps)
+            delayed = self.turns(whole, {name: steps[name] for name in ("run", "spec")}, delay_ms=DELAY_MS)
+            # Last, because it restarts the API, which would make each turn a first one.
+            first_fleet = self.turns(whole, {"fleet": CONNECTED["fleet"]})
+        return Fleet(nodes, idle, {**costs, **first_fleet}, delayed)
+
+    def rows(self) -> Costs:
+        """Measure nodes that are only rows. The rollouts come last, because their worker changes the nodes' states."""
+        with installation(self.sizes.rows, rows=True) as whole:
+            read = self.turns(whole, {name: ROWS[name] for name in ("fleet", "list-terminal")})
+            return {**read, **self.turns(whole, {name: ROWS[name] for name in ("rollout",)})}
+
+    async def unsigned_per_s(self, running: BenchStack) -> list[float]:
+        """Return each turn's rate of `commands.py` at saturation."""
+        sizes, world = self.sizes.unsigned, running.world
+        async with running.database() as database:
+            nodes = await add_nodes(running, database, prefix="unsigned", count=sizes.daemons)
+            async with connected_fleet(nodes, world=world) as daemons:
+                acks, shares = commands.Acks(daemons), running.shares()
+                services = ServiceContext(database=database, world=world, trust_domain=DEFAULT_TRUST_DOMAIN)
+                _, *runs = [
+                    await commands.saturated(services, daemons, count=count, shares=shares, acks=acks)
+                    for count in (sizes.commands // 5, *[sizes.commands] * self.sizes.repeats)
+                ]
+        report("scale_unsigned", runs)
+        return [run["per_s"] for run in runs]
+
+
+def measure(sizes: Sizes) -> list[str]:
+    """Print all rows, and return the steps that failed."""
+    run = Run(sizes)
+    allow_many_files()
+    with stack() as running:
+        unsigned_per_s = uvloop.run(run.unsigned_per_s(running))
+    small, large, rows = run.fleet(sizes.small), run.fleet(sizes.large), run.rows()
+    targets = list(rate_against_unsigned(small, unsigned_per_s))
+    for fleet in (small, large):
+        targets += time_against(f"spec_to_run_{fleet.nodes}", fleet.steps, "spec", "run", limit=1.2)
+        targets += time_against(f"spec_to_run_{fleet.nodes}_delayed", fleet.delayed, "spec", "run", limit=1.2)
+    targets += cpu_for_each_node(small, large)
+    targets += healthz_against_idle(large)
+    targets += time_against("rows_list_to_first_fleet", rows, "list-terminal", "fleet", limit=3)
+    targets += rollout_over_rows(rows)
+    for target in targets:
+        report(f"scale_{target.name}", [{target.figure: value} for value in target.turns], target=target.limit)
+    print(*targets, sep="\n", file=sys.stderr)
+    return run.failed
+
+
+def main() -> None:
+    """Print the rows."""
+    wanted = options(__doc__).parse_args()
+    sizes = QUICK if wanted.quick else FULL
+    if failed := measure(replace(sizes, repeats=wanted.repeats or sizes.repeats)):
+        sys.exit(f"these steps failed, and their ratios are missing: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
