@@ -10,6 +10,8 @@ import os
 import socket
 import ssl
 from collections.abc import Coroutine, Mapping
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -46,7 +48,10 @@ class ApiEndpoint:
         self.secure = secure
         self.default_port = 443 if secure else 80
         self.port = port or self.default_port
-        self.context = https.context_for(ca_file, environment) if secure else None
+        self._quick_context = https.quick_context(environment) if secure and ca_file is None else None
+        self._full_context = cache(lambda: https.context_for(ca_file, environment))
+        if secure and self._quick_context is None:
+            self._full_context()  # refuses an unusable file
         self.proxy = self._find_proxy(environment)
         # HTTPS goes through a CONNECT tunnel. Plain HTTP is sent to the proxy itself, with an absolute URL.
         self.absolute_url_prefix = ""
@@ -56,15 +61,27 @@ class ApiEndpoint:
             if self.proxy.authorization is not None:
                 self.headers = {"proxy-authorization": self.proxy.authorization}
 
+    @property
+    def context(self) -> ssl.SSLContext | None:
+        """The TLS context with all trusted CAs. None: the address is plain HTTP."""
+        return self._full_context() if self.secure else None
+
     def connect(self, timeout_s: float) -> socket.socket:
         """Return a connected socket, wrapped in TLS for an https address. Raises `OSError`."""
+        if (quick := self._quick_context) is not None:
+            with suppress(ssl.SSLCertVerificationError):
+                return self._connect(timeout_s, quick)
+            self._quick_context = None
+        return self._connect(timeout_s, self.context)
+
+    def _connect(self, timeout_s: float, context: ssl.SSLContext | None) -> socket.socket:
         sock = self._open(timeout_s)
         try:
             sock.settimeout(timeout_s)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if self.context is None:
+            if context is None:
                 return sock
-            return self.context.wrap_socket(sock, server_hostname=plain_host(self.host))
+            return context.wrap_socket(sock, server_hostname=plain_host(self.host))
         except BaseException:
             sock.close()
             raise
@@ -74,14 +91,21 @@ class ApiEndpoint:
 
         A proxy is asked for a tunnel, even without TLS: it cannot relay a WebSocket otherwise.
         """
+        if (quick := self._quick_context) is not None:
+            with suppress(ssl.SSLCertVerificationError):
+                return await self._connect_protocol(protocol, quick)
+            self._quick_context = None
+        return await self._connect_protocol(protocol, self.context)
+
+    async def _connect_protocol(self, protocol: asyncio.Protocol, context: ssl.SSLContext | None) -> None:
         import asyncio
 
         from bettercompute.transport import tcp
 
         sock = await tcp.connect(self.host, self.port, proxy=self.proxy)
-        name = plain_host(self.host) if self.context is not None else None
+        name = plain_host(self.host) if context is not None else None
         await asyncio.get_running_loop().create_connection(
-            lambda: protocol, sock=sock, ssl=self.context, server_hostname=name
+            lambda: protocol, sock=sock, ssl=context, server_hostname=name
         )
 
     def _find_proxy(self, environment: Mapping[str, str]) -> Proxy | None:

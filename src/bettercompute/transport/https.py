@@ -50,6 +50,25 @@ def context_for(ca_file: Path | None, environment: Mapping[str, str]) -> ssl.SSL
         import certifi
 
         context.load_verify_locations(cafile=certifi.where())
+    return _as_lenient_as_curl(context)
+
+
+def quick_context(environment: Mapping[str, str]) -> ssl.SSLContext | None:
+    """Return a context for the host's folder of CAs. None: it has none, or SSL_CERT_FILE names the CAs.
+
+    OpenSSL reads from the folder only the CA that it needs, while parsing the host's bundle takes 50 ms. The default of
+    `context_for` trusts both, so a certificate that fails here must be tried with that context too.
+    """
+    folder = ssl.get_default_verify_paths().capath
+    # OpenSSL finds a CA by a file name that is its hash.
+    if environment.get("SSL_CERT_FILE") or folder is None or not any(Path(folder).glob("*.0")):
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(capath=folder)
+    return _as_lenient_as_curl(context)
+
+
+def _as_lenient_as_curl(context: ssl.SSLContext) -> ssl.SSLContext:
     # Python 3.13 refuses certificates that lack a key identifier, as those of companies' own CAs often do. Older
     # versions refuse an issuing CA without its root. curl accepts both.
     context.verify_flags = (context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT

@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import ssl
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
+from OpenSSL import crypto
 from typer.testing import CliRunner
 
+from bettercompute.api_access.connection import ApiEndpoint
 from bettercompute.cli.application import app
 from bettercompute.cli.better_compute import main
 from bettercompute.cli.client import ApiClient
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.pki.certificates import SERVING_COMMON_NAME
+from bettercompute.transport import https
 from bettercompute.transport.streams import TlsIdentity
 from tests.contract.transport.authority import shared_pki
 
@@ -145,6 +149,37 @@ def test_a_company_s_authority_is_named_by_option_profile_or_environment(
     (tmp_path / "better-compute" / "profile.toml").unlink()
     monkeypatch.setenv("SSL_CERT_FILE", str(ca_file))
     assert CliRunner().invoke(app, listing).exit_code == 0
+
+
+class Connected(asyncio.Protocol):
+    def __init__(self):
+        self.transports = []
+
+    def connection_made(self, transport):
+        self.transports.append(transport)
+
+
+@pytest.mark.parametrize("for_tunnel", [False, True])
+@pytest.mark.parametrize("place", ["folder", "bundle", "nowhere"])
+async def test_the_bundle_is_read_only_for_a_ca_that_the_folder_lacks(api, tmp_path, monkeypatch, place, for_tunnel):
+    name = f"{crypto.load_certificate(crypto.FILETYPE_PEM, CA.pem).subject_name_hash():08x}.0"
+    (tmp_path / (name if place == "folder" else "00000000.0")).write_bytes(CA.pem)
+    (tmp_path / "bundle.pem").write_bytes(CA.pem if place == "bundle" else b"")
+    # Only OpenSSL sees these variables, so they stand in for the paths that are compiled into it.
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "bundle.pem"))
+    reads, context_for = [], https.context_for
+    monkeypatch.setattr(https, "context_for", lambda *given: reads.append(given) or context_for(*given))
+    endpoint = ApiEndpoint("127.0.0.1", api.server_port, secure=True, ca_file=None, environment={})
+    for _ in range(2):
+        with pytest.raises(ssl.SSLCertVerificationError) if place == "nowhere" else nullcontext():
+            if for_tunnel:
+                await endpoint.connect_protocol(protocol := Connected())
+                [transport] = protocol.transports
+                transport.abort()
+            else:
+                endpoint.connect(30).close()
+    assert len(reads) == (place != "folder")
 
 
 @pytest.fixture
