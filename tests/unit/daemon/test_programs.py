@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from bettercompute.daemon.commands import process_groups
+from bettercompute.daemon.commands import gate, process_groups
 from bettercompute.daemon.commands.process_groups import end_session, process_space, session_is_alive, start_ticks
 from bettercompute.daemon.commands.programs import Programs, stop_leftover_programs
 from bettercompute.daemon.handlers import HandlerCancelled
@@ -375,3 +375,28 @@ async def test_a_session_is_ended_on_a_python_without_pidfds(monkeypatch):
     process = await asyncio.create_subprocess_exec("sleep", "60", start_new_session=True)
     await end_session(process.pid)
     assert await process.wait() == -signal.SIGTERM
+
+
+async def test_the_search_for_a_session_reads_only_its_own_processes(monkeypatch):
+    process = await asyncio.create_subprocess_exec("sleep", "60", start_new_session=True)
+    read, stat = [], process_groups._stat
+    monkeypatch.setattr(process_groups, "_stat", lambda process_id: read.append(process_id) or stat(process_id))
+    assert session_is_alive(process.pid)
+    assert os.getpid() not in read
+
+    def refuse(_):
+        raise PermissionError
+
+    monkeypatch.setattr(os, "getsid", refuse)  # as SELinux may
+    assert session_is_alive(process.pid)
+    process.kill()
+    await process.wait()
+
+
+def test_the_gate_loads_no_module_that_is_written_in_python():
+    def loaded(*arguments):
+        command = [sys.executable, "-I", "-S", "-X", "importtime", *arguments]
+        ended = subprocess.run(command, input="", capture_output=True, text=True, timeout=30, check=False)
+        return {line.split()[-1] for line in ended.stderr.splitlines()}
+
+    assert loaded(gate.__file__, "0") - loaded("-c", "") <= {"errno", "resource"}
