@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 
 import pytest
 
 from bettercompute.errors import Refused
-from bettercompute.pki import intent, trust
+from bettercompute.pki import intent, quorum, trust
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol import messages
 from bettercompute.server.keys import worker_signing
+from bettercompute.services.commands import enqueue as enqueueing
 from bettercompute.services.commands.cancel import cancel
 from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue, enqueue_in
 from bettercompute.services.commands.runs import release_step, stop_run
@@ -85,6 +87,60 @@ async def test_a_controller_that_repeats_a_request_makes_no_second_command(conte
     first, second = [await enqueue(context, refresh("n1", "n2", idempotency_key="step-1")) for _ in range(2)]
     assert first == second
     assert await sendable(context.database) == ["n1", "n2"]
+
+
+@pytest.fixture
+def signed(monkeypatch):
+    """Makes slices of one command. Lists each signature, and a turn of the event loop that follows it."""
+    monkeypatch.setattr(enqueueing, "INSERT_ROWS", 1)
+    steps, sign = [], intent.IntentSigner.sign_command
+
+    def recording(signer, body):
+        steps.append("signature")
+        asyncio.get_running_loop().call_soon(steps.append, "turn")
+        return sign(signer, body)
+
+    monkeypatch.setattr(intent.IntentSigner, "sign_command", recording)
+    return steps
+
+
+@pytest.mark.parametrize("stepwise", [False, True])
+async def test_others_are_served_between_the_slices_of_a_run(context, signed, stepwise):
+    made = await enqueue(context, refresh("n1", "n2", "n3", stepwise=stepwise))
+    assert signed == ["signature", "turn"] * 3
+    rows = await context.database.query("SELECT id, node_id FROM commands ORDER BY seq")
+    assert [tuple(row) for row in rows] == [(command.id, command.node_id) for command in made.commands]
+
+
+@pytest.mark.usefixtures("signed")
+async def test_the_slices_of_a_held_run_have_one_root(context):
+    await enqueue(context, refresh("n1", "n2", "n3", stepwise=True))
+    rows = await context.database.query("SELECT c.*, scope_root FROM commands c JOIN approval_batches USING (batch_id)")
+    assert len(rows) == 3
+    for row in rows:
+        leaf = quorum.batch_leaf(command_id=row["id"], node_id=row["node_id"], kind=row["kind"], body=row["body"])
+        assert quorum.proves(leaf, messages.BatchProof.FromString(row["batch_proof"]), root=row["scope_root"], size=3)
+
+
+@pytest.mark.usefixtures("signed")
+async def test_a_run_that_ends_between_slices_leaves_nothing_and_its_repetition_makes_all(context, monkeypatch):
+    request, insert, inserted = refresh("n1", "n2", "n3", idempotency_key="once"), commands.enqueue, asyncio.Event()
+
+    async def hanging(transaction, new_commands):
+        await insert(transaction, new_commands)
+        inserted.set()
+        await asyncio.Event().wait()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(commands, "enqueue", hanging)
+        first = asyncio.create_task(enqueue(context, request))
+        await inserted.wait()
+    assert await sendable(context.database) == []
+    repetitions = asyncio.gather(enqueue(context, request), enqueue(context, request))
+    first.cancel()
+    second, third = await repetitions
+    assert second == third
+    assert await sendable(context.database) == ["n1", "n2", "n3"]
 
 
 async def test_a_request_repeated_across_an_upgrade_gets_the_answer_of_the_first_release(context):

@@ -6,12 +6,13 @@ See docs/extending.md, "Commands from code".
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from bettercompute.pki.identity import ROLE_RAMDISK
 from bettercompute.pki.intent import IntentSigner
@@ -42,7 +43,13 @@ from bettercompute.text.quoting import shown
 # The limit for the payload's size times the number of nodes.
 BATCH_BYTES_MAX = 256 << 20
 CONNECTED = "connected"
-INSERT_ROWS = 1_000
+# Commands are signed and inserted in slices, between which the process serves others. A slice takes about 25 ms.
+INSERT_ROWS = 250
+_SLICE_BYTES = 4 << 20
+# A request takes several turns of the event loop, so a single turn between two slices would not answer it.
+_PAUSE_S = 0.001
+
+_T = TypeVar("_T")
 
 _KINDS_IN_LOWER_CASE = {name.lower(): kind for name, kind in KINDS.items()}
 
@@ -236,12 +243,13 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
     if plan.kind.name == UPGRADE_KIND and not request.replaces_approved:
         await downgrades.check_upgrade(transaction, plan.payload, node_ids=[node.node_id for node in plan.nodes])
     batch_id = request.batch_id or context.world.ids.uuid7()
-    new_commands = await _new_commands(context, transaction, request, plan, batch_id=batch_id)
+    slices = await _signed_slices(context, transaction, request, plan, batch_id=batch_id)
+    made: list[EnqueuedCommand] = []
     if plan.approvers is not None or request.stepwise:
-        new_commands, root = quorum.hold_with_proofs(new_commands)
+        held, root = await _hold(slices, count=len(plan.nodes))
         await quorum.open_batch(
             transaction,
-            new_commands,
+            held,
             batch_id=batch_id,
             root=root,
             trust_domain=context.trust_domain,
@@ -249,7 +257,10 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
             needs_approval=plan.approvers is not None,
         )
         await quorum.announce_waiting(context, transaction, batch_id=batch_id)
-    await insert_commands(transaction, new_commands)
+        slices = iter([held])
+    for signed in slices:
+        await insert_commands(transaction, signed)
+        made += [EnqueuedCommand(command.command_id, command.node_id) for command in signed]
     await context.record(
         transaction,
         actor=request.asked_by,
@@ -257,7 +268,7 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
         target=f"batch/{batch_id}",
         details={
             "kind": plan.kind.name,
-            "nodes": len(new_commands),
+            "nodes": len(made),
             "approvals": plan.approvals_required,
             "node_ids": [node.node_id for node in plan.nodes[: audit_content.NAMED_NODES_MAX]],
             "payload": audit_content.of_payload(plan.payload),
@@ -268,7 +279,7 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
         batch_id=batch_id,
         kind=plan.kind.name,
         gives_up_after_ms=request.not_after_in_ms + (request.timeout_ms or plan.kind.timeout_ms),
-        commands=[EnqueuedCommand(command.command_id, command.node_id) for command in new_commands],
+        commands=made,
         without_session=[node.node_id for node in plan.nodes if node.state != CONNECTED],
         approvals_required=plan.approvals_required,
     )
@@ -276,13 +287,30 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
 
 async def insert_commands(transaction: Transaction, new_commands: Sequence[NewCommand]) -> None:
     """Store signed commands, in statements of bounded size."""
-    for start in range(0, len(new_commands), INSERT_ROWS):
-        await commands.enqueue(transaction, new_commands[start : start + INSERT_ROWS])
+    for part in _slices(new_commands, item_bytes=max((len(command.body) for command in new_commands), default=0)):
+        await commands.enqueue(transaction, part)
 
 
-async def _new_commands(
+def _slices(items: Sequence[_T], *, item_bytes: int) -> Iterator[Sequence[_T]]:
+    size = min(INSERT_ROWS, _SLICE_BYTES // max(1, item_bytes))
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
+async def _hold(slices: Iterator[list[NewCommand]], *, count: int) -> tuple[list[NewCommand], bytes]:
+    """Return the commands with their proofs, and the root. None can be inserted sooner: each proof depends on all."""
+    signed: list[NewCommand] = []
+    for part in slices:
+        if len(part) == count:
+            return quorum.hold_with_proofs(part)
+        signed += part
+        await asyncio.sleep(_PAUSE_S)
+    return await asyncio.to_thread(quorum.hold_with_proofs, signed)
+
+
+async def _signed_slices(
     context: ServiceContext, transaction: Transaction, request: EnqueueRequest, plan: RunPlan, *, batch_id: str
-) -> list[NewCommand]:
+) -> Iterator[list[NewCommand]]:
+    """Return the commands in slices, in the order of their nodes. A slice is signed only when it is taken."""
     template = CommandTemplate(
         kind=plan.kind,
         payload=pack_payload(plan.payload),
@@ -293,10 +321,13 @@ async def _new_commands(
         signer=await signer_of(context.signing, transaction),
     )
     seqs = await commands.allocate_seqs(transaction, count=len(plan.nodes))
-    return [
-        template.of_node(node.node_id).command(command_id=context.world.ids.uuid7(), node_id=node.node_id, seq=seq)
-        for node, seq in zip(plan.nodes, seqs, strict=True)
-    ]
+    return (
+        [
+            template.of_node(node.node_id).command(command_id=context.world.ids.uuid7(), node_id=node.node_id, seq=seq)
+            for node, seq in part
+        ]
+        for part in _slices(list(zip(plan.nodes, seqs, strict=True)), item_bytes=len(template.payload.value))
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
