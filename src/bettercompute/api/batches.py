@@ -39,6 +39,10 @@ WATCHES_MAX: Final = 32
 # The fallback poll of unfinished commands: its shortest interval, and the most rows that it reads per millisecond.
 POLL_MS_MIN: Final = 1_000
 POLL_ROWS_PER_MS: Final = 2
+# A long poll gathers results for this long per unfinished command. Otherwise a client of a large run would ask again
+# for every few results. Nodes need longer than this, so the last result is not delayed.
+_GATHER_MS_PER_COMMAND: Final = 0.15
+_GATHER_MS_MAX: Final = 250
 # The page size of the list. It is small because a request counts the commands of every batch that it lists.
 BATCHES_MAX: Final = 50
 CURSOR_CHARACTERS_MAX: Final = 64
@@ -75,6 +79,11 @@ class BatchWatch:
     def all_ended(self) -> bool:
         """Whether all its commands have finished."""
         return not self._unfinished
+
+    @property
+    def gather_ms(self) -> int:
+        """How long a long poll waits for further results before it answers."""
+        return min(_GATHER_MS_MAX, int(len(self._unfinished) * _GATHER_MS_PER_COMMAND))
 
     def doubt(self, command_ids: frozenset[str] | None) -> None:
         """Mark these commands as stale, because they may have finished. None: all unfinished commands."""
@@ -161,6 +170,11 @@ class BatchBoard:
         for watch in self._watches.values():
             watch.doubt(command_ids)
 
+    def gather_ms(self, batch_id: str) -> int:
+        """Return how long a long poll of this batch waits for further results. 0 if the batch is not cached."""
+        watch = self._watches.get(batch_id)
+        return 0 if watch is None else watch.gather_ms
+
     async def watch(self, batch_id: str, *, size: int) -> BatchWatch:
         """Return the refreshed batch. Refuses an unknown batch."""
         if not self._subscribed:
@@ -230,6 +244,8 @@ async def get_batch(
     """Return the status of a run. With `since`, wait until more commands have finished and return those."""
     board: BatchBoard = request.app.state.batches
     deadline_ms = context.world.clock.monotonic_ms() + wait_ms
+    if since is not None and (gather_ms := min(wait_ms, board.gather_ms(batch_id))):
+        await asyncio.sleep(gather_ms / 1000)
     while True:
         watch = await board.watch(batch_id, size=size)
         update = watch.news(since)

@@ -82,6 +82,22 @@ async def test_what_waiters_read_grows_with_what_ends(
     assert reads == [2, 1], "the batch once, then the one command that ended, for all five"
 
 
+async def test_a_long_poll_gathers_results_but_no_longer_than_it_may_wait(
+    clients: Clients, context: ApiContext, two_nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("_GATHER_MS_PER_COMMAND", "_GATHER_MS_MAX"):
+        monkeypatch.setattr(batches, name, 3_600_000)
+    made = (await clients["operator"].post("/v1/commands", json=RUN)).json()
+    path = f"/v1/batches/{made['batch_id']}"
+    cursor = (await clients["viewer"].get(path, params={"wait_ms": 30_000})).json()["cursor"]
+    gathering = asyncio.create_task(clients["viewer"].get(path, params={"wait_ms": 30_000, "since": cursor}))
+    await end(context, made["commands"][0]["id"])
+    while not (await clients["viewer"].get(path, params={"wait_ms": 10, "since": cursor})).json()["items"]:
+        pass
+    assert not gathering.done()
+    gathering.cancel()
+
+
 async def test_a_run_proceeds_step_by_step_in_one_batch(clients: Clients, context: ApiContext, two_nodes) -> None:
     first = (await clients["operator"].post("/v1/commands", json={"kind": "inventory.refresh", "nodes": ["n1"]})).json()
     path = f"/v1/batches/{first['batch_id']}"
