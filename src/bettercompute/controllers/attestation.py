@@ -75,10 +75,13 @@ class AttestationController:
     async def reconcile(self) -> bool:
         """Verify the results and reports that have no verdict. Return whether there may be more."""
         updates = await attestation.due_updates(self._database, page_size=BATCH)
-        if await self._restore_certificates(unknown_in_updates(updates)):
+        verdicts = {item.command_id: check_update(item) for item in updates}
+        doubted = (item for item in updates if verdicts[item.command_id].attestation is not Attestation.VERIFIED)
+        if await self._restore_certificates(unknown_in_updates(doubted)):
             updates = await attestation.due_updates(self._database, page_size=BATCH)
+            verdicts = {item.command_id: check_update(item) for item in updates}
         if updates:
-            await self._verify_updates(updates)
+            await self._record_updates(updates, verdicts)
         reports = await attestation.due_reports(self._database, page_size=BATCH)
         if await self._restore_certificates(unknown_in_reports(reports)):
             reports = await attestation.due_reports(self._database, page_size=BATCH)
@@ -130,8 +133,7 @@ class AttestationController:
             log.warning("a certificate that a restore lost cannot be stored again", why=refused.message)
             return False
 
-    async def _verify_updates(self, due: list[DueUpdate]) -> None:
-        verdicts = {item.command_id: check_update(item) for item in due}
+    async def _record_updates(self, due: list[DueUpdate], verdicts: Mapping[str, AttestationVerdict]) -> None:
         alerts = {
             item.command_id: self._alert(
                 telemetry.EVENT_RESULT_NOT_ATTESTED,

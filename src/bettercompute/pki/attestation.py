@@ -17,7 +17,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import DecodeError
 
 from bettercompute.errors import Refused
-from bettercompute.pki import certificates, possession, signatures
+from bettercompute.pki import possession, signatures
+from bettercompute.pki.identity import UNREADABLE
 from bettercompute.pki.possession import VerifiedChain
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import attested_report_input, command_update_input
@@ -57,8 +58,8 @@ def public_keys(chains_pem: Sequence[bytes]) -> tuple[ec.EllipticCurvePublicKey,
     found: list[ec.EllipticCurvePublicKey] = []
     for chain in chains_pem:
         try:
-            key = certificates.load_certificate(certificates.chain_from_pem(chain)[0]).public_key()
-        except Refused:
+            key = x509.load_pem_x509_certificate(chain).public_key()
+        except UNREADABLE:
             continue
         if isinstance(key, ec.EllipticCurvePublicKey):
             found.append(key)
