@@ -70,6 +70,10 @@ class Run:
     """Nodes that were not connected when their commands were made."""
     paused: bool = False
     """A pause of dispatch holds back its kind."""
+    node_by_command: dict[str, str] = field(default_factory=dict)
+    """All commands of the batch that are known, with their nodes."""
+    succeeded: set[str] = field(default_factory=set)
+    """The ids of the commands that were seen to succeed."""
 
     @property
     def total(self) -> int:
@@ -101,6 +105,7 @@ class Run:
         self.needs_approval = batch.get("approvals_required", 0) > 0
         self.away.update(batch.get("without_session", ()))
         self.size += len(batch["commands"])
+        self.node_by_command |= {command["id"]: command["node_id"] for command in batch["commands"]}
         self.gives_up_at = time.monotonic() + batch["gives_up_after_ms"] / 1000 + GRACE_S
 
 
@@ -109,6 +114,7 @@ def rebuild_run(batch_id: str, commands: Sequence[dict[str, Any]]) -> Run:
     run = Run(kind=commands[0]["kind"] if commands else "", batch_id=batch_id, size=len(commands), approval="waiting")
     left_ms = 0
     for command in commands:
+        run.node_by_command[command["id"]] = command["node_id"]
         if command["state"] in TERMINAL:
             run.failed += command["state"] != "succeeded"
             continue

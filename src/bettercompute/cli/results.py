@@ -31,7 +31,8 @@ Result = Mapping[str, Any]
 def print_outcome(commands: Sequence[dict[str, Any]]) -> None:
     """Print the results, then how many nodes succeeded, then the nodes that failed."""
     ordered = sorted(commands, key=lambda item: str(item["node_id"]))
-    print_results([command for command in ordered if command.get("result")])
+    unread = sum(command["state"] == "succeeded" and "result" not in command for command in ordered)
+    print_results([command for command in ordered if command.get("result")], unread=unread)
     failed = [command for command in ordered if command["state"] != "succeeded"]
     output.console.print(f"{len(commands) - len(failed)} of {len(commands)} succeeded", markup=False)
     # Nodes that failed for the same reason share one line.
@@ -50,8 +51,8 @@ def print_outcome(commands: Sequence[dict[str, Any]]) -> None:
         output.note(f"details: better-compute commands show {failed[0]['id']}")
 
 
-def print_results(commands: Sequence[dict[str, Any]]) -> None:
-    """Print the results of commands of one kind, up to a limit."""
+def print_results(commands: Sequence[dict[str, Any]], *, unread: int = 0) -> None:
+    """Print the results of commands of one kind, up to a limit. `unread` further ones were not downloaded."""
     if not commands:
         return
     kind = commands[0]["kind"]
@@ -65,8 +66,8 @@ def print_results(commands: Sequence[dict[str, Any]]) -> None:
             [(command["node_id"], describe_result(kind, command["result"])) for command in shown],
             empty="no results",
         )
-    if len(commands) > ROWS_MAX:
-        output.note(f"and {len(commands) - ROWS_MAX} more nodes: --json prints every result")
+    if more := len(commands) - len(shown) + unread:
+        output.note(f"and {more} more nodes: --json prints every result")
 
 
 def print_result(kind: str, result: Result) -> None:

@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from bettercompute.cli import confirmation, node_names, options, output, selector_hints
+from bettercompute.cli.batch_results import BatchResults
 from bettercompute.cli.batch_run import (
     RESTART_S,
     STOP_S,
@@ -101,6 +102,18 @@ class StartedRun:
     """The limits, if the CLI drives the run. None: all commands already exist."""
     rollout: dict[str, Any] | None = None
     """The rollout, if the control plane drives the run."""
+
+    def results(self) -> BatchResults:
+        """Return the reader of its commands, without those that were never released. Not for a rollout."""
+        state = self.state
+        unreleased = {state.held[node] for node in state.not_asked if node in state.held}
+        return BatchResults(
+            client=self.client,
+            batch_id=state.batch_id,
+            kind=state.kind,
+            node_by_command={key: node for key, node in state.node_by_command.items() if key not in unreleased},
+            succeeded=state.succeeded,
+        )
 
 
 def run(
@@ -360,12 +373,10 @@ def _drive(started: StartedRun, *, json: bool) -> None:
         _follow(client, started.rollout, json=json)
         return
     try:
-        commands = output.run(lambda: _wait_for_commands(started, quiet=json))
+        commands = output.run(lambda: _wait_for_commands(started, quiet=json, whole=json))
     except typer.Exit:
         stop_waiting(client, state)
         raise
-    unreleased = {state.held[node] for node in state.not_asked if node in state.held}
-    commands = [command for command in commands if command["id"] not in unreleased]
     _print_commands(commands, json=json)
     report_unstarted(client, state)
     if state.not_asked or any(command["state"] != "succeeded" for command in commands):
@@ -419,17 +430,16 @@ def wait_for_batch(client: ApiClient, made: dict[str, Any], *, quiet: bool) -> l
     """
     state = Run(kind=made["kind"])
     state.add(made)
-    return _wait_for_commands(StartedRun(client=client, body={}, state=state, rolling=None), quiet=quiet)
+    return _wait_for_commands(StartedRun(client=client, body={}, state=state, rolling=None), quiet=quiet, whole=True)
 
 
-def _wait_for_commands(started: StartedRun, *, quiet: bool) -> list[dict[str, Any]]:
+def _wait_for_commands(started: StartedRun, *, quiet: bool, whole: bool) -> list[dict[str, Any]]:
     live = None if quiet else LiveOutput(started.client)
     with RunProgress(started.state.total, kind=started.state.kind, quiet=quiet) as progress:
         proceed(started, live=live, progress=progress)
-    return retry_unavailable(
-        lambda: list(started.client.pages("/v1/commands", batch_id=started.state.batch_id)),
-        until=time.monotonic() + RESTART_S,
-    )
+    results = started.results()
+    read = results.whole if whole else results.for_table
+    return retry_unavailable(lambda: list(read()), until=time.monotonic() + RESTART_S)
 
 
 def proceed(
@@ -471,7 +481,10 @@ def proceed(
             elif command["id"] in state.waiting:
                 if live is not None:
                     live.end(command["id"])
-                state.failed += command["state"] != "succeeded"
+                if command["state"] == "succeeded":
+                    state.succeeded.add(command["id"])
+                else:
+                    state.failed += 1
                 progress(state.waiting.pop(command["id"]), command["state"])
         if not ended:
             state.paused = notice.poll()

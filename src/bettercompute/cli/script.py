@@ -308,10 +308,9 @@ class _RunFollower:
         """Follow the programs of many nodes, print a report, and return the exit code."""
         self._follow(live=None, quiet=json)
         state, report = self._state, Report(self._skip_reasons)
-        unreleased = {state.held[node] for node in state.not_asked if node in state.held}
-        pages = output.each(self._client.pages("/v1/commands", batch_id=state.batch_id))
-        ended = (command for command in (pages if state.batch_id else ()) if command["id"] not in unreleased)
-        _report(self._client, ended, report, self._folder, json=json)
+        results = self._started.results()
+        ended = output.run(results.whole if json or self._folder is not None else results.for_report)
+        _report(self._client, output.each(ended), report, self._folder, json=json)
         report_unstarted(self._client, state)
         if self._interrupted:
             return EXIT_INTERRUPTED

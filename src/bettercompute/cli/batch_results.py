@@ -1,0 +1,102 @@
+"""Download only those results of a large run that are printed.
+
+The wait for a run has shown which commands succeeded. A table shows the first of their results, and a report
+shows each distinct one once. Commands that did not succeed are always read whole.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.results import ROWS_MAX
+from bettercompute.errors import Refused
+from bettercompute.protocol.statuses import Status
+
+__all__ = ["BatchResults"]
+
+_NOT_SUCCEEDED: Final = "pending,dispatched,acked,running,failed,cancelled,expired"
+# Each large group of equal outputs makes the API read the whole run once. With more groups, a listing is cheaper.
+_GROUPS_MAX: Final = 10
+
+_Command = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BatchResults:
+    """Reads the commands of a run or a rollout that has ended, in the order in which they were made."""
+
+    client: ApiClient
+    batch_id: str
+    kind: str
+    node_by_command: Mapping[str, str]
+    """The commands to read."""
+    succeeded: Collection[str]
+    """Those of them that were seen to succeed."""
+
+    def whole(self) -> Iterator[_Command]:
+        """Yield every command with all its fields."""
+        return self._wanted(self.client.pages("/v1/commands", batch_id=self.batch_id) if self.node_by_command else ())
+
+    def for_table(self) -> Iterator[_Command]:
+        """Yield the commands for `results.print_outcome`. Successes past its last row have no `result`."""
+        if len(self.succeeded) <= ROWS_MAX:
+            return self.whole()
+        first: list[_Command] = []
+        rows, after = 0, None
+        while rows < ROWS_MAX:
+            page = self.client.get("/v1/commands", batch_id=self.batch_id, after=after, limit=ROWS_MAX)
+            found = list(self._wanted(page["items"]))
+            first += found
+            rows += sum(bool(command["result"]) for command in found)
+            if (after := page.get("next")) is None:
+                return iter(first)
+        return self._completed([*map(self._success, self.succeeded), *first])
+
+    def for_report(self) -> Iterator[_Command]:
+        """Yield the commands for `script_output.Report`. Successes with the same output share one `result`."""
+        results = self._results_by_node() if len(self.succeeded) > ROWS_MAX else {}
+        if not results or any(self.node_by_command[command_id] not in results for command_id in self.succeeded):
+            return self.whole()
+        successes = map(self._success, self.succeeded)
+        return self._completed(command | {"result": results[command["node_id"]]} for command in successes)
+
+    def _results_by_node(self) -> dict[str, Any]:
+        """Return the results of the successes. Empty if they differ too much, or the API cannot group them."""
+        try:
+            answer = self.client.get(path_of("batches", self.batch_id, "groups"), limit=_GROUPS_MAX)
+        except Refused as refusal:
+            if refusal.status is not Status.NOT_FOUND:
+                raise
+            return {}
+        if answer["more_outputs"] or answer["not_compared"]:
+            return {}
+        groups = [group for group in answer["outputs"] if group["state"] == "succeeded"]
+        results: dict[str, Any] = {}
+        for group in groups:
+            node_ids = group["first_nodes"]
+            if len(groups) == 1 and group["count"] == len(self.node_by_command):
+                node_ids = self.node_by_command.values()
+            elif group["count"] > len(node_ids):
+                node_ids = self.client.get(path_of("batches", self.batch_id, "nodes"), group=group["group"])["nodes"]
+            results |= dict.fromkeys(node_ids, self.client.get(path_of("commands", group["command_id"]))["result"])
+        return results
+
+    def _success(self, command_id: str) -> _Command:
+        known = {"id": command_id, "node_id": self.node_by_command[command_id], "batch_id": self.batch_id}
+        return known | {"kind": self.kind, "state": "succeeded", "reason": "", "message": ""}
+
+    def _completed(self, commands: Iterable[_Command]) -> Iterator[_Command]:
+        """Add the commands that did not succeed."""
+        by_id = {command["id"]: command for command in commands}
+        if len(by_id) < len(self.node_by_command):
+            others = self.client.pages("/v1/commands", batch_id=self.batch_id, state=_NOT_SUCCEEDED)
+            by_id |= {command["id"]: command for command in self._wanted(others)}
+        if len(by_id) < len(self.node_by_command):  # one has succeeded since the wait ended
+            return self.whole()
+        return (by_id[command_id] for command_id in sorted(by_id))
+
+    def _wanted(self, commands: Iterable[_Command]) -> Iterator[_Command]:
+        return (command for command in commands if command["id"] in self.node_by_command)

@@ -1,0 +1,109 @@
+"""What the command line prints and downloads for a run with more nodes than its table has rows."""
+
+import asyncio
+
+import pytest
+
+from bettercompute.api import commands as commands_api
+from bettercompute.cli import batch_results, results
+from bettercompute.cli.batch_results import BatchResults
+from bettercompute.cli.client import ApiClient
+from bettercompute.protocol import messages
+from bettercompute.store import commands
+
+REFRESHED = messages.InventoryRefreshResult(sections=[{"name": "cpu"}]).SerializeToString()
+
+
+@pytest.fixture
+async def downloaded(database, monkeypatch):
+    """Makes the nodes n01 to n40, for a table of three rows. Lists the nodes whose commands the API has sent."""
+    await database.query(
+        "WITH made AS (INSERT INTO nodes (node_id, site, role, attestor, state) SELECT 'n' || to_char(i, 'FM00'), "
+        "'lab', 'node', 'join-token', 'connected' FROM generate_series(1, 40) i RETURNING node_id) "
+        "INSERT INTO node_sessions (node_id) SELECT node_id FROM made"
+    )
+    for module in (results, batch_results):
+        monkeypatch.setattr(module, "ROWS_MAX", 3)
+    node_ids, shape = [], commands_api.command_shape
+
+    def counting(command, **options):
+        node_ids.append(command.node_id)
+        return shape(command, **options)
+
+    monkeypatch.setattr(commands_api, "command_shape", counting)
+    return node_ids
+
+
+def wrote(data, code=0):
+    return messages.ScriptResult(exit_code=code, stdout={"data": data}).SerializeToString()
+
+
+async def end_all(database, result, *, own=None, failed=()):
+    """End every command with `result`, or with its node's `own`."""
+    async with database.transaction() as transaction:
+        rows = await transaction.query(
+            "UPDATE commands SET finished_at = compute_now(), state = 5 + (node_id = ANY ($4))::int,"
+            " reason = CASE WHEN node_id = ANY ($4) THEN 'exit-code' ELSE '' END,"
+            " result = coalesce(($3::bytea[])[array_position($2::text[], node_id)], $1) RETURNING id",
+            *(result, list(own or {}), list((own or {}).values()), list(failed)),
+        )
+        await commands.notify_finished(transaction, command_ids=[row["id"] for row in rows])
+
+
+async def test_a_run_downloads_the_rows_of_its_table_and_its_failures(bettercompute, asked, database, downloaded):
+    run = bettercompute("run", "inventory.refresh", "--all")
+    await asked()
+    await end_all(database, REFRESHED, own={"n02": b"", "n30": b""}, failed=["n02", "n30"])
+    result = await asyncio.wait_for(run, 20)
+    assert result.exit_code == 1
+    assert result.stdout.splitlines()[1:] == [
+        *(f"{node_id}\t1 section read, nothing changed" for node_id in ("n01", "n03", "n04")),
+        "38 of 40 succeeded",
+        "n02, n30: failed (exit-code)",
+    ]
+    assert "and 35 more nodes: --json prints every result" in result.stderr
+    assert set(downloaded) == {"n01", "n02", "n03", "n04", "n05", "n06", "n30"}
+
+
+async def test_json_has_every_result(bettercompute, asked, database, downloaded):
+    run = bettercompute("run", "inventory.refresh", "--all", "--json")
+    await asked()
+    await end_all(database, REFRESHED)
+    assert (await asyncio.wait_for(run, 20)).stdout.count('"cpu"') == len(downloaded) == 40
+
+
+async def test_a_script_downloads_each_distinct_output_once(bettercompute, asked, database, downloaded):
+    run = bettercompute("script", "--all", "--", "uname", "-r")
+    await asked()
+    own = {"n07": wrote(b"6.1\n"), "n09": wrote(b"6.1\n"), "n40": wrote(b"6.8\n", code=3)}
+    await end_all(database, wrote(b"6.8\n"), own=own, failed=["n40"])
+    result = await asyncio.wait_for(run, 20)
+    assert result.exit_code == 1
+    assert result.stdout.splitlines() == ["n[01-06,08,10-39]: 6.8", "n07, n09: 6.1", "n40 (exit code 3): 6.8"]
+    assert "39 of 40 succeeded" in result.stderr
+    assert downloaded == ["n01", "n07", "n40"]
+
+
+async def test_outputs_that_all_differ_are_all_printed(bettercompute, asked, database, downloaded):
+    run = bettercompute("script", "--all", "--", "hostname")
+    await asked()
+    names = [f"n{number:02}" for number in range(1, 41)]
+    await end_all(database, b"", own={name: wrote(name.encode()) for name in names})
+    assert (await asyncio.wait_for(run, 20)).stdout.splitlines() == [f"{name}: {name}" for name in names]
+    assert downloaded == names
+
+
+@pytest.mark.usefixtures("downloaded")
+@pytest.mark.parametrize("read", [BatchResults.for_table, BatchResults.for_report])
+async def test_a_command_that_succeeds_after_the_wait_is_not_lost(clients, served, database, read):
+    request = {"kind": "script.run", "payload": {"argv": ["true"]}, "all": True}
+    made = (await clients["operator"].post("/v1/commands", json=request)).json()
+    await end_all(database, wrote(b"same"))
+    nodes = {command["id"]: command["node_id"] for command in made["commands"]}
+    client = ApiClient(address=served.url, token="secret-operator")
+    batch = BatchResults(
+        client=client, batch_id=made["batch_id"], kind=made["kind"], node_by_command=nodes, succeeded=list(nodes)[:-1]
+    )
+    found = await asyncio.to_thread(lambda: list(read(batch)))
+    client.close()
+    assert [(command["id"], command["state"]) for command in found] == [(key, "succeeded") for key in nodes]
