@@ -57,7 +57,7 @@ class Dialogue:
         self._tunnel, self._loop = tunnel, asyncio.get_running_loop()
         self._unsent, self._unread = bytearray(), b""
         self._written = 0
-        self._arrived: list[bytes] = []
+        self._arrived: list[memoryview] = []
         self._news, self._room = asyncio.Event(), asyncio.Event()
         self._has_ended = False
 
@@ -80,7 +80,7 @@ class Dialogue:
     def flush(self, *, last: bool = False) -> None:
         """Send all that was written. After the `last` bytes, the script reads the end of its input."""
         if self._unsent or last:
-            data, self._unsent = bytes(self._unsent), bytearray()
+            data, self._unsent = memoryview(self._unsent), bytearray()
             self._wait(self._send(data, last=last))
 
     def read(self) -> bytes:
@@ -111,7 +111,7 @@ class Dialogue:
                 if isinstance(frame, Data) and frame.channel:
                     on_errors(bytes(frame.data))
                 elif isinstance(frame, Data) and frame.data:
-                    self._arrived.append(bytes(frame.data))
+                    self._arrived.append(frame.data)
                     self._news.set()
                     if len(self._arrived) >= _BUFFERED_FRAMES:
                         self._room.clear()
@@ -124,7 +124,7 @@ class Dialogue:
     def _wait(self, step: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(step, self._loop).result()
 
-    async def _send(self, data: bytes, *, last: bool) -> None:
+    async def _send(self, data: memoryview, *, last: bool) -> None:
         for start in range(0, len(data), DATA_BYTES_MAX):
             if self._has_ended:
                 raise _ScriptEndedError

@@ -67,7 +67,7 @@ class ClientTunnel:
             if frame is not None:
                 return frame
 
-    async def send(self, data: bytes) -> None:
+    async def send(self, data: bytes | memoryview) -> None:
         """Send at most `DATA_BYTES_MAX` bytes, waiting under backpressure."""
         self._link.send(tunnel_frames.encode_data(data))
         await self._link.drained()

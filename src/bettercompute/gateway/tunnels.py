@@ -5,8 +5,8 @@ request over the node's session. The node then opens a call, which the gateway c
 tunnel belongs to the node's connection, not to its session: a drain, a renewed certificate and a new trust bundle leave
 it open. See docs/tunnels.md, "How a tunnel runs".
 
-If the session ends, only tunnels that the node has not opened yet fail. Messages are relayed one at a time, so that a
-slow reader slows the writer.
+If the session ends, only tunnels that the node has not opened yet fail. At most one burst of messages is queued, so
+that a slow reader slows the writer.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from bettercompute.session.tunnels import OPEN_S, TunnelReason, refuse_tunnel
 from bettercompute.store import sessions
 from bettercompute.store.database import Database
 from bettercompute.transport.limits import HOST_LIMITS
+from bettercompute.transport.pacing import send_paced
 from bettercompute.transport.streams import (
     NO_METADATA,
     CallEnded,
@@ -282,7 +283,7 @@ async def _relay_both_ways(call: ServerCall, tunnel: NodeTunnel) -> None:
 
 
 async def _copy(source: ServerCall | ClientCall, sink: ServerCall | ClientCall) -> None:
-    """Relay one way. Each message is sent before the next is read, so a slow reader slows the writer."""
+    """Relay one way. A slow reader slows the writer."""
     while (message := await source.receive()) is not None:
-        sink.send(message)
-        await sink.drained()
+        await send_paced(sink, message)
+    await sink.drained()

@@ -1,7 +1,7 @@
 """Tunnels from a client of the API into a node or an instance: who may open one, how it runs, and what ends it.
 
 From the client to the API, only TLS protects the frames. From the API to the node they are encrypted end to end, so a
-gateway can interrupt a tunnel but cannot read or alter it. Nothing is queued: if one side stops reading, the other
+gateway can interrupt a tunnel but cannot read or alter it. Little is queued: if one side stops reading, the other
 blocks. See docs/tunnels.md.
 
 Clients connect to the API, not to gateways, because they know its address. Open tunnels continue during a database
@@ -58,6 +58,7 @@ from bettercompute.store.certificates import StoredCertificate
 from bettercompute.store.nodes import Node
 from bettercompute.store.tunnels import EndRequest, NewTunnel, TunnelBytes, TunnelEnd
 from bettercompute.transport.calls import CallEnded, ClientCall
+from bettercompute.transport.pacing import send_paced
 
 SUPERVISE_INTERVAL_S: Final = 4.0
 """How often tunnels are marked as alive and checked for end requests. A request thus takes effect within 5 s."""
@@ -455,8 +456,7 @@ class _Tunnel:
             if self._recording is not None and frame.HasField("resize"):
                 await self._recording.resized(rows=frame.resize.rows, columns=frame.resize.columns)
             with contextlib.suppress(CallEnded):  # the task that reads from the node reports why
-                call.send(sealer.seal(frame))
-                await call.drained()
+                await send_paced(call, sealer.seal(frame))
 
     async def _probe_client(self, call: ClientCall) -> NoReturn:
         """Detect the disconnect of a client whose input is blocked.

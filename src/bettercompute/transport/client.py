@@ -26,7 +26,7 @@ from bettercompute.transport.calls import (
     ServerCertificate,
 )
 from bettercompute.transport.client_protocol import ClientProtocol, SocketClientCall
-from bettercompute.transport.h2_protocol import bound_stdlib_tls, read_buffer
+from bettercompute.transport.h2_protocol import read_buffer
 from bettercompute.transport.limits import DEFAULT_LIMITS, TransportLimits
 from bettercompute.transport.tls_dial import TlsDial, dialing
 from bettercompute.world import World
@@ -158,7 +158,6 @@ async def _dial(
     target: DialTarget, run: Callable[[_Dial], Awaitable[SocketConnection]], *, world: World, limits: TransportLimits
 ) -> SocketConnection:
     host, port = parse_gateway_url(target.url)
-    bound_stdlib_tls(asyncio.get_running_loop())
     async with dialing(authority_of(host, port), timeout_s=target.timeout_s):
         return await run(_Dial(target, host=host, port=port, world=world, limits=limits))
 

@@ -127,6 +127,11 @@ class BoundedFrameBuffer(FrameBuffer):
         """Return whether no partial frame, header block or preface is buffered."""
         return not (self._data or self._preamble_len or self._headers_buffer)
 
+    def take_partial_frame(self) -> bytearray:
+        """Remove and return the beginning of a frame that an earlier read has left."""
+        partial, self._data = self._data, bytearray()
+        return partial
+
     def __next__(self) -> Frame:
         """Return the next complete frame. Checks the length as soon as the 9-byte header has arrived."""
         data = self._data

@@ -214,7 +214,7 @@ class H2Core:
             del self._sendable[stream_id]
         return len(data)
 
-    def _take(self, call: CallRecord, room: int) -> bytes:
+    def _take(self, call: CallRecord, room: int) -> bytes | memoryview:
         pieces: list[bytes | memoryview] = []
         taken = 0
         while call.outbound and taken < room:
@@ -229,7 +229,7 @@ class H2Core:
             else:
                 call.head_sent += size
         call.queued_bytes -= taken
-        return bytes(pieces[0]) if len(pieces) == 1 else b"".join(pieces)
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def _send_response_headers(self, call: CallRecord) -> None:
         raise NotImplementedError

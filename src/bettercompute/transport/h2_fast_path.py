@@ -3,8 +3,8 @@
 h2 passes each frame through an object, two state machines and a dozen log calls. That costs more than the gateway's own
 work on a message. A DATA frame without flags, on an open stream and within both flow-control windows, changes only the
 windows. So this module updates the windows and passes every other frame, and everything after it in the same read, to
-h2. All state stays in h2. The tests compare this class with h2 alone: both must produce the same bytes, events and
-windows.
+h2. Consecutive frames of one stream become one event. All state stays in h2. The tests compare this class with h2
+alone: both must produce the same bytes, data and windows.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ class FastPathH2(BoundedH2):
 
     def receive_at(self, data: memoryview | bytes, *, now_ms: int) -> list[Event]:
         """Process received bytes. Raises h2's `ProtocolError` after queueing the GOAWAY."""
-        events, offset = self._take_plain(data)
+        if partial := self.incoming_buffer.take_partial_frame():
+            # Nearly every read of a bulk transfer ends inside a frame.
+            data = b"".join((partial, data))
+        events, offset = self._take_plain(memoryview(data))
         if offset == len(data):
             return events
         return events + super().receive_at(data[offset:], now_ms=now_ms)
@@ -73,12 +76,12 @@ class FastPathH2(BoundedH2):
         for window in (self._inbound_flow_control_window_manager, stream._inbound_window_manager):
             window._bytes_processed += acknowledged_size
 
-    def _take_plain(self, data: memoryview | bytes) -> tuple[list[Event], int]:
+    def _take_plain(self, data: memoryview) -> tuple[list[Event], int]:
         """Process the plain frames at the start of `data`. Return their events and their length."""
-        events: list[Event] = []
+        runs: list[tuple[int, list[memoryview]]] = []
         offset = 0
         if not self.incoming_buffer.is_between_frames or self.state_machine.state not in CONNECTED:
-            return events, offset
+            return [], offset
         left = len(data)
         while left > FRAME_HEADER_BYTES:
             high, low, kind, flags, stream_id = _HEADER.unpack_from(data, offset)
@@ -95,10 +98,15 @@ class FastPathH2(BoundedH2):
                 break
             connection_window.current_window_size -= size
             stream_window.current_window_size -= size
-            content = bytes(data[offset + FRAME_HEADER_BYTES : offset + frame_bytes])
-            events.append(DataReceived(stream_id=stream_id, data=content, flow_controlled_length=size))
+            if not runs or runs[-1][0] != stream_id:
+                runs.append((stream_id, []))
+            runs[-1][1].append(data[offset + FRAME_HEADER_BYTES : offset + frame_bytes])
             offset += frame_bytes
             left -= frame_bytes
+        events: list[Event] = []
+        for stream_id, pieces in runs:
+            content = b"".join(pieces)
+            events.append(DataReceived(stream_id=stream_id, data=content, flow_controlled_length=len(content)))
         return events, offset
 
 

@@ -168,8 +168,9 @@ class H2Protocol(asyncio.BufferedProtocol):
                 return
             if not data:
                 break
-            for start in range(0, len(data), WRITE_BYTES_MAX):
-                transport.write(data[start : start + WRITE_BYTES_MAX])
+            # The frames' headers come on top of the messages, and must not cost a write of their own.
+            for start in range(0, len(data), 2 * WRITE_BYTES_MAX):
+                transport.write(data[start : start + 2 * WRITE_BYTES_MAX])
         self._dispatch(self.core.take_events())
         self._wake_drained()
 

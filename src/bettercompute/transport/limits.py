@@ -30,7 +30,8 @@ CLOSED_STREAMS_REMEMBERED_MAX = 1024
 
 # Size of one read from TLS, into a buffer that all connections of a listener share.
 READ_BUFFER_BYTES = 64 * KIB
-# TLS buffer per connection on asyncio's own event loop. Its default is 256 KiB.
+# TLS buffer per connection of a server on asyncio's own event loop. A client keeps the default of 256 KiB: it has few
+# connections, and each read costs it a turn of the loop.
 STDLIB_TLS_BUFFER_BYTES = 16 * KIB
 
 # Size of one write to TLS. During a larger write, the transport reports an empty buffer although it still encrypts, so

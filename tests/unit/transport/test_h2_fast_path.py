@@ -74,11 +74,23 @@ class Twins:
         return result, end.data_to_send(), own, windows, end.state_machine.state, end.bucket.tokens
 
     def receive(self, data: bytes) -> object:
-        return self.both(lambda end: [_told(event) for event in end.receive_at(data, now_ms=0)])
+        return self.both(lambda end: _joined([_told(event) for event in end.receive_at(data, now_ms=0)]))
 
 
 def _window(manager: object) -> tuple[int, ...]:
     return tuple(vars(manager).values())
+
+
+def _joined(told: list) -> list:
+    """Make one event of the data that follow each other on a stream."""
+    joined = told[:1]
+    for event in told[1:]:
+        last = joined[-1]
+        if isinstance(event[0], int) and event[0] == last[0]:
+            joined[-1] = (event[0], last[1] + event[1], last[2] + event[2], event[3])
+        else:
+            joined.append(event)
+    return joined
 
 
 def _told(event: Event) -> object:
@@ -182,6 +194,16 @@ def test_plain_frames_take_the_short_way(monkeypatch: pytest.MonkeyPatch):
     quick.acknowledge_received_data(300, 1)
     quick.send_data(1, b"answer")
     assert quick.data_to_send() == DataFrame(1, b"answer").serialize()
+
+
+def test_frames_that_a_read_has_cut_take_the_short_way_and_arrive_joined(monkeypatch: pytest.MonkeyPatch):
+    quick = Twins().ends[0]
+    monkeypatch.setattr(BoundedH2, "_receive_frame", lambda *_: pytest.fail("the long way in"))
+    contents = [bytes([number]) * FRAME_BYTES_MAX for number in range(4)]
+    data = b"".join(DataFrame(1, content).serialize() for content in contents)
+    reads = (data[:4], data[4:20_000], data[20_000:20_001], data[20_001:])
+    arrived = [[event.data for event in quick.receive_at(read, now_ms=0)] for read in reads]
+    assert arrived == [[], contents[:1], [], [b"".join(contents[1:])]]
 
 
 def test_a_window_that_is_overrun_ends_the_connection_as_h2_ends_it():

@@ -32,6 +32,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import fcntl
 import marshal
 import os
 import select
@@ -167,6 +168,11 @@ class _Stream:
         self._program_ended = False
         self._wake: Callable[[], None] = lambda: None
 
+    def widen(self, capacity_bytes: int) -> None:
+        """Let a pipe hold more. The kernel takes memory only for what is in it."""
+        with contextlib.suppress(OSError):  # a terminal, or the user has reached the limit for pipes
+            fcntl.fcntl(self._descriptor, fcntl.F_SETPIPE_SZ, capacity_bytes)
+
     def program_ended(self) -> None:
         """Record that the program and its descendants have ended, so they no longer read or write."""
         self._program_ended = True
@@ -215,15 +221,15 @@ class ProgramOutput(_Stream):
             await self._reader_ready.wait()
             await asyncio.sleep(_LINGER_POLL_S)
 
-    async def read(self) -> bytes:
-        """Wait for output and return up to 64 KiB. Empty: the program has ended and all its output was read.
+    async def read(self, bytes_max: int = _READ_BYTES) -> bytes:
+        """Wait for output and return what there is. Empty: the program has ended and all its output was read.
 
         A process that has left the program's session may hold the stream open. It is not waited for.
         """
         loop = asyncio.get_running_loop()
         self._reader_ready.set()
         while True:
-            at_end, data = self._read_available()
+            at_end, data = self._read_available(bytes_max)
             if data:
                 self._reader_ready.clear()
                 await asyncio.sleep(0)  # yield, so that constant output cannot starve the event loop
@@ -232,10 +238,9 @@ class ProgramOutput(_Stream):
                 return b""
             await self._wait(loop.add_reader, loop.remove_reader)
 
-    def _read_available(self) -> tuple[bool, bytes]:
+    def _read_available(self, room: int) -> tuple[bool, bytes]:
         """Return whether the stream has ended, and all available bytes. A terminal gives only 4 KiB per read."""
         pieces: list[bytes] = []
-        room = _READ_BYTES
         while room > 0 and self._descriptor >= 0:
             try:
                 piece = os.read(self._descriptor, room)

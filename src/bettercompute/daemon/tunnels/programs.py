@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterable
+from typing import Final
 
 from bettercompute.daemon.access import AccessSettings, HostUser, base_environment, user_for
 from bettercompute.daemon.commands.programs import (
@@ -20,11 +21,14 @@ from bettercompute.daemon.tunnels.tasks import run_all, run_with_background
 from bettercompute.delivery.access_section import EXEC_ENVIRONMENT
 from bettercompute.protocol import messages
 from bettercompute.protocol.tunnel_requests import TERMINAL_SIZE_MAX, ExecRequest, TerminalSize
-from bettercompute.session.tunnels import TunnelReason, refuse_tunnel
+from bettercompute.session.tunnels import DATA_BYTES_MAX, TunnelReason, refuse_tunnel
 from bettercompute.text.left_running import describe_left_running
+from bettercompute.transport.pacing import BURST_BYTES
 
 STDOUT, STDERR = 0, 1
 """Channels of `TunnelData`."""
+# The program works on one burst while bcd moves the next.
+_PIPE_BYTES: Final = 2 * BURST_BYTES
 
 
 async def find_user(settings: AccessSettings, request: ExecRequest, *, approvers: bool) -> HostUser:
@@ -71,6 +75,8 @@ async def tunnel_exec(
             running = await stack.enter_async_context(starter.run(program, owner_id=tunnel_id, ending=HANG_UP))
         except OSError as error:
             raise refuse_tunnel(*explain_start_failure(error)) from error
+        running.input.widen(_PIPE_BYTES)
+        running.output.widen(_PIPE_BYTES)
         await run_with_background(_send_output(stream, running), _receive_input(stream, running))
         note = describe_left_running(len(running.left_running), running.left_running)
         return messages.TunnelClosed(exit_code=exit_status(running.returncode), message=note)
@@ -78,10 +84,13 @@ async def tunnel_exec(
 
 async def _send_output(stream: TunnelStream, running: RunningProgram) -> None:
     """Return when the program has ended and its last byte is sent."""
+    # On a terminal, whatever is queued delays the effect of Ctrl-C.
+    read_bytes = DATA_BYTES_MAX if running.errors is None else BURST_BYTES
 
     async def send(output: ProgramOutput, channel: int) -> None:
-        while data := await output.read():
-            await stream.send(messages.TunnelFrame(data=messages.TunnelData(channel=channel, data=data)))
+        while data := await output.read(read_bytes):
+            pieces = (data[start : start + DATA_BYTES_MAX] for start in range(0, len(data), DATA_BYTES_MAX))
+            await stream.send(*(messages.TunnelFrame(data={"channel": channel, "data": piece}) for piece in pieces))
 
     senders = [send(running.output, STDOUT)]
     if running.errors is not None:

@@ -29,9 +29,10 @@ class TunnelStream:
         self._state = after_client(self._state, frame)
         return frame
 
-    async def send(self, frame: messages.TunnelFrame) -> None:
-        """Send a frame and wait until it is written. A stalled client thus applies backpressure to the source."""
-        self._queue(frame)
+    async def send(self, frame: messages.TunnelFrame, *more: messages.TunnelFrame) -> None:
+        """Send frames and wait until they are written. A stalled client thus applies backpressure to the source."""
+        for each in (frame, *more):
+            self._queue(each)
         await self._call.drained()
 
     async def close(self, closed: messages.TunnelClosed) -> None:
