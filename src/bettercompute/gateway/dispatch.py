@@ -12,9 +12,9 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Coroutine, Iterable, Sequence
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeVar
 
 import structlog
 
@@ -25,6 +25,7 @@ from bettercompute.gateway.fence import LeaseFence
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.registry import SessionRegistry
 from bettercompute.gateway.session import LiveSession
+from bettercompute.gateway.turns import in_turns
 from bettercompute.protocol.statuses import Reason
 from bettercompute.session.gateway import state_machine
 from bettercompute.session.gateway.effects import PutBack
@@ -60,6 +61,8 @@ RETRY_S = 0.5
 # commands: the statement timeout plus one second. Closing the sessions instead would cost up to 500 reconnects at each
 # database restart.
 UNKNOWN_OUTCOME_MS = 6_000
+
+_Value = TypeVar("_Value")
 
 
 class Dispatcher:
@@ -209,10 +212,7 @@ class Dispatcher:
         """Requeue refused commands, then dispatch to the named nodes. A faulty row affects only its own node."""
         if self._to_requeue:
             await self._put_back_all()
-        node_ids = list(self._to_dispatch)[:NODES_MAX]
-        for node_id in node_ids:
-            del self._to_dispatch[node_id]
-        parts = [node_ids]
+        parts = [list(_take_batch(self._to_dispatch))]
         while parts:
             part = parts.pop()
             try:
@@ -307,10 +307,11 @@ class Dispatcher:
             await self._check_woken.wait()
             await asyncio.sleep(CHECK_DELAY_S)
             self._check_woken.clear()
-            node_ids, self._to_check = self._to_check, {}
-            requested, self._requested_specs = self._requested_specs, {}
-            if not await self._run_guarded(self._check(node_ids, requested)):
-                await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
+            # Nodes that are named meanwhile wait for the next delay, so that they too share statements.
+            for _ in range(0, max(len(self._to_check), len(self._requested_specs)), NODES_MAX):
+                check = self._check(_take_batch(self._to_check), _take_batch(self._requested_specs))
+                if not await self._run_guarded(check):
+                    await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
 
     async def _check(self, node_ids: dict[str, None], requested: dict[str, LiveSession]) -> None:
         """Read the cancels, the due times and the newer specs of these nodes."""
@@ -327,7 +328,7 @@ class Dispatcher:
 
     async def _check_commands(self, node_ids: Sequence[str]) -> None:
         found = await delivery.pending_work(self._database, node_ids, ahead_ms=AHEAD_MS)
-        for node_id, command_id, reason in found.cancels:
+        async for node_id, command_id, reason in in_turns(found.cancels):
             session = self._registry.get(node_id)
             if session is not None:
                 session.handle(CancelRequested(command_id, reason))
@@ -344,7 +345,7 @@ class Dispatcher:
         if not generations:
             return
         specs = await sessions.newer_specs(self._database, generations=generations)
-        for node_id, spec in specs.items():
+        async for node_id, spec in in_turns(specs.items()):
             session = self._registry.get(node_id)
             if session is not None:
                 session.handle(SpecPublished(spec, requested=requested.get(node_id) is session))
@@ -378,9 +379,14 @@ class Dispatcher:
             await self._send_unconfirmed()
         gateway_id = self._lease.gateway_id
         node_ids = await delivery.nodes_with_work(self._database, gateway_id=gateway_id, ahead_ms=AHEAD_MS)
-        node_ids += await sessions.recently_published_specs(
+        published = await sessions.recently_published_specs(
             self._database, gateway_id=gateway_id, window_ms=SPEC_WINDOW_MS
         )
+        node_ids += [
+            node_id
+            for node_id, generation in published.items()
+            if (session := self._registry.get(node_id)) is not None and session.state.offered_generation < generation
+        ]
         paused, self._paused = self._paused, {}
         self.notified([*node_ids, *paused])
 
@@ -398,3 +404,8 @@ class Dispatcher:
             log.exception("dispatch failed")
             return False
         return True
+
+
+def _take_batch(waiting: dict[str, _Value]) -> dict[str, _Value]:
+    """Remove and return the `NODES_MAX` nodes that have waited longest."""
+    return {node_id: waiting.pop(node_id) for node_id in list(islice(waiting, NODES_MAX))}

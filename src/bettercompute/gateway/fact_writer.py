@@ -28,6 +28,7 @@ from bettercompute.gateway.fence import LeaseFence
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.notifier import Notifier
 from bettercompute.gateway.session import LiveSession
+from bettercompute.gateway.turns import in_turns
 from bettercompute.session.gateway.inputs import FactsCommitted, FactsFailed, FactsRejected
 from bettercompute.store import delivery, inventory
 from bettercompute.store.database import Database
@@ -184,11 +185,11 @@ class FactWriter:
         try:
             await self._commit_or_bisect(batch)
         except Unavailable as error:
-            self._fail(batch, error.message)
+            await self._fail(batch, error.message)
         except Exception as error:
             # A bug. The sessions end, and the daemons send everything again; the writer goes on.
             log.exception("node reports not stored because of a bug: the nodes will send them again", facts=len(batch))
-            self._fail(batch, f"the gateway could not store the frame: {type(error).__name__}")
+            await self._fail(batch, f"the gateway could not store the frame: {type(error).__name__}")
         finally:
             self._release(batch)
             self._wake_writers()
@@ -211,9 +212,9 @@ class FactWriter:
                 self._queue.appendleft(held)
                 self._queued_rows += held.rows
 
-    def _fail(self, batch: Sequence[QueuedFacts], message: str) -> None:
+    async def _fail(self, batch: Sequence[QueuedFacts], message: str) -> None:
         self._metrics.facts_failed.inc(len(batch))
-        for entry in batch:
+        async for entry in in_turns(batch):
             self._failed.add(entry.session)
             entry.session.handle(FactsFailed(message))
 
@@ -241,7 +242,7 @@ class FactWriter:
             await self._commit_or_bisect(batch[middle:])
             return
         ended: list[str] = []
-        for entry in batch:
+        async for entry in in_turns(batch):
             committed = _committed(entry, acks)
             ended += committed.command_ids
             entry.session.handle(committed)

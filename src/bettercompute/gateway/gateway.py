@@ -36,6 +36,7 @@ from bettercompute.gateway.session_opener import SessionOpener
 from bettercompute.gateway.trust import PublishedTrust
 from bettercompute.gateway.trust_refresh import TrustRefresh
 from bettercompute.gateway.tunnels import GatewayTunnels
+from bettercompute.gateway.turns import in_turns
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session.gateway.inputs import GatewaysChanged
 from bettercompute.store import channels
@@ -321,10 +322,10 @@ class Gateway:
             tunnels=len(self.tunnels),
         )
 
-    def _send_gateway_list(self, urls: tuple[str, ...]) -> None:
+    async def _send_gateway_list(self, urls: tuple[str, ...]) -> None:
         """Tell the connected nodes at once: a gateway that is killed cannot name its successors."""
         if self.incarnation is not None:
-            for session in self.incarnation.registry:
+            async for session in in_turns(self.incarnation.registry):
                 session.handle(GatewaysChanged(urls))
 
     def _tunnel_ended(self) -> None:

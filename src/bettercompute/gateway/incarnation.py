@@ -31,6 +31,7 @@ from bettercompute.gateway.peers import GatewayPeers
 from bettercompute.gateway.registry import SessionRegistry
 from bettercompute.gateway.server_time import ServerTime
 from bettercompute.gateway.session import LiveSession, SessionHost
+from bettercompute.gateway.turns import in_turns
 from bettercompute.session.gateway.admission import GatewayCondition, GatewayState
 from bettercompute.session.gateway.effects import Close
 from bettercompute.session.gateway.hello_records import GatewayFacts
@@ -199,13 +200,13 @@ class GatewayIncarnation:
             self._changed.clear()
             self.loop_lag_ms = max(0, self._world.clock.monotonic_ms() - due_ms)
             self.fence.tick()
-            self._enforce_fence()
+            await self._enforce_fence()
             self._follow_drain()
             self._metrics.lease_left.set(self.fence.trust_left_ms() / 1000)
             self._metrics.loop_lag.set(self.loop_lag_ms / 1000)
             self._metrics.sessions.set(len(self.registry))
 
-    def _enforce_fence(self) -> None:
+    async def _enforce_fence(self) -> None:
         """Drop the sessions of earlier lease terms, then let the current term admit new ones.
 
         The scan runs only while the lease is not trusted, or after the term has changed. A session that opens later
@@ -213,13 +214,14 @@ class GatewayIncarnation:
         """
         if not self.fence.trusted() or self.fence.lease_term != self._enforced_term:
             self._enforced_term = self.fence.lease_term
-            for session in self.registry:
+            async for session in in_turns(self.registry):
+                self.fence.tick()
                 if not self.fence.holds(session.lease_term):
                     session.handle(LeaseLost())
         if self.fence.retired:
             self.ended.set()
         elif self.fence.trusted():
-            self.fence.admit(self.fence.lease_term)
+            self.fence.admit(self._enforced_term)
 
     def _follow_drain(self) -> None:
         should_drain = self.lease_row.drain_requested_by is not None

@@ -16,6 +16,7 @@ from bettercompute.gateway.fence import LeaseFence
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.registry import SessionRegistry
 from bettercompute.gateway.session import LiveSession
+from bettercompute.gateway.turns import in_turns
 from bettercompute.protocol.statuses import Reason
 from bettercompute.session import epochs, liveness
 from bettercompute.session.gateway.inputs import Tick, ZombieFound
@@ -71,8 +72,21 @@ class LivenessLoop:
 
     async def flush(self) -> None:
         """Write last-seen times, one transaction per sorted chunk. End sessions that another gateway has replaced."""
+        for chunk in liveness.flush_chunks(self._registry):
+            if not self._fence.trusted():
+                return
+            try:
+                await self._flush_chunk(chunk)
+            except Unavailable as error:
+                if error.reason == Reason.FENCED:
+                    return
+                log.warning("last-seen times not flushed", nodes=len(chunk), error=error.message)
+            except BetterComputeError:
+                log.exception("last-seen times not flushed", nodes=len(chunk))
+
+    async def _flush_chunk(self, chunk: tuple[LiveSession, ...]) -> None:
         now_ms = self._world.clock.monotonic_ms()
-        live = {session.state.session_id: session for session in self._registry}
+        live = {session.node_id: session for session in chunk if session.ending is None}
         rows = [
             FlushRow(
                 node_id=session.node_id,
@@ -83,22 +97,7 @@ class LivenessLoop:
             )
             for session in live.values()
         ]
-        for chunk in liveness.flush_chunks(rows):
-            if not self._fence.trusted():
-                return
-            try:
-                await self._flush_chunk(chunk, live)
-            except Unavailable as error:
-                if error.reason == Reason.FENCED:
-                    return
-                log.warning("last-seen times not flushed", nodes=len(chunk), error=error.message)
-            except BetterComputeError:
-                log.exception("last-seen times not flushed", nodes=len(chunk))
-
-    async def _flush_chunk(self, chunk: tuple[FlushRow, ...], live: dict[str, LiveSession]) -> None:
-        matched = await sessions.flush_last_seen(self._database, lease=self._lease, rows=chunk)
-        superseded = frozenset(epochs.zombies((row.node_id for row in chunk), matched=matched))
-        for row in chunk:
-            if row.node_id in superseded:
-                self._metrics.zombies.inc()
-                live[row.session_id].handle(ZombieFound())
+        matched = await sessions.flush_last_seen(self._database, lease=self._lease, rows=rows)
+        async for node_id in in_turns(epochs.zombies(live, matched=matched)):
+            self._metrics.zombies.inc()
+            live[node_id].handle(ZombieFound())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import structlog
 
@@ -31,8 +31,8 @@ class GatewayPeers:
         """Another gateway has room for the streams that this one refuses."""
         self.urls: tuple[str, ...] = ()
         """The addresses of the live gateways, including this one."""
-        self.on_urls: Callable[[tuple[str, ...]], None] = lambda _: None
-        """Called when `urls` has changed."""
+        self.on_urls: Callable[[tuple[str, ...]], Awaitable[None]] | None = None
+        """Awaited when `urls` has changed. So after `refresh`, every session has been sent the list."""
         self._reading = asyncio.Lock()
 
     async def run(self) -> None:
@@ -63,4 +63,5 @@ class GatewayPeers:
         urls = leases.live_urls(gateways)
         if urls and set(urls) != set(self.urls):
             self.urls = urls
-            self.on_urls(urls)
+            if self.on_urls is not None:
+                await self.on_urls(urls)

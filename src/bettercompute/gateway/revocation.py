@@ -17,6 +17,7 @@ from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.gateway.registry import SessionRegistry
 from bettercompute.gateway.server_time import ServerTime
 from bettercompute.gateway.session import LiveSession
+from bettercompute.gateway.turns import in_turns
 from bettercompute.protocol import messages
 from bettercompute.session import node_locks as lock_rules
 from bettercompute.session.gateway.inputs import NodeLocked, NodeRevoked
@@ -134,19 +135,18 @@ class RevocationFeed:
         self._read_at_ms = now_ms
         self.first_read.set()
         if self._registry is not None:
-            self._end_sessions(self._registry, rows, nodes)
+            await self._end_sessions(self._registry, rows, nodes)
         self.after_read()
 
-    def _end_sessions(
+    async def _end_sessions(
         self, registry: SessionRegistry, rows: list[RevokedCertificate], nodes: list[NodeStanding]
     ) -> None:
-        for row in rows:
+        # Looked up before the first turn ends: a node that joins again meanwhile must keep its new session.
+        barred = [(node, found) for node in nodes if (found := registry.get(node.node_id)) is not None]
+        async for row in in_turns(rows):
             for session in registry.with_serial(row.serial):
                 session.handle(NodeRevoked(_notice(row)))
-        for node in nodes:
-            node_session = registry.get(node.node_id)
-            if node_session is None:
-                continue
+        async for node, node_session in in_turns(barred):
             if node.revocation is not None:
                 notice = lock_rules.revoked_notice(node.node_id, node.revocation)
                 notice.serials[:] = [node_session.state.certificate_serial]

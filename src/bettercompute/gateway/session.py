@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import structlog
 
@@ -18,6 +18,7 @@ from bettercompute.delivery.facts import Fact
 from bettercompute.errors import BetterComputeError, Bug, Refused
 from bettercompute.gateway.fence import LeaseFence
 from bettercompute.gateway.server_time import ServerTime
+from bettercompute.gateway.turns import TurnGate
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import ProtocolError, decode_message, encode_message
 from bettercompute.protocol.statuses import PUSHBACK_TRAILER, REASON_TRAILER, SERVER_TIME_TRAILER, format_pushback
@@ -53,7 +54,7 @@ INPUTS_WAITING_MAX = 10_000  # far more than one loop iteration produces; more m
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionHost:
-    """The parts of a gateway that carry out the effects of its sessions. All calls but `room` return at once."""
+    """The parts of a gateway that carry out the effects of its sessions. Only `room` and `gate` wait."""
 
     clock: Clock
     fence: LeaseFence
@@ -69,6 +70,8 @@ class SessionHost:
     ask_workload_token: Callable[[LiveSession, messages.WorkloadTokenRequest], None]
     closed: Callable[[LiveSession, Close], None]
     """Removes the session, and records the disconnect if `Close.disconnect_write` is set."""
+    gate: TurnGate = field(default_factory=TurnGate)
+    """Spreads a burst of frames, or of lost connections, over several turns of the event loop."""
 
 
 class LiveSession:
@@ -191,12 +194,14 @@ class LiveSession:
         try:
             while self.ending is None:
                 message = await self._call.receive()
+                await self._host.gate.enter()
                 if message is None:
                     self.handle(StreamEndedByNode("the daemon ended the stream"))
                     return
                 self.handle(FrameReceived(decode_message(messages.AgentFrame, message)))
                 await self._host.room(self)
         except CallEnded as ended:
+            await self._host.gate.enter()
             self.handle(StreamEndedByNode(ended.message))
         except BetterComputeError as error:
             self.handle(FrameRefused(error.message))

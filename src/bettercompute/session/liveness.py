@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from operator import attrgetter
+from typing import TypeVar
 
 from bettercompute.session.causes import Cause
 
@@ -82,9 +84,12 @@ class FlushRow:
     """The serialized `NodeLoad` of the last heartbeat. None: this session has had no heartbeat."""
 
 
-def flush_chunks(rows: Iterable[FlushRow]) -> tuple[tuple[FlushRow, ...], ...]:
-    """Return the rows sorted by node, 500 per transaction. A consistent lock order prevents deadlocks."""
-    ordered = sorted(rows)
+_Row = TypeVar("_Row")
+
+
+def flush_chunks(rows: Iterable[_Row]) -> tuple[tuple[_Row, ...], ...]:
+    """Return the rows sorted by `node_id`, 500 per transaction. A consistent lock order prevents deadlocks."""
+    ordered = sorted(rows, key=attrgetter("node_id"))
     return tuple(tuple(ordered[at : at + FLUSH_CHUNK]) for at in range(0, len(ordered), FLUSH_CHUNK))
 
 

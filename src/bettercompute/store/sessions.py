@@ -369,10 +369,10 @@ async def newer_specs(queries: Queries, *, generations: Mapping[str, int]) -> di
     }
 
 
-async def recently_published_specs(queries: Queries, *, gateway_id: str, window_ms: int) -> list[str]:
-    """Return this gateway's nodes whose spec changed within the window."""
+async def recently_published_specs(queries: Queries, *, gateway_id: str, window_ms: int) -> dict[str, int]:
+    """Return this gateway's nodes whose spec changed within the window, each with the spec's generation."""
     rows = await queries.fetch("sessions.recently_published_specs", gateway_id=gateway_id, window_ms=window_ms)
-    return [row["node_id"] for row in rows]
+    return {row["node_id"]: row["spec_generation"] for row in rows}
 
 
 async def server_time_ms(queries: Queries) -> int:

@@ -266,7 +266,7 @@ WHERE n.spec_generation > u.generation;
 
 -- name: sessions.recently_published_specs
 -- other: polls for newer specs in case a notification was lost
-SELECT n.node_id
+SELECT n.node_id, n.spec_generation
 FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
 WHERE n.spec_updated_at > compute_now() - ms(:window_ms) AND s.gateway_id = :gateway_id;
 

@@ -1,0 +1,62 @@
+"""Work for all sessions is done in bounded parts, and each session still gets its share."""
+
+import asyncio
+
+import pytest
+
+from bettercompute.gateway import dispatch, turns
+from bettercompute.protocol.capabilities import GATEWAY_LIST
+from bettercompute.store import sessions
+from bettercompute.store.errors import Conflict
+from tests.contract.gateway.test_gateway_list import SECOND
+
+PUBLISH = (
+    "UPDATE nodes SET spec_generation = 1, spec_body = 'body', spec_sha256 = sha256('body'),"
+    " spec_updated_at = compute_now()"
+)
+
+
+@pytest.fixture
+async def daemons(rig, monkeypatch):
+    monkeypatch.setattr(dispatch, "NODES_MAX", 2)
+    monkeypatch.setattr(turns, "SESSIONS_PER_TURN", 2)
+    return [await rig.connect(await rig.add_node(f"n{number}"), capabilities=[GATEWAY_LIST]) for number in range(5)]
+
+
+async def test_specs_are_read_in_batches_and_a_failed_batch_is_read_again(rig, daemons, monkeypatch):
+    newer_specs, sizes = sessions.newer_specs, []
+
+    async def second_fails(queries, *, generations):
+        sizes.append(len(generations))
+        if len(sizes) == 2:
+            raise Conflict("the schema changed after a statement was prepared", reason="database")
+        return await newer_specs(queries, generations=generations)
+
+    monkeypatch.setattr(sessions, "newer_specs", second_fails)
+    monkeypatch.setattr(dispatch, "SPEC_WINDOW_MS", 0)  # the poll must not repair a loss
+    await rig.database.query(PUBLISH)
+    await rig.database.query("SELECT pg_notify('bc_dispatch', 'n0,n1,n2,n3,n4')")
+    for daemon in daemons:
+        assert (await daemon.receive("desired")).desired.body == b"body"
+    assert max(sizes) == 2
+
+
+async def test_the_poll_finds_unannounced_specs_and_leaves_offered_ones_alone(rig, daemons, monkeypatch):
+    await rig.database.query(PUBLISH)
+    dispatcher, named = rig.gateway.incarnation.dispatcher, []
+    dispatcher.notified(None)
+    for daemon in daemons:
+        await daemon.receive("desired")
+    await rig.database.query("UPDATE nodes SET spec_generation = 2 WHERE node_id = 'n3'")
+    monkeypatch.setattr(dispatcher, "notified", named.append)
+    dispatcher.enqueued(None)
+    await rig.until(lambda: any(named))
+    assert named[-1] == ["n3"]
+
+
+async def test_every_session_learns_of_a_new_gateway_before_a_drain_sends_it_away(rig, daemons):
+    await rig.start_another(SECOND)
+    await asyncio.gather(rig.gateway.peers.refresh(), rig.drain())
+    for daemon in daemons:
+        await daemon.receive("drain")
+        assert any(SECOND.advertise_url in frame.gateways.urls for frame in daemon.frames)
