@@ -89,25 +89,30 @@ class LivenessController:
         self._holder = holder
         # The times of the last run, from which an outage is detected.
         self._watch: OutageWatch | None = None
+        # The paging cursor: the last node id of the previous page of overdue sessions.
+        self._after = ""
 
     async def reconcile(self) -> bool:
-        """Check all overdue sessions and one page of disconnected nodes. Return whether there may be more."""
+        """Check a page of overdue sessions, and after the last a page of disconnected nodes. True: there is more.
+
+        A run must be short however many nodes are lost, because a long time between two runs counts as an outage.
+        """
         watch = await self._record_run()
-        after = ""
-        while True:
-            overdue = await store.overdue(
-                self._database,
-                after=after,
-                page_size=PAGE,
-                lost_after_ms=rules.GATEWAY_LOST_AFTER_MS,
-                stale_after_ms=rules.stale_after_ms(rules.HEARTBEAT_INTERVAL_MS),
-            )
-            await self._mark_disconnected(decide(overdue, (), watch, monotonic_ms=self._world.clock.monotonic_ms()))
-            if len(overdue) < PAGE:
-                break
-            after = overdue[-1].node_id
-        if not rules.in_grace(watch, monotonic_ms=self._world.clock.monotonic_ms()):
-            await leases.retire_abandoned(self._database, expired_for_ms=rules.GATEWAY_LOST_AFTER_MS)
+        after, self._after = self._after, ""
+        if rules.in_grace(watch, monotonic_ms=self._world.clock.monotonic_ms()):
+            return False
+        overdue = await store.overdue(
+            self._database,
+            after=after,
+            page_size=PAGE,
+            lost_after_ms=rules.GATEWAY_LOST_AFTER_MS,
+            stale_after_ms=rules.stale_after_ms(rules.HEARTBEAT_INTERVAL_MS),
+        )
+        await self._mark_disconnected(decide(overdue, (), watch, monotonic_ms=self._world.clock.monotonic_ms()))
+        if len(overdue) == PAGE:
+            self._after = overdue[-1].node_id
+            return True
+        await leases.retire_abandoned(self._database, expired_for_ms=rules.GATEWAY_LOST_AFTER_MS)
         away = await store.long_disconnected(
             self._database, page_size=PAGE, unreachable_after_ms=rules.UNREACHABLE_AFTER_MS
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from bettercompute.controllers import liveness
 from bettercompute.controllers.expiry import ExpiryController
 from bettercompute.controllers.liveness import LivenessController
 from bettercompute.controllers.outbox import OutboxController
@@ -75,6 +76,22 @@ async def test_a_gateway_lost_for_two_minutes_disconnects_its_nodes_and_is_retir
     assert (row["gateway_id"], row["session_epoch"]) == (None, 7)
     [event] = await fleet.query("SELECT type, payload->>'reason' AS reason FROM outbox")
     assert (event["type"], event["reason"]) == ("node.disconnected", "gateway-lost")
+
+
+async def test_the_nodes_of_a_lost_gateway_are_marked_a_page_in_each_run(fleet, monkeypatch):
+    monkeypatch.setattr(liveness, "PAGE", 2)
+    for name in "bcde":
+        await seed.add_node(fleet, f"node-{name}")
+        await seed.connect_node(fleet, SessionKey(node_id=f"node-{name}", session_id=f"session-{name}", epoch=1))
+    time = Time(fleet)
+    controller = LivenessController(fleet, world=time.world, holder="worker")
+    await fleet.query(
+        "UPDATE leases SET renewed_at = renewed_at - interval '1 h', expires_at = expires_at - interval '1 h'"
+    )
+    for marked, more in ((2, True), (4, True), (5, False)):
+        assert await controller.reconcile() == more
+        assert len(await fleet.query("SELECT FROM nodes WHERE state_reason = 'gateway-lost'")) == marked
+        await time.pass_ms(15_000)  # together more than an outage
 
 
 async def test_a_silent_node_of_a_living_gateway_becomes_stale(fleet):
