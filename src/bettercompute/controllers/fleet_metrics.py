@@ -20,7 +20,6 @@ from bettercompute.controllers.exported_metrics import FleetMetrics
 from bettercompute.errors import BetterComputeError
 from bettercompute.pki import certificates
 from bettercompute.rollouts import pace
-from bettercompute.services.capacity import hosts
 from bettercompute.services.doctor.service import DoctorService
 from bettercompute.store import capacity, dispatch_pauses, doctor, leadership, nodes, webhooks
 from bettercompute.store import fleet_metrics as store
@@ -127,21 +126,40 @@ class SlowMetricsController:
         self._doctor = doctor
         # The process's other roles are still starting, and `doctor` would report them as missing.
         self._due_ms = clock.monotonic_ms() + _INTERVAL_MS // 2
+        self._uncounted: list[str] = []
+        """The hosts that the current count of GPUs has yet to read."""
+        self._states = Counter[str]()
 
     async def reconcile(self) -> bool:
-        """Set the gauges, if this worker leads and they are due."""
-        if not self._metrics.is_leading or self._clock.monotonic_ms() < self._due_ms:
+        """Count the GPUs of one page of hosts, if this worker leads and a count is due. Return whether more follow."""
+        if not self._metrics.is_leading:
+            self._uncounted = []
             return False
+        if not self._uncounted:
+            if self._clock.monotonic_ms() < self._due_ms:
+                return False
+            await self._begin()
+        page = await capacity.hosts(
+            self._database,
+            node_ids=self._uncounted[-_HOSTS_PAGE:],
+            label_keys=calendar.LABEL_KEYS,
+            with_gpus=True,
+            with_peaks=False,
+        )
+        del self._uncounted[-_HOSTS_PAGE:]
+        for host in page:
+            self._states.update(_gpu_states(host))
+        if not self._uncounted:
+            self._metrics.set(telemetry.METRIC_GPUS, _with_zeros(_GPU_STATES, self._states))
+        return bool(self._uncounted)
+
+    async def _begin(self) -> None:
+        """Run `doctor`, and begin a count."""
         self._due_ms = self._clock.monotonic_ms() + _SLOW_INTERVAL_MS
         results = await self._doctor.examine()
         self._metrics.set(telemetry.METRIC_DOCTOR_LEVEL, {result.name: result.finding.level for result in results})
-        node_ids, _ = await capacity.node_ids(self._database)
-        states = Counter[str]()
-        for start in range(0, len(node_ids), _HOSTS_PAGE):
-            for host in await hosts.read(self._database, node_ids[start : start + _HOSTS_PAGE]):
-                states.update(_gpu_states(host))
-        self._metrics.set(telemetry.METRIC_GPUS, _with_zeros(_GPU_STATES, states))
-        return False
+        self._uncounted, _ = await capacity.node_ids(self._database)
+        self._states.clear()
 
 
 def _gpu_states(host: Host) -> Iterator[str]:

@@ -3,6 +3,7 @@
 import pytest
 from prometheus_client import CollectorRegistry
 
+from bettercompute.controllers import fleet_metrics
 from bettercompute.controllers.exported_metrics import FleetMetrics
 from bettercompute.controllers.fleet_metrics import FleetMetricsController, SlowMetricsController
 from bettercompute.protocol import messages
@@ -116,6 +117,30 @@ async def test_each_event_is_counted_once_across_a_change_of_leader(database, wo
     await pass_time(database, 86_400)
     await second.controller.reconcile()
     assert second.value("commands_finished_total", outcome="failed") == 2, "yesterday's failures are no news"
+
+
+async def test_gpus_are_counted_a_page_in_each_run_and_only_whole_counts_show(database, workers, monkeypatch):
+    class NoChecks:
+        async def examine(self):
+            return []
+
+    monkeypatch.setattr(fleet_metrics, "_HOSTS_PAGE", 1)
+    worker, _ = workers
+    fleet = Fleet(database)
+    added = [await fleet.add(name) for name in ("g1", "g2")]
+    await fleet.controller.reconcile()
+    for node in added:
+        await node.part.close()
+    slow = SlowMetricsController(database, worker.metrics, clock=worker.clock, doctor=NoChecks())
+    worker.clock.ms += 10_000
+    await worker.controller.reconcile()
+    assert await slow.reconcile()
+    worker.metrics.stand_by()
+    assert not await slow.reconcile()
+    worker.clock.ms += 60_000
+    await worker.controller.reconcile()
+    for more, free in ((True, None), (False, 16), (False, 16)):
+        assert (await slow.reconcile(), worker.value("gpus", state="free")) == (more, free)
 
 
 async def test_gpus_and_doctor_are_read_once_a_minute_and_old_values_go(database, dsn, tmp_path, workers):
