@@ -1,7 +1,7 @@
 """Find the nodes that have come to match a follower, or have stopped matching.
 
 Joins, deployments, operators and inventories all change what a selector matches. A sweep depends on none of them to
-announce it. It reads one page of the fleet at a time, so a larger fleet makes it take longer but not cost more.
+announce it. It reads a few pages of the fleet in each run, so a larger fleet makes it take longer but not cost more.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ __all__ = ["FollowerSweep"]
 PAGE_NODES: Final = 2_000
 # Less than the controller's interval, so that each of its regular runs reads a page.
 PAGE_EVERY_MS: Final = 4_000
+# Each follower is compared with each page. With few followers, a run reads more pages.
+COMPARISONS_PER_RUN: Final = 10
 
 
 class FollowerSweep:
@@ -34,18 +36,25 @@ class FollowerSweep:
         self._due_ms: int | None = None
         self._page: Sequence[str] = ()
         self._active: dict[str, StoredRollout] = {}
+        self._unchanged = 0
+        """How many followers have been compared with the current page, and need no change."""
 
     async def run(self) -> None:
-        """Compare the next page, if it is due."""
+        """Compare the next pages, if they are due. A page with changes is the last, because storing them takes long."""
         now_ms, database = self._context.world.clock.monotonic_ms(), self._context.database
         if self._due_ms is not None and now_ms < self._due_ms:
             return
         self._due_ms = now_ms + PAGE_EVERY_MS
         self._active = {one.rollout_id: one for one in await followers.list_open(database) if is_active(one)}
-        if self._active:
+        if not self._active:
+            return
+        for _ in range(max(1, COMPARISONS_PER_RUN // len(self._active))):
             after = self._page[-1] if len(self._page) == PAGE_NODES else ""
             self._page = await followers.fleet_page(database, after=after, page_size=PAGE_NODES)
+            self._unchanged = 0
             await self._loop.run(sorted(self._active))
+            if len(self._page) < PAGE_NODES or self._unchanged < len(self._active):
+                return
 
     async def _update(self, rollout_id: str) -> bool:
         # Nothing is locked unless something has changed.
@@ -54,4 +63,6 @@ class FollowerSweep:
             await self._context.database.retrying(
                 partial(update_nodes, self._context, rollout_id=rollout_id, node_ids=node_ids)
             )
+        else:
+            self._unchanged += 1
         return False

@@ -24,7 +24,7 @@ log = structlog.get_logger("bettercompute.controllers.retention")
 NAME = "retention"
 INTERVAL_MS = 60_000
 BATCH = 1_000
-# Small, because deleting one rollout may delete the rows of 20,000 nodes.
+# Small, because a follower may have an override for each node.
 ROLLOUTS_BATCH = 10
 # An instance has a row of usage for every day of its life, and a booking has rows for each of its nodes.
 INSTANCES_BATCH = 50
@@ -66,13 +66,12 @@ class RetentionController:
     async def reconcile(self) -> bool:
         """Delete one batch of each kind. Return whether any batch was full."""
         keep, database = self._keep, self._database
+        turns = await retention.delete_rollout_workflows(database, older_than_ms=keep.commands_ms, batch_size=BATCH)
         removed = {
             "commands": await retention.delete_commands(database, older_than_ms=keep.commands_ms, batch_size=BATCH),
             "output_pieces": await retention.delete_output_pieces(database, batch_size=BATCH),
             "approvals": await retention.delete_approvals(database, older_than_ms=keep.commands_ms, batch_size=BATCH),
-            "rollouts": await rollouts.delete_ended(
-                database, older_than_ms=keep.commands_ms, batch_size=ROLLOUTS_BATCH
-            ),
+            "rollout_workflows": turns,
             "workflows": await instance_workflows.delete_ended(
                 database, older_than_ms=keep.commands_ms, batch_size=BATCH
             ),
@@ -97,6 +96,10 @@ class RetentionController:
             "idempotency": await idempotency.delete_old(database, older_than_ms=keep.idempotency_ms, batch_size=BATCH),
             "replay": await replay.delete_expired(database, kept_after_expiry_ms=keep.replay_ms, batch_size=BATCH),
         }
+        if turns < BATCH:
+            removed["rollouts"] = await rollouts.delete_ended(
+                database, older_than_ms=keep.commands_ms, batch_size=ROLLOUTS_BATCH
+            )
         if any(removed.values()):
             log.info("removed old rows", **removed)
         batches = {"rollouts": ROLLOUTS_BATCH, "bookings": INSTANCES_BATCH, "instances": INSTANCES_BATCH}

@@ -20,6 +20,11 @@ async def delete_approvals(queries: Queries, *, older_than_ms: int, batch_size: 
     return len(await queries.fetch("retention.approvals", older_than_ms=older_than_ms, batch_size=batch_size))
 
 
+async def delete_rollout_workflows(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
+    """Delete the nodes' rows of rollouts that ended long ago. Return their number."""
+    return len(await queries.fetch("retention.rollout_workflows", older_than_ms=older_than_ms, batch_size=batch_size))
+
+
 async def delete_certificates(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
     """Delete certificates that expired long ago. Return their number."""
     return len(await queries.fetch("retention.certificates", older_than_ms=older_than_ms, batch_size=batch_size))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bettercompute.controllers import follower_sweep
+from bettercompute.controllers import follower_sweep, retention
 from bettercompute.controllers.rollouts import RolloutController
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -191,6 +191,34 @@ async def test_the_sweep_reads_one_page_at_a_time_and_begins_again(context, monk
     for expected in (["n2", "n5"], ["n1", "n2", "n5"]):
         await controller.reconcile()
         assert list(await states(context, rollout_id)) == expected
+
+
+@pytest.mark.parametrize(("comparisons", "runs"), [(10, 1), (2, 2)])
+async def test_the_sweep_passes_a_bounded_number_of_unchanged_pages_in_one_run(context, monkeypatch, comparisons, runs):
+    monkeypatch.setattr(follower_sweep, "PAGE_NODES", 2)
+    monkeypatch.setattr(follower_sweep, "PAGE_EVERY_MS", 0)
+    monkeypatch.setattr(follower_sweep, "COMPARISONS_PER_RUN", comparisons)
+    rollout_id, controller = await follow(context), RolloutController(context)
+    await label(context, "gpu", "n5")
+    for _ in range(runs):
+        assert await states(context, rollout_id) == {}
+        await controller.reconcile()
+    assert list(await states(context, rollout_id)) == ["n5"]
+
+
+async def test_retention_deletes_an_old_rollout_after_its_nodes_a_batch_at_a_time(context, monkeypatch):
+    monkeypatch.setattr(retention, "BATCH", 2)
+    old = await begin(context)
+    await services.cancel(context, rollout_id=old, asked_by="ben")
+    await step(context)
+    await context.database.query("UPDATE rollouts SET ended_at = compute_now() - interval '31 days'")
+    young, left = await begin(context), len(FLEET)
+    while await retention.RetentionController(context.database).reconcile():
+        left -= 2
+        assert len(await states(context, old)) == left
+    assert left < 2
+    assert [row["rollout_id"] for row in await context.database.query("SELECT rollout_id FROM rollouts")] == [young]
+    assert len(await states(context, young)) == len(FLEET)
 
 
 async def test_what_cannot_follow_is_refused(context):

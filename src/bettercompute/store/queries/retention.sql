@@ -46,6 +46,20 @@ WITH ended AS MATERIALIZED (
 DELETE FROM approval_batches a USING locked WHERE a.batch_id = locked.batch_id
 RETURNING a.batch_id;
 
+-- name: retention.rollout_workflows
+-- other: retention; deleting a rollout would otherwise delete the rows of the whole fleet in one statement
+WITH locked AS MATERIALIZED (
+  SELECT w.workflow_id
+  FROM (SELECT rollout_id FROM rollouts WHERE ended_at < compute_now() - ms(:older_than_ms) ORDER BY ended_at) r
+  CROSS JOIN LATERAL (
+    SELECT o.workflow_id FROM workflows o WHERE o.rollout_id = r.rollout_id
+    ORDER BY o.subject LIMIT :batch_size
+    FOR UPDATE SKIP LOCKED) w
+  LIMIT :batch_size
+)
+DELETE FROM workflows w WHERE w.workflow_id = ANY (ARRAY (SELECT workflow_id FROM locked))
+RETURNING w.workflow_id;
+
 -- name: retention.certificates
 -- other: retention; a certificate that expired long ago proves nothing
 WITH expired AS MATERIALIZED (
