@@ -8,7 +8,7 @@ from typing import Final
 
 from bettercompute.delivery.access_section import with_ticket_keys
 from bettercompute.delivery.desired_state import next_generation
-from bettercompute.delivery.spec_generations import NewGeneration, SpecContext, changed_sections, compose
+from bettercompute.delivery.spec_generations import NewGeneration, SpecContext, changed_sections, compose, spec_sha256
 from bettercompute.delivery.spec_parts import HOSTED_SECTIONS, replace_part
 from bettercompute.errors import Refused
 from bettercompute.pki.intent import IntentSigner
@@ -107,6 +107,8 @@ async def set_specs_in(
     results: dict[str, SpecResult] = {}
     generations: dict[str, NewGeneration] = {}
     values: dict[str, object] = {}
+    # Most nodes of a fleet have equal specs, and describing a change costs as much as signing it.
+    values_by_hashes: dict[tuple[bytes, bytes], object] = {}
     for node_id, locked in locked_specs.items():
         before = locked.generations.generation
         current = messages.NodeSpec() if locked.body is None else locked.body.full
@@ -128,7 +130,10 @@ async def set_specs_in(
                 signer = signer or await signer_of(context.signing, transaction)
                 new = _compose(locked, spec, node_id=node_id, trust_domain=context.trust_domain, signer=signer)
                 generations[node_id], generation = new, new.generation
-                values[node_id] = audit_content.of_spec_change(current, spec)
+                hashes = (spec_sha256(current), new.spec_sha256)
+                if hashes not in values_by_hashes:
+                    values_by_hashes[hashes] = audit_content.of_spec_change(current, spec)
+                values[node_id] = values_by_hashes[hashes]
         results[node_id] = SpecResult(generation=generation, before_generation=before, changed=changed, spec=spec)
     await _check_hosted_sections(transaction, results)
     if generations:
