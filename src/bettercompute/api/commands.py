@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import replace
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Header, Query
@@ -14,6 +16,7 @@ from bettercompute.api.id_prefixes import CommandId, FilteredBatchId, FilteredNo
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, SelectorQuery, command_state
 from bettercompute.api.schemas import command_shape, message_json, next_offset, output_shapes
 from bettercompute.delivery import selectors
+from bettercompute.delivery.limits import ROLLOUT_NODES_MAX
 from bettercompute.models.commands import (
     Asked,
     CancelAnswer,
@@ -63,11 +66,16 @@ async def preview(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
 ) -> Preview:
-    """Check a run and return its nodes, without making commands."""
-    plan = await plan_run(context.database, await _enqueue_request(request, context, caller))
+    """Check a run or a rollout and return its nodes, without making commands. A run takes at most 20,000 of them."""
+    run = await _enqueue_request(request, context, caller)
+    plan = await plan_run(context.database, replace(run, targets=replace(run.targets, nodes_max=ROLLOUT_NODES_MAX)))
+    asked: list[Asked] = []
+    for page in stored_rollouts.pages_of(plan.nodes):
+        asked += [Asked(node_id=node.node_id, state=node.state) for node in page]
+        await asyncio.sleep(0)
     return Preview(
         kind=plan.kind.name,
-        nodes=[Asked(node_id=node.node_id, state=node.state) for node in plan.nodes],
+        nodes=asked,
         approvals_required=plan.approvals_required,
         destructive=plan.kind.destructive,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Header, Query
@@ -68,7 +69,9 @@ async def begin(
             parts=tuple(request.sections or ()),
             version=request.version or "",
             targets=Targets(
-                node_ids=request.nodes or None, requirements=(*label_scopes.requirements(caller), *requirements)
+                node_ids=request.nodes or None,
+                requirements=(*label_scopes.requirements(caller), *requirements),
+                nodes_max=request.max_nodes,
             ),
             asked_by=caller.name,
             login=caller.login,
@@ -260,6 +263,8 @@ async def read(context: ApiContext, rollout_id: str) -> RolloutShape:
 
 async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, int]) -> RolloutShape:
     total = sum(count for state, count in counts.items() if state != "away")
+    if rollout.state == RolloutState.CANCELLED and counts.get("waiting"):  # the controller is still marking them
+        counts = counts | {"waiting": 0, "away": 0, "cancelled": counts.get("cancelled", 0) + counts["waiting"]}
     return RolloutShape(
         rollout_id=rollout.rollout_id,
         type=rollout.type if rollout.follows is None else WorkflowType.SPEC,
@@ -321,6 +326,8 @@ def snapshot_of(rollout: StoredRollout) -> RolloutSnapshot:
 
 
 def _node(node: NodeOfRollout, rollout: StoredRollout) -> RolloutNode:
+    if node.state == WorkflowState.WAITING and rollout.state == RolloutState.CANCELLED:
+        node = replace(node, state=WorkflowState.CANCELLED, reason=rollout.reason, message=rollout.message)
     reason, message = node.reason, node.message
     if node.state == WorkflowState.WAITING:
         reason, message = why_waits(

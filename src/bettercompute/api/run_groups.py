@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import heapq
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import replace
@@ -39,8 +40,9 @@ NAMED_MAX: Final = 20
 MESSAGES_MAX: Final = 10
 # A result never changes, so each is hashed once, and a request hashes only this much.
 HASHED_BYTES_MAX: Final = 64 << 20
-# The digests of 20,000 results take about 4 MB.
 CACHED_RUNS_MAX: Final = 8
+# Beside those of the run that is being read. They take about 40 MB.
+CACHED_DIGESTS_MAX: Final = 200_000
 
 _BY_URGENCY: Final = ("failed", "running", "waiting", "cancelled", "skipped", "succeeded")
 _OF_COMMANDS: Final = {"pending": "waiting", "dispatched": "running", "acked": "running", "expired": "failed"}
@@ -98,7 +100,7 @@ class RunNodes(Model):
     """Nodes of a run, in the order of their ids."""
 
     nodes: list[str]
-    """The ids of all that match. A run has at most 20,000."""
+    """The ids of all that match."""
 
 
 class _Group(NamedTuple):
@@ -120,7 +122,10 @@ class ResultDigests:
         """Return the digests by command id. Some are missing while more than `HASHED_BYTES_MAX` are new."""
         known = self._by_run.setdefault(batch_id, {})
         self._by_run.move_to_end(batch_id)
-        if len(self._by_run) > CACHED_RUNS_MAX:
+        while (
+            len(self._by_run) > CACHED_RUNS_MAX
+            or sum(map(len, self._by_run.values())) - len(known) > CACHED_DIGESTS_MAX
+        ):
             self._by_run.popitem(last=False)
         new = [result for result in results if result.command_id not in known]
         totals = accumulate(result.result_bytes for result in new)
@@ -229,7 +234,7 @@ async def _by_output(
             name = f"output-{result.state}-{digest[:8].hex()}"
             groups[key] = _Group(_OF_COMMANDS.get(state, state), [], name, command_id=result.command_id)
         groups[key].node_ids.append(result.node_id)
-    return _in_order(list(groups.values())), sum(result.command_id not in digests for result in results)
+    return _in_order(list(groups.values())), len(results) - sum(len(group.node_ids) for group in groups.values())
 
 
 def _in_order(groups: list[_Group]) -> list[_Group]:
@@ -238,5 +243,8 @@ def _in_order(groups: list[_Group]) -> list[_Group]:
 
 def _counted(group: _Group) -> NodeGroup:
     return NodeGroup(
-        group=group.name, state=group.state, count=len(group.node_ids), first_nodes=sorted(group.node_ids)[:NAMED_MAX]
+        group=group.name,
+        state=group.state,
+        count=len(group.node_ids),
+        first_nodes=heapq.nsmallest(NAMED_MAX, group.node_ids),
     )

@@ -11,6 +11,7 @@ from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.spec_json import read_parts, spec_json
 from bettercompute.delivery import selectors
+from bettercompute.delivery.limits import ROLLOUT_NODES_MAX
 from bettercompute.models.fields import Body
 from bettercompute.models.messages import GivenSpec, Spec
 from bettercompute.models.model import Model
@@ -72,7 +73,11 @@ async def preview_specs(
         )
     await label_scopes.check_nodes(context.database, caller, request.nodes or ())
     requirements = () if request.selector is None else selectors.parse(request.selector)
-    targets = Targets(node_ids=request.nodes or None, requirements=(*label_scopes.requirements(caller), *requirements))
+    targets = Targets(
+        node_ids=request.nodes or None,
+        requirements=(*label_scopes.requirements(caller), *requirements),
+        nodes_max=ROLLOUT_NODES_MAX,
+    )
     found = await spec_previews.preview(context, parts=read_parts(request.sections), targets=targets)
     groups = [
         SpecPreviewGroup(nodes=group.node_ids, before=spec_json(group.before), after=spec_json(group.after))

@@ -63,10 +63,14 @@ NAME: Final = "rollouts"
 INTERVAL_MS: Final = 5_000
 # The interval just after specs were published. Nodes usually report at once, but a report triggers no notification.
 REPORTS_INTERVAL_MS: Final = 200
+# The first of these intervals. Each wave of a rollout waits for it, and a node on a fast network reports within it.
+_FIRST_REPORTS_INTERVAL_MS: Final = 25
 # At its deadline, a rollout fails only the nodes that have been offline for at least this long.
 RECONNECT_GRACE_MS: Final = 60_000
 # The most nodes that one step starts, and the most results that it reads. A spec or a report may be a megabyte in size.
 _STEP_NODES_MAX: Final = 200
+# Looking for offline nodes reads all that wait, so a busy rollout does it only this often. Less than `INTERVAL_MS`.
+_OFFLINE_CHECK_MS: Final = 4_000
 
 _WAITS_FOR_NODES: Final = frozenset({WaitsFor.NODES, WaitsFor.CANARIES})
 
@@ -79,21 +83,28 @@ class RolloutController:
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
         self._reports_due_until_ms = 0
+        self._published_at_ms = -INTERVAL_MS
         self._loop = SubjectLoop(NAME, step=self._take_step, report=self._report, world=context.world)
         self._sweep = FollowerSweep(context, controller=NAME, report=self._report)
         self._read_up_to: dict[str, str] = {}
         """For each rollout with more results than one step reads: the last node that was read."""
+        self._offline_checked_at_ms: dict[str, int] = {}
+        """For each rollout past its deadline: when it last gave up on all its offline nodes."""
 
     @property
     def interval_ms(self) -> int:
         """Return the time between two runs. It is short after spec sections were published."""
-        expects_reports = self._context.world.clock.monotonic_ms() < self._reports_due_until_ms
-        return REPORTS_INTERVAL_MS if expects_reports else INTERVAL_MS
+        now_ms = self._context.world.clock.monotonic_ms()
+        if now_ms >= self._reports_due_until_ms:
+            return INTERVAL_MS
+        return min(REPORTS_INTERVAL_MS, max(_FIRST_REPORTS_INTERVAL_MS, (now_ms - self._published_at_ms) // 4))
 
     async def reconcile(self) -> bool:
         """Take a step in each open rollout. Return whether any of them can take another step at once."""
         await self._sweep.run()
-        return await self._loop.run(await rollouts.open_ids(self._context.database, paused_max_ms=pacing.PAUSED_MAX_MS))
+        open_ids = await rollouts.open_ids(self._context.database, paused_max_ms=pacing.PAUSED_MAX_MS)
+        self._offline_checked_at_ms = {one: self._offline_checked_at_ms.get(one, 0) for one in open_ids}
+        return await self._loop.run(open_ids)
 
     async def _take_step(self, rollout_id: str) -> bool:
         after = self._read_up_to.pop(rollout_id, "")
@@ -143,8 +154,7 @@ class RolloutController:
                 await self._finish(transaction, rollout, state)
                 return False
         if rollout.state != RolloutState.RUNNING:
-            await self._end_stopped(transaction, rollout)
-            return False
+            return await self._end_stopped(transaction, rollout)
         if rollout.operator_token_revoked:
             message = f"the API token of {rollout.leader}, who last started or resumed it, was revoked or has expired"
             await self._set_state(transaction, rollout, RolloutState.PAUSED, reason="token-revoked", message=message)
@@ -157,8 +167,9 @@ class RolloutController:
                 message=message,
             )
             return False
-        if pause is None and rollout.follows is None and rollout.now_ms >= rollout.not_after_ms:
-            await self._give_up_on_offline(transaction, rollout)
+        is_overdue = pause is None and rollout.follows is None and rollout.now_ms >= rollout.not_after_ms
+        if is_overdue and await self._give_up_on_offline(transaction, rollout):
+            return True
         return await self._advance(transaction, rollout, pause)
 
     # Results of the nodes that were started
@@ -197,24 +208,43 @@ class RolloutController:
             await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
         return page[-1].subject if len(page) == _STEP_NODES_MAX else ""
 
-    async def _give_up_on_offline(self, transaction: Transaction, rollout: StoredRollout) -> None:
-        """Give up on nodes that are still offline, except those that have only just disconnected."""
+    async def _give_up_on_offline(self, transaction: Transaction, rollout: StoredRollout) -> bool:
+        """Give up on a page of offline nodes, except those that have only just left. Return whether it was full."""
+        if abs(rollout.now_ms - self._offline_checked_at_ms.get(rollout.rollout_id, 0)) < _OFFLINE_CHECK_MS:
+            return False
         absent = "its site agent" if rollout.type in ON_MACHINES else "the node"
-        held_command_ids = await rollouts.end_waiting(
+        page = await rollouts.end_waiting_page(
             transaction,
             rollout,
             state=WorkflowState.FAILED,
             reason="away",
             message=f"{absent} was still unavailable at the rollout's deadline",
             offline_for_ms=RECONNECT_GRACE_MS,
+            at_most=rollouts.PAGE_NODES,
         )
         await cancel_commands(
-            self._context, transaction, held_command_ids, asked_by=ACTOR, why="the node was offline for too long"
+            self._context,
+            transaction,
+            list(filter(None, page)),
+            asked_by=ACTOR,
+            why="the node was offline for too long",
         )
+        if len(page) < rollouts.PAGE_NODES:
+            self._offline_checked_at_ms[rollout.rollout_id] = rollout.now_ms
+            return False
+        await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+        return True
 
-    async def _end_stopped(self, transaction: Transaction, rollout: StoredRollout) -> None:
-        """End a cancelled rollout once no node is running. Cancel a paused or halted one after `PAUSED_MAX_MS`."""
+    async def _end_stopped(self, transaction: Transaction, rollout: StoredRollout) -> bool:
+        """End a cancelled rollout once no node is left. Cancel a paused or halted one after `PAUSED_MAX_MS`.
+
+        Return whether another step can follow at once.
+        """
         if rollout.state == RolloutState.CANCELLED:
+            if await services.cancel_waiting(
+                self._context, transaction, rollout, asked_by=ACTOR, message=rollout.message
+            ):
+                return True
             if not (await rollouts.progress(transaction, rollout_id=rollout.rollout_id)).running:
                 reason, message = rollout.reason, rollout.message
                 await self._set_state(
@@ -223,6 +253,7 @@ class RolloutController:
         elif rollout.now_ms >= rollout.changed_at_ms + pacing.PAUSED_MAX_MS:
             message = f"nobody resumed it for {pacing.PAUSED_MAX_MS // 86_400_000} days"
             await services.cancel_remaining(self._context, transaction, rollout, asked_by=ACTOR, message=message)
+        return False
 
     # The next nodes
 
@@ -260,8 +291,9 @@ class RolloutController:
                 await followers.end_canaries(transaction, rollout_id=rollout.rollout_id)
                 return True
             case WaitToStart(waits_for, until_ms):
-                # Stop waiting for nodes that an operator has removed (`nodes forget`).
-                if waits_for in _WAITS_FOR_NODES and await rollouts.end_forgotten(transaction, rollout):
+                # Stop waiting for nodes that an operator has removed (`nodes forget`). This reads all that wait.
+                is_stuck = waits_for in _WAITS_FOR_NODES and not progress.running
+                if is_stuck and await rollouts.end_forgotten(transaction, rollout):
                     await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
                     return True
                 message = pause.sentence if pause and waits_for is WaitsFor.DISPATCH else ""
@@ -300,6 +332,7 @@ class RolloutController:
             return False
         if rollout.type in READS_REPORT:
             self._expect_reports()
+            self._published_at_ms = self._context.world.clock.monotonic_ms()
         if started:
             await rollouts.start(transaction, rollout, started)
         await self._set_state(transaction, rollout, RolloutState.RUNNING, begun=bool(started))

@@ -6,6 +6,7 @@ from typing import Annotated
 
 from pydantic import BeforeValidator, Field
 
+from bettercompute.delivery.limits import ROLLOUT_NODES_MAX
 from bettercompute.models.fields import Body, Id, NodeId, Text
 from bettercompute.models.messages import GivenPayload, GivenSpec
 from bettercompute.models.model import Model, OneOf, Time
@@ -78,6 +79,8 @@ class NewRollout(Body):
     """An explanation, for other operators, approvers and the audit log."""
     follow: bool = False
     """With `sections`: do not end, and give a turn to each node that matches `selector` or `all` later."""
+    max_nodes: Annotated[int, Field(ge=1, le=ROLLOUT_NODES_MAX)] = ROLLOUT_NODES_MAX
+    """Refuse the request if `selector` or `all` selects more nodes than this."""
 
 
 class ResumeRollout(Body):

@@ -45,6 +45,8 @@ from bettercompute.text.quoting import shown
 
 RUNNING_MAX: Final = 100
 FOLLOWERS_MAX: Final = 50
+CANARIES_MAX: Final = 20_000
+"""Each step of a rollout reads all its canaries."""
 
 _NO_CANARY: Final = frozenset({"", "0", "0%"})
 _COUNT_OR_PERCENT = re.compile(r"(\d{1,6})\s*(%?)", re.ASCII)
@@ -226,12 +228,12 @@ async def _cancel(context: ServiceContext, transaction: Transaction, rollout: St
 async def cancel_remaining(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, asked_by: str, message: str
 ) -> None:
-    """Cancel a locked rollout and its unreleased commands. The controller closes it after its last running node."""
+    """Cancel a locked rollout and its first waiting nodes.
+
+    The controller cancels the others, and closes the rollout after its last running node.
+    """
     await cancelling.withdraw_approval(transaction, batch_id=rollout.rollout_id, cancelled_by=asked_by, why=message)
-    unreleased_ids = await rollouts.end_waiting(
-        transaction, rollout, state=WorkflowState.CANCELLED, reason="cancelled", message=message
-    )
-    await cancel_commands(context, transaction, unreleased_ids, asked_by=asked_by, why=message)
+    await cancel_waiting(context, transaction, rollout, asked_by=asked_by, message=message)
     await rollouts.set_state(
         transaction,
         rollout_id=rollout.rollout_id,
@@ -240,6 +242,19 @@ async def cancel_remaining(
         message=message,
     )
     await _publish(context, transaction, telemetry.EVENT_ROLLOUT_ENDED, rollout, {"state": RolloutState.CANCELLED})
+
+
+async def cancel_waiting(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, asked_by: str, message: str
+) -> bool:
+    """Cancel a page of a locked rollout's waiting nodes, and their commands. Return whether the page was full."""
+    # Commands that approvers may have signed end together with their rollout. There are at most those of one batch.
+    at_most = None if rollout.held else rollouts.PAGE_NODES
+    page = await rollouts.end_waiting_page(
+        transaction, rollout, state=WorkflowState.CANCELLED, reason="cancelled", message=message, at_most=at_most
+    )
+    await cancel_commands(context, transaction, list(filter(None, page)), asked_by=asked_by, why=message)
+    return len(page) == at_most
 
 
 def parse_count_or_percent(text: str, total: int, *, name: str) -> int:
@@ -288,10 +303,14 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     work = WORK[request.type]
     older = await work.lock_older(transaction, request)
     plan = await work.plan(context, transaction, request)
+    if plan.needs_approval:
+        approved_pace.check_approvable(len(plan.nodes) - len(plan.unchanged))
     now_ms = await controller_runs.now_ms(transaction)
     not_after_in_ms = _offline_wait_ms(request)
     _check_window(request, timeout_ms=plan.timeout_ms, now_ms=now_ms)
     canaries, canary_ids = await _canaries(transaction, request, plan)
+    if min(canaries, len(plan.nodes)) > CANARIES_MAX:
+        raise refuse(Reason.BAD_REQUEST, f"{canaries} canaries: a rollout has at most {CANARIES_MAX}; choose fewer")
     superseded = f"superseded by rollout {rollout_id}"
     await work.supersede(context, transaction, request, plan, older=older, message=superseded)
     if request.follow:
@@ -323,20 +342,26 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         why=request.why,
         created_by=request.asked_by,
     )
-    workflows = [
-        NewWorkflow(
-            workflow_id=context.world.ids.uuid7(),
-            subject=node.node_id,
-            canary=node.node_id in canary_ids,
-            command_id=held_commands.get(node.node_id),
-        )
-        for node in plan.nodes
-    ]
-    await work.insert(context, transaction, request, plan, rollout=rollout, workflows=workflows)
+    pages = (
+        [
+            NewWorkflow(
+                workflow_id=context.world.ids.uuid7(),
+                subject=node.node_id,
+                canary=node.node_id in canary_ids,
+                command_id=held_commands.get(node.node_id),
+            )
+            for node in nodes
+        ]
+        for nodes in ([plan.nodes] if plan.machines else rollouts.pages_of(plan.nodes))
+    )
+    first_page = next(pages, [])
+    await work.insert(context, transaction, request, plan, rollout=rollout, workflows=first_page)
+    await _skip_unchanged(transaction, rollout, first_page, plan)
+    for page in pages:
+        await rollouts.insert_workflows(transaction, rollout, page)
+        await _skip_unchanged(transaction, rollout, page, plan)
     if rollout.held:
         await approved_pace.start_approval_wait(transaction, await find(transaction, rollout_id))
-    unchanged = [workflow for workflow in workflows if workflow.subject in plan.unchanged]
-    await _skip_unchanged(transaction, rollout, unchanged, message=plan.unchanged_message)
     details = {"type": request.type.value, "kind": plan.kind, "sections": list(rollout.sections), "nodes": total}
     if request.version:
         details["version"] = request.version
@@ -357,13 +382,14 @@ def _watch_ms(request: RolloutRequest, plan: Plan) -> int:
 
 
 async def _skip_unchanged(
-    transaction: Transaction, rollout: RolloutInsert, workflows: Sequence[NewWorkflow], *, message: str
+    transaction: Transaction, rollout: RolloutInsert, workflows: Sequence[NewWorkflow], plan: Plan
 ) -> None:
-    if workflows:
-        ended = [
-            EndedNode(workflow_id=workflow.workflow_id, state=WorkflowState.SKIPPED, reason=UNCHANGED, message=message)
-            for workflow in workflows
-        ]
+    message = plan.unchanged_message
+    if ended := [
+        EndedNode(workflow_id=workflow.workflow_id, state=WorkflowState.SKIPPED, reason=UNCHANGED, message=message)
+        for workflow in workflows
+        if workflow.subject in plan.unchanged
+    ]:
         await rollouts.end_workflows(transaction, await find(transaction, rollout.rollout_id), ended)
 
 

@@ -41,11 +41,11 @@ async def supersede_parts(
             command_ids += await _supersede(
                 transaction, rollout, node_ids, _UNFINISHED, parts=parts, left=left, message=message
             )
-            if rollout.follows is not None:
+            for page in rollouts.pages_of(node_ids if rollout.follows is not None else ()):
                 await followers.override(
                     transaction,
                     rollout_id=rollout.rollout_id,
-                    node_ids=node_ids,
+                    node_ids=page,
                     parts=parts,
                     follower_id=follower_id,
                     message=message,
@@ -105,21 +105,24 @@ async def _supersede(
     message: str,
 ) -> list[str]:
     """End the waiting work of which nothing is left, and return its held commands. The controller ends running work."""
-    marked = await superseding.mark(
-        transaction,
-        rollout_id=rollout.rollout_id,
-        node_ids=node_ids,
-        states=states,
-        parts=parts,
-        left_parts=left,
-        superseded_by=message,
-    )
-    waiting = [node for node in marked if node.state == WorkflowState.WAITING]
-    if waiting:
+    held: list[str | None] = []
+    for page in rollouts.pages_of(node_ids):
+        marked = await superseding.mark(
+            transaction,
+            rollout_id=rollout.rollout_id,
+            node_ids=page,
+            states=states,
+            parts=parts,
+            left_parts=left,
+            superseded_by=message,
+        )
+        waiting = [node for node in marked if node.state == WorkflowState.WAITING]
         ended = [
             EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=SUPERSEDED, message=message)
             for node in waiting
         ]
         await rollouts.end_workflows(transaction, rollout, ended)
+        held += [node.command_id for node in waiting]
+    if held:
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
-    return [node.command_id for node in waiting if node.command_id is not None]
+    return [command_id for command_id in held if command_id is not None]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bettercompute.delivery.limits import BATCH_NODES_MAX
 from bettercompute.rollouts.workflows import NOT_UPGRADED, UNCHANGED, WorkflowState
 from bettercompute.store import rollouts
 from bettercompute.store.database import Queries
@@ -13,8 +12,10 @@ __all__ = ["shortfall"]
 
 async def shortfall(queries: Queries, rollout: StoredRollout) -> str:
     """Return why a finished upgrade is no success, or "" if a selected node runs the version."""
-    nodes = await rollouts.nodes(queries, rollout_id=rollout.rollout_id, page_size=BATCH_NODES_MAX)
-    declined = sum(node.reason in NOT_UPGRADED for node in nodes)
-    if not declined or any(node.state == WorkflowState.SUCCEEDED or node.reason == UNCHANGED for node in nodes):
+    outcomes = await rollouts.outcomes(queries, rollout_id=rollout.rollout_id)
+    declined = sum(count for (_, reason), count in outcomes.items() if reason in NOT_UPGRADED)
+    if not declined or any(state == WorkflowState.SUCCEEDED or reason == UNCHANGED for state, reason in outcomes):
         return ""
-    return f"no selected node runs {rollout.version}: {declined} of {len(nodes)} are pinned or cannot take it"
+    return (
+        f"no selected node runs {rollout.version}: {declined} of {sum(outcomes.values())} are pinned or cannot take it"
+    )

@@ -17,6 +17,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import DOWNGRADE_KIND, UPGRADE_KIND, is_older
 from bettercompute.rollouts.workflows import SENT_WITHIN_MS, WorkflowState
 from bettercompute.services import downgrades, releases
+from bettercompute.services.approvals.pace import check_approvable
 from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue_in
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import approvers, commands, rollouts
@@ -38,16 +39,24 @@ class _Choice:
 
 async def plan(queries: Queries, *, version: str, node_ids: Sequence[str]) -> Mapping[str, Mapping[str, Any]]:
     """Return the payload of each node if approvers must sign, or else nothing. Refuse a version that is missing."""
-    found = await daemons(queries, node_ids=node_ids)
-    if fetching := _fetching(found, version=version, node_ids=node_ids):
+    fetching: list[str] = []
+    versions: set[str] = set()
+    for page in rollouts.pages_of(node_ids):
+        found = await daemons(queries, node_ids=page)
+        fetching += _fetching(found, version=version, node_ids=page)
+        versions.update(other for daemon in found for other in (daemon.version, *daemon.upgrading_to))
+    if fetching:
         await releases.check_platforms(queries, version=version, node_ids=fetching)
-    versions = {other for daemon in found for other in (daemon.version, *daemon.upgrading_to)}
     if not any(is_older(version, than=other) for other in versions) or not await downgrades.need_approval(queries):
         return {}
-    choice = await _choose(queries, found, version=version, node_ids=node_ids)
-    for node_id, why in choice.unavailable.items():
-        raise refuse(Reason.CONFLICT, f"approvers sign the release of each node, and for {node_id}, {why}")
-    return choice.payloads
+    check_approvable(len(node_ids))
+    payloads: dict[str, dict[str, Any]] = {}
+    for page in rollouts.pages_of(node_ids):
+        choice = await _choose(queries, await daemons(queries, node_ids=page), version=version, node_ids=page)
+        for node_id, why in choice.unavailable.items():
+            raise refuse(Reason.CONFLICT, f"approvers sign the release of each node, and for {node_id}, {why}")
+        payloads |= choice.payloads
+    return payloads
 
 
 async def start(

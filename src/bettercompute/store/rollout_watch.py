@@ -18,6 +18,8 @@ from bettercompute.store.rollouts import StoredRollout
 __all__ = ["OfflineNode", "canaries", "offline", "remember", "resting"]
 
 _RESTARTING_KINDS: Final = [kind.name for kind in KINDS.values() if kind.self_terminating]
+# Each row has a whole status report.
+_CANARIES_PAGE_ROWS: Final = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,14 +64,22 @@ async def canaries(
     queries: Queries, rollout: StoredRollout, *, state: WorkflowState, workflow_ids: Sequence[str] | None = None
 ) -> dict[str, tuple[CanaryMemory, CanarySnapshot]]:
     """Return what is remembered of each connected canary in this state, and how it is, by workflow id."""
-    rows = await queries.fetch(
-        "rollout_watch.canaries",
-        rollout_id=rollout.rollout_id,
-        state=state.value,
-        workflow_ids=None if workflow_ids is None else list(workflow_ids),
-        restarting_kinds=_RESTARTING_KINDS,
-    )
-    return {row["workflow_id"]: (_memory(row), _snapshot(row, now_ms=rollout.now_ms)) for row in rows}
+    found: dict[str, tuple[CanaryMemory, CanarySnapshot]] = {}
+    after = ""
+    while True:
+        rows = await queries.fetch(
+            "rollout_watch.canaries",
+            rollout_id=rollout.rollout_id,
+            state=state.value,
+            workflow_ids=None if workflow_ids is None else list(workflow_ids),
+            restarting_kinds=_RESTARTING_KINDS,
+            after=after,
+            page_size=_CANARIES_PAGE_ROWS,
+        )
+        found |= {row["workflow_id"]: (_memory(row), _snapshot(row, now_ms=rollout.now_ms)) for row in rows}
+        if len(rows) < _CANARIES_PAGE_ROWS:
+            return found
+        after = rows[-1]["subject"]
 
 
 async def remember(transaction: Transaction, memories: Mapping[str, CanaryMemory]) -> None:

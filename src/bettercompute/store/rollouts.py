@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol.statuses import Reason
@@ -17,12 +17,16 @@ from bettercompute.store.errors import Conflict, StatementFailed
 from bettercompute.store.notifications import notify_after_commit
 
 INSERT_ROWS = 5_000
+PAGE_NODES: Final = 2_000
+"""How many nodes of a rollout one statement reads or ends. Between two statements, the process serves others."""
 NEWEST: Final = "g"
 """Sorts after every id."""
 ONE_AT_A_TIME: Final = "workflows_one_at_a_time"
 """The constraint that lets only one rollout work on a node at a time."""
 INVENTORY_MS: Final = 60_000
 """How long an upgrade waits for the first inventory of a node, which names its architecture."""
+
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,6 +134,8 @@ class ReadyNode:
     capabilities: Sequence[str]
     superseded_parts: Sequence[str] = ()
     """The parts of the spec that newer decisions have set."""
+    spec_bytes: int = 0
+    """The size of the node's present spec."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,6 +225,11 @@ class HaltedRollout:
     message: str
 
 
+def pages_of(items: Sequence[_T]) -> Iterator[Sequence[_T]]:
+    """Split what belongs to a rollout's nodes into pages of `PAGE_NODES`."""
+    return (items[start : start + PAGE_NODES] for start in range(0, len(items), PAGE_NODES))
+
+
 async def insert(transaction: Transaction, rollout: RolloutInsert, workflows: Sequence[NewWorkflow]) -> None:
     """Store a rollout with its nodes."""
     fields = {name: getattr(rollout, name) for name in RolloutInsert.__dataclass_fields__}
@@ -226,6 +237,11 @@ async def insert(transaction: Transaction, rollout: RolloutInsert, workflows: Se
         "rollouts.insert",
         **{**fields, "payload": json_columns.encode(rollout.payload), "sections": list(rollout.sections)},
     )
+    await insert_workflows(transaction, rollout, workflows)
+
+
+async def insert_workflows(transaction: Transaction, rollout: RolloutInsert, workflows: Sequence[NewWorkflow]) -> None:
+    """Add nodes to a rollout that this transaction has stored."""
     for start in range(0, len(workflows), INSERT_ROWS):
         chunk = workflows[start : start + INSERT_ROWS]
         await transaction.execute(
@@ -237,7 +253,7 @@ async def insert(transaction: Transaction, rollout: RolloutInsert, workflows: Se
             canaries=[workflow.canary for workflow in chunk],
             command_ids=[workflow.command_id for workflow in chunk],
             agent_ids=[workflow.agent_id for workflow in chunk],
-            datas=[json_columns.encode(workflow.data) for workflow in chunk],
+            datas=[json_columns.encode(workflow.data) if workflow.data else "{}" for workflow in chunk],
         )
 
 
@@ -398,13 +414,13 @@ async def put_back(transaction: Transaction, rollout: StoredRollout, nodes: Sequ
 
 async def end_workflows(transaction: Transaction, rollout: StoredRollout, ended: Sequence[EndedNode]) -> None:
     """Record how the work on these nodes ended."""
-    if ended:
+    for page in pages_of(ended):
         await transaction.execute(
             "rollouts.end_workflows",
-            workflow_ids=[node.workflow_id for node in ended],
-            states=[node.state.value for node in ended],
-            reasons=[node.reason for node in ended],
-            messages=[node.message for node in ended],
+            workflow_ids=[node.workflow_id for node in page],
+            states=[node.state.value for node in page],
+            reasons=[node.reason for node in page],
+            messages=[node.message for node in page],
             revision=rollout.revision + 1,
         )
 
@@ -418,7 +434,24 @@ async def end_waiting(
     message: str,
     offline_for_ms: int | None = None,
 ) -> list[str]:
-    """End the work on nodes that wait, and return the commands that were held for them.
+    """Like `end_waiting_page`, for all nodes that wait. Return the commands that were held for them."""
+    page = await end_waiting_page(
+        transaction, rollout, state=state, reason=reason, message=message, offline_for_ms=offline_for_ms, at_most=None
+    )
+    return [command_id for command_id in page if command_id is not None]
+
+
+async def end_waiting_page(
+    transaction: Transaction,
+    rollout: StoredRollout,
+    *,
+    state: WorkflowState,
+    reason: str,
+    message: str,
+    offline_for_ms: int | None = None,
+    at_most: int | None,
+) -> list[str | None]:
+    """End the work on some nodes that wait. Return the command that was held for each, or None.
 
     `offline_for_ms` limits this to nodes that have been disconnected for that long.
     """
@@ -431,8 +464,9 @@ async def end_waiting(
         offline_for_ms=offline_for_ms,
         installs_release=INSTALLS_RELEASE,
         revision=rollout.revision + 1,
+        at_most=at_most,
     )
-    return [row["command_id"] for row in rows if row["command_id"] is not None]
+    return [row["command_id"] for row in rows]
 
 
 async def forget_node(transaction: Transaction, *, node_id: str) -> None:
@@ -463,8 +497,11 @@ async def reopen_canaries(transaction: Transaction, *, rollout_id: str) -> None:
 
 async def at_version(queries: Queries, *, node_ids: Sequence[str], version: str) -> frozenset[str]:
     """Return those of these nodes that run this version of `bcd`."""
-    rows = await queries.fetch("rollouts.at_version", node_ids=list(node_ids), version=version, kind=UPGRADE_KIND)
-    return frozenset(row["node_id"] for row in rows)
+    found: set[str] = set()
+    for page in pages_of(node_ids):
+        rows = await queries.fetch("rollouts.at_version", node_ids=list(page), version=version, kind=UPGRADE_KIND)
+        found.update(row["node_id"] for row in rows)
+    return frozenset(found)
 
 
 async def reported_specs(queries: Queries, *, node_ids: Sequence[str], sections: Sequence[str]) -> list[ReportedSpec]:
@@ -570,7 +607,14 @@ async def nodes(
 
 async def subjects(queries: Queries, *, rollout_id: str) -> list[str]:
     """Return all nodes of a rollout."""
-    return [row["subject"] for row in await queries.fetch("rollouts.subjects", rollout_id=rollout_id)]
+    [row] = await queries.fetch("rollouts.subjects", rollout_id=rollout_id)
+    return list(row["subjects"])
+
+
+async def outcomes(queries: Queries, *, rollout_id: str) -> dict[tuple[str, str], int]:
+    """Return how many nodes of a rollout have each pair of state and reason."""
+    rows = await queries.fetch("rollouts.outcomes", rollout_id=rollout_id)
+    return {(row["state"], row["reason"]): row["nodes"] for row in rows}
 
 
 async def delete_ended(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 from bettercompute.delivery.commands import CommandState
 from bettercompute.rollouts.waiting import NodeSnapshot
 from bettercompute.store.database import Queries
+from bettercompute.store.rollouts import PAGE_NODES, pages_of
 
 __all__ = ["Outline", "Result", "SameState", "of_batch", "of_rollout", "outlines", "result_digests", "results"]
 
@@ -98,11 +99,22 @@ async def of_batch(queries: Queries, *, batch_id: str) -> list[SameState]:
 
 async def results(queries: Queries, *, batch_id: str) -> list[Result]:
     """Return the last command of each node, if it has a result, by node id."""
-    rows = await queries.fetch("run_groups.results", batch_id=batch_id)
-    return [Result(*[row[name] for name in Result._fields]) for row in rows]
+    last_tries: dict[str, Result] = {}
+    after = ""
+    while rows := await queries.fetch("run_groups.results", batch_id=batch_id, after=after, page_size=PAGE_NODES):
+        for row in rows:
+            if row["result_bytes"] or (row["result_bytes"] == 0 and row["state"] == CommandState.SUCCEEDED):
+                last_tries[row["node_id"]] = Result(*[row[name] for name in Result._fields])
+            else:
+                last_tries.pop(row["node_id"], None)
+        after = rows[-1]["command_id"]
+    return [last_tries[node_id] for node_id in sorted(last_tries)]
 
 
 async def result_digests(queries: Queries, *, command_ids: Sequence[str]) -> dict[str, bytes]:
     """Return the SHA-256 of each command's result."""
-    rows = await queries.fetch("run_groups.result_digests", command_ids=list(command_ids))
-    return {row["command_id"]: row["digest"] for row in rows}
+    digests: dict[str, bytes] = {}
+    for page in pages_of(command_ids):
+        rows = await queries.fetch("run_groups.result_digests", command_ids=list(page))
+        digests |= {row["command_id"]: row["digest"] for row in rows}
+    return digests

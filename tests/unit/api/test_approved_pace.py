@@ -119,3 +119,9 @@ async def test_a_signature_after_the_deadline_is_refused(api, database):
     rollout_id = await begin(api, ALICE)
     await database.query("UPDATE rollouts SET not_after = compute_now()")
     assert (await sign_batch(api, BOB, rollout_id)).status_code == 409
+
+
+async def test_more_nodes_than_one_approval_covers_are_refused(api, monkeypatch):
+    monkeypatch.setattr("bettercompute.services.approvals.pace.BATCH_NODES_MAX", 1)
+    refused = await api.post("/v1/rollouts", json=REBOOT)
+    assert (refused.status_code, "one approval covers at most 1 nodes, not 2" in refused.text) == (400, True)

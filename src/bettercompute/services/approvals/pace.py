@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from bettercompute.delivery.limits import BATCH_NODES_MAX
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import RolloutState
@@ -14,9 +15,19 @@ from bettercompute.store import approvers, rollouts
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.rollouts import StoredRollout
 
-__all__ = ["check_resume", "is_binding", "start_approval_wait", "start_offline_wait"]
+__all__ = ["check_approvable", "check_resume", "is_binding", "start_approval_wait", "start_offline_wait"]
 
 _APPROVAL_WAIT_MS: Final = DEFAULT_NOT_AFTER_MS
+
+
+def check_approvable(nodes_count: int) -> None:
+    """Refuse a rollout with more nodes than approvers can sign for: their commands are all made at once."""
+    if nodes_count > BATCH_NODES_MAX:
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"approvers must sign this rollout, and one approval covers at most {BATCH_NODES_MAX} nodes, not "
+            f"{nodes_count}: begin several rollouts, each with a narrower selector",
+        )
 
 
 async def is_binding(queries: Queries, rollout: StoredRollout) -> bool:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from bettercompute.delivery.limits import BATCH_NODES_MAX
+from bettercompute.delivery.limits import BATCH_NODES_MAX, describe_too_many
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.pki.identity import ROLE_RAMDISK, role_of
-from bettercompute.protocol.kinds import CommandKind
+from bettercompute.protocol.kinds import KINDS, CommandKind
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.scripts import is_script
 from bettercompute.services.unknown_node import no_node
@@ -25,6 +25,8 @@ class Targets:
 
     node_ids: Sequence[str] | None
     requirements: tuple[Requirement, ...] = ()
+    nodes_max: int = BATCH_NODES_MAX
+    """The most nodes that the requirements may select."""
 
 
 async def choose(queries: Queries, kind: CommandKind, targets: Targets) -> list[SelectedNode]:
@@ -48,11 +50,8 @@ async def choose_by_role(queries: Queries, targets: Targets, *, roles: set[str],
     while True:
         page = await nodes.choose(queries, targets.requirements, after=after, page_size=PAGE_ROWS)
         found += [node for node in page if node.role in roles]
-        if len(found) > BATCH_NODES_MAX:
-            raise refuse(
-                Reason.BAD_REQUEST,
-                f"the selection has more than {BATCH_NODES_MAX} nodes: select fewer, in several runs",
-            )
+        if len(found) > targets.nodes_max:
+            raise refuse(Reason.BAD_REQUEST, describe_too_many(targets.nodes_max, is_command=work in KINDS))
         if len(page) < PAGE_ROWS:
             break
         after = page[-1].node_id

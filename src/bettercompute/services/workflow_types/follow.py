@@ -58,8 +58,9 @@ class FollowWork(SpecWork):
             if refused.reason != Reason.NOT_FOUND:
                 raise
             return []
-        found = await followers.differences(queries, (), rollout_id="", node_ids=[node.node_id for node in nodes])
-        eligible = set(found.arriving)
+        eligible: set[str] = set()
+        for page in rollouts.pages_of([node.node_id for node in nodes]):
+            eligible.update((await followers.differences(queries, (), rollout_id="", node_ids=page)).arriving)
         return [node for node in nodes if node.node_id in eligible]
 
     async def supersede(

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import accumulate
 from typing import Final
 
 from bettercompute.delivery.spec_parts import HOSTED_SECTIONS, section_of
@@ -42,6 +44,8 @@ __all__ = ["SPECS_PAGE_ROWS", "SPEC_ROLES", "SpecWork"]
 SPECS_PAGE_ROWS: Final = 200
 """How many specs are read at a time. Each may be a megabyte, so a whole fleet's would not fit in memory."""
 SPEC_ROLES: Final = frozenset({"node", "site"})
+# Each spec is copied, hashed and signed several times, so a step publishes fewer of them if they are large.
+_STEP_BYTES_MAX: Final = 4 << 20
 
 
 class SpecWork(Work):
@@ -107,6 +111,8 @@ class SpecWork(Work):
     ) -> list[StartedNode]:
         """Publish the spec sections. A node that already has them also counts as started, so its status is checked."""
         _, spec = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
+        totals = list(accumulate(node.spec_bytes + len(spec) for node in nodes))
+        nodes = nodes[: max(1, bisect(totals, _STEP_BYTES_MAX))]
         edit = partial(_edit_spec, wanted=messages.NodeSpec.FromString(spec), parts=rollout.sections)
         results = await set_specs_in(
             context,

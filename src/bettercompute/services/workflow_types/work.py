@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from bettercompute.delivery.limits import ROLLOUT_NODES_MAX
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -158,7 +159,7 @@ class Work(ABC):
 
     async def select(self, queries: Queries, plan: Plan, requirements: tuple[Requirement, ...]) -> frozenset[str]:
         """Return those subjects of the plan that a selector matches."""
-        targets = Targets(node_ids=None, requirements=requirements)
+        targets = Targets(node_ids=None, requirements=requirements, nodes_max=ROLLOUT_NODES_MAX)
         try:
             selected = await choose_by_role(queries, targets, roles={node.role for node in plan.nodes}, work="it")
         except Refused as refused:
@@ -177,7 +178,7 @@ class Work(ABC):
         rollout: RolloutInsert,
         workflows: Sequence[NewWorkflow],
     ) -> None:
-        """Store a new rollout with its workflows, which have the order of the plan's nodes."""
+        """Store a new rollout with the workflows of its first nodes, or of all its machines, in the plan's order."""
         await rollouts.insert(transaction, rollout, workflows)
 
     @abstractmethod

@@ -26,8 +26,8 @@ SELECT count(*) AS nodes, to_ms(min(ended_at) + ms(:pause_ms)) AS first_ends_ms 
    AND ended_at > compute_now() - ms(:pause_ms) AND workflow_id <> ALL (:except_ids::text[]);
 
 -- name: rollout_watch.canaries
--- other: read at each step of a soak
-SELECT w.workflow_id, w.soak::text AS soak, coalesce(to_ms(w.ended_at), 0) AS ended_at_ms, s.session_epoch,
+-- other: read at each step of a soak; a page of the canaries
+SELECT w.workflow_id, w.subject, w.soak::text AS soak, coalesce(to_ms(w.ended_at), 0) AS ended_at_ms, s.session_epoch,
        coalesce(s.boot_id, '') AS boot_id, concat_ws(' ', s.gateway_id, s.cert_serial, s.trust_version) AS route,
        t.report,
        ARRAY (SELECT d.type FROM node_conditions d WHERE d.node_id = w.subject AND d.status = 'true') AS conditions,
@@ -43,8 +43,8 @@ SELECT w.workflow_id, w.soak::text AS soak, coalesce(to_ms(w.ended_at), 0) AS en
   JOIN node_sessions s ON s.node_id = w.subject
   LEFT JOIN node_status t ON t.node_id = w.subject COLLATE "default"
  WHERE w.rollout_id = :rollout_id AND w.state = :state AND w.canary AND NOT w.forgiven
-   AND (:workflow_ids::text[] IS NULL OR w.workflow_id = ANY (:workflow_ids::text[]))
- ORDER BY w.subject;
+   AND (:workflow_ids::text[] IS NULL OR w.workflow_id = ANY (:workflow_ids::text[])) AND w.subject > :after
+ ORDER BY w.subject LIMIT :page_size;
 
 -- name: rollout_watch.remember
 -- other: under the rollout's lock; a further interruption begins the soak again

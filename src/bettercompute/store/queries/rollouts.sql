@@ -115,7 +115,8 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
 
 -- name: rollouts.ready
 -- other: read under the rollout's lock; waiting nodes that can start now, in starting order
-SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities, w.superseded_parts
+SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities, w.superseded_parts,
+       coalesce(octet_length(n.spec_body), 0) AS spec_bytes
   FROM workflows w
   JOIN nodes n ON n.node_id = coalesce(w.agent_id, w.subject) AND n.state = 'connected'
   JOIN node_sessions s ON s.node_id = n.node_id AND (NOT s.upgrade_only OR w.type = ANY (:installs_release::text[]))
@@ -175,12 +176,15 @@ UPDATE workflows w
 -- other: under the rollout's lock; `offline_for_ms` limits this to nodes that have been offline that long
 UPDATE workflows w
    SET state = :state, reason = :reason, message = :message, ended_at = compute_now(), revision = :revision
- WHERE w.rollout_id = :rollout_id AND w.state = 'waiting'
-   AND (:offline_for_ms::bigint IS NULL OR NOT EXISTS (
-          SELECT FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
-           WHERE n.node_id = coalesce(w.agent_id, w.subject)
-             AND (NOT s.upgrade_only OR w.type = ANY (:installs_release::text[]))
-             AND (n.state = 'connected' OR s.disconnected_at > compute_now() - ms(:offline_for_ms::bigint))))
+ WHERE w.workflow_id = ANY (ARRAY (
+   SELECT t.workflow_id FROM workflows t
+    WHERE t.rollout_id = :rollout_id AND t.state = 'waiting'
+      AND (:offline_for_ms::bigint IS NULL OR NOT EXISTS (
+             SELECT FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
+              WHERE n.node_id = coalesce(t.agent_id, t.subject)
+                AND (NOT s.upgrade_only OR t.type = ANY (:installs_release::text[]))
+                AND (n.state = 'connected' OR s.disconnected_at > compute_now() - ms(:offline_for_ms::bigint))))
+    LIMIT :at_most::bigint))
 RETURNING w.command_id;
 
 -- name: rollouts.waiting_for
@@ -290,8 +294,12 @@ SELECT w.subject, w.canary, w.state, w.reason, w.message, w.command_id, w.tries,
  ORDER BY w.subject LIMIT :page_size;
 
 -- name: rollouts.subjects
--- other: read; all nodes of a rollout, at most 20,000
-SELECT subject FROM workflows WHERE rollout_id = :rollout_id ORDER BY subject;
+-- other: read; all nodes of a rollout, as one array, which the driver decodes far faster than rows
+SELECT ARRAY (SELECT subject FROM workflows WHERE rollout_id = :rollout_id ORDER BY subject) AS subjects;
+
+-- name: rollouts.outcomes
+-- other: read when an upgrade ends
+SELECT state, reason, count(*) AS nodes FROM workflows WHERE rollout_id = :rollout_id GROUP BY state, reason;
 
 -- name: rollouts.delete_ended
 -- other: retention; also deletes the rollouts' workflows

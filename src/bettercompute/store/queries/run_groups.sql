@@ -15,7 +15,7 @@ SELECT wanted.id, coalesce(r.kind, c.kind) AS kind, r.rollout_id IS NOT NULL AS 
  WHERE r.rollout_id IS NOT NULL OR c.kind IS NOT NULL;
 
 -- name: run_groups.of_rollout
--- other: read; at most 20,000 nodes; the facts of `rollouts.waiting.NodeSnapshot` are null unless a node waits
+-- other: read; all nodes of a rollout; the facts of `rollouts.waiting.NodeSnapshot` are null unless a node waits
 SELECT w.state, w.reason, w.message, waits.canary, waits.connected, waits.locked, waits.upgrade_only, waits.other_work,
        array_agg(w.subject) AS node_ids
   FROM workflows w
@@ -34,12 +34,9 @@ SELECT state, reason, message, array_agg(node_id) AS node_ids FROM commands WHER
  GROUP BY state, reason, message;
 
 -- name: run_groups.results
--- other: read; the last try of each node, if it has a result; the length of a result is known without reading it
-SELECT command_id, node_id, state, result_bytes FROM (
-  SELECT DISTINCT ON (node_id) id AS command_id, node_id, state, octet_length(result) AS result_bytes
-    FROM commands WHERE batch_id = :batch_id ORDER BY node_id, id DESC) last_try
- WHERE result_bytes > 0 OR (result_bytes = 0 AND state = 5)
- ORDER BY node_id;
+-- other: read; a page of the commands, oldest first; the length of a result is known without reading it
+SELECT id AS command_id, node_id, state, octet_length(result) AS result_bytes FROM commands
+ WHERE batch_id = :batch_id AND id > :after ORDER BY id LIMIT :page_size;
 
 -- name: run_groups.result_digests
 -- other: read; the caller limits the bytes

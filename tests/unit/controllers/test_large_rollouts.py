@@ -1,0 +1,91 @@
+"""Rollouts with more nodes than a batch, a page or a step holds. The tests lower these limits to fit five nodes."""
+
+import pytest
+
+from bettercompute.controllers.rollouts import RolloutController
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.services import rollouts as services
+from bettercompute.services.commands.targets import Targets
+from bettercompute.services.workflow_types import spec
+from bettercompute.store import rollouts
+from bettercompute.store.database import Queries
+from tests.unit.controllers.test_rollouts import FLEET, asked, begin, leave, read, states, step
+from tests.unit.controllers.test_rollouts import context as context  # noqa: PLC0414 - a fixture
+
+
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch):
+    monkeypatch.setattr(rollouts, "PAGE_NODES", 2)
+
+
+async def begin_spec(context, level="debug", **changes):
+    change = messages.NodeSpec(daemon={"log_level": level})
+    return await begin(context, kind="", spec=change, max_concurrency="100%", **changes)
+
+
+async def counts(context, rollout_id):
+    return (await rollouts.counts(context.database, rollout_ids=[rollout_id]))[rollout_id]
+
+
+async def test_a_step_takes_as_many_statements_for_four_specs_as_for_one(context, monkeypatch):
+    fetch, names, steps = Queries.fetch, [], []
+    monkeypatch.setattr(Queries, "fetch", lambda self, name, **given: names.append(name) or fetch(self, name, **given))
+    for node_ids in (FLEET[:1], FLEET[1:]):
+        rollout_id = await begin_spec(context, targets=Targets(node_ids=node_ids))
+        names.clear()
+        await RolloutController(context)._take_step(rollout_id)
+        steps.append(list(names))
+        assert await counts(context, rollout_id) == {"running": len(node_ids)}
+    assert steps[0] == steps[1]
+
+
+@pytest.mark.parametrize(("bytes_max", "started"), [(1, 1), (20, 2)])
+async def test_a_step_publishes_fewer_specs_if_they_are_large(context, monkeypatch, bytes_max, started):
+    monkeypatch.setattr(spec, "_STEP_BYTES_MAX", bytes_max)
+    rollout_id = await begin_spec(context)
+    assert await RolloutController(context).reconcile()
+    assert (await counts(context, rollout_id))["running"] == started
+    await step(context)
+    assert await counts(context, rollout_id) == {"running": 5}
+
+
+async def test_a_cancel_holds_at_once_and_any_worker_marks_the_other_nodes(context):
+    rollout_id = await begin(context, max_concurrency="100%")
+    await services.cancel(context, rollout_id=rollout_id, asked_by="anna")
+    assert await counts(context, rollout_id) == {"cancelled": 2, "waiting": 3}
+    assert await RolloutController(context).reconcile()
+    assert (await counts(context, rollout_id), (await read(context, rollout_id)).ended_at_ms) == (
+        {"cancelled": 4, "waiting": 1},
+        None,
+    )
+    await step(context)
+    assert (await counts(context, rollout_id), await asked(context)) == ({"cancelled": 5}, [])
+    assert (await read(context, rollout_id)).ended_at_ms
+
+
+async def test_offline_nodes_are_given_up_a_page_at_a_time(context):
+    await leave(context.database, *FLEET)
+    rollout_id = await begin(context, not_after_in_ms=1)
+    await context.database.query("UPDATE rollouts SET not_after = created_at")
+    controller = RolloutController(context)
+    assert await controller.reconcile()
+    assert await counts(context, rollout_id) == {"failed": 2, "waiting": 3}
+    while await controller.reconcile():
+        pass
+    assert (await counts(context, rollout_id), (await read(context, rollout_id)).state) == ({"failed": 5}, "failed")
+
+
+async def test_a_newer_rollout_supersedes_every_page(context):
+    older = await begin_spec(context, targets=Targets(node_ids=None), follow=True)
+    await begin_spec(context, "warning")
+    assert await states(context, older) == dict.fromkeys(FLEET, "superseded")
+
+
+async def test_too_many_nodes_or_canaries_are_refused(context, monkeypatch):
+    with pytest.raises(Refused, match=r"more than 4 nodes, which is the limit: select fewer$"):
+        await begin(context, targets=Targets(node_ids=None, nodes_max=4))
+    monkeypatch.setattr(services, "CANARIES_MAX", 2)
+    with pytest.raises(Refused, match="3 canaries: a rollout has at most 2"):
+        await begin(context, canary="3")
+    assert not await rollouts.page(context.database, page_size=1)
