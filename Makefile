@@ -70,7 +70,7 @@ test: $(VENV)/.dev $(VENV)/.terminal  ## the tests that run in process, and a sm
 test-system: $(VENV)/.dev $(VENV)/.terminal build/schemathesis/.installed  ## real processes, kills, the browser, hosts and the linters
 	$(PYTEST) --suite system
 
-test-long: $(VENV)/.dev $(VENV)/.terminal api-tools  ## the exhaustive runs
+test-long: $(VENV)/.dev $(VENV)/.terminal api-tools build/peers/.installed  ## the exhaustive runs
 	$(BIN)/python -m pytest -n $(JOBS) -m long --timeout 3600
 
 test-tpm: $(VENV)/.dev  ## nodes whose keys are in a TPM, in a Debian 13 root that the first run makes; needs root

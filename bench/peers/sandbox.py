@@ -55,7 +55,7 @@ def isolate() -> None:
     def check(result: int) -> None:
         if result != 0:
             reason = os.strerror(ctypes.get_errno())
-            raise SystemExit(f"the peers need namespaces of their own ({reason}): run as root, outside a container")
+            raise SystemExit(f"cannot make namespaces for the peers ({reason}): run as root, outside a container")
 
     check(libc.unshare(CLONE_NEWNS | CLONE_NEWUTS | CLONE_NEWNET | (CLONE_NEWUSER if user else 0)))
     if user:
