@@ -6,6 +6,7 @@ shows each distinct one once. Commands that did not succeed are always read whol
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -30,7 +31,6 @@ class BatchResults:
 
     client: ApiClient
     batch_id: str
-    kind: str
     node_by_command: Mapping[str, str]
     """The commands to read."""
     succeeded: Collection[str]
@@ -65,28 +65,36 @@ class BatchResults:
 
     def _results_by_node(self) -> dict[str, Any]:
         """Return the results of the successes. Empty if they differ too much, or the API cannot group them."""
-        try:
-            answer = self.client.get(path_of("batches", self.batch_id, "groups"), limit=_GROUPS_MAX)
-        except Refused as refusal:
-            if refusal.status is not Status.NOT_FOUND:
-                raise
-            return {}
-        if answer["more_outputs"] or answer["not_compared"]:
-            return {}
-        groups = [group for group in answer["outputs"] if group["state"] == "succeeded"]
         results: dict[str, Any] = {}
-        for group in groups:
+        for group in self._output_groups():
+            if group["state"] != "succeeded":
+                continue
             node_ids = group["first_nodes"]
-            if len(groups) == 1 and group["count"] == len(self.node_by_command):
+            if group["count"] == len(self.node_by_command):
                 node_ids = self.node_by_command.values()
             elif group["count"] > len(node_ids):
                 node_ids = self.client.get(path_of("batches", self.batch_id, "nodes"), group=group["group"])["nodes"]
             results |= dict.fromkeys(node_ids, self.client.get(path_of("commands", group["command_id"]))["result"])
         return results
 
+    def _output_groups(self) -> list[dict[str, Any]]:
+        left = math.inf
+        while True:
+            try:
+                answer = self.client.get(path_of("batches", self.batch_id, "groups"), limit=_GROUPS_MAX)
+            except Refused as refusal:
+                if refusal.status is not Status.NOT_FOUND:  # an older control plane lacks the route
+                    raise
+                return []
+            if answer["more_outputs"] or answer["not_compared"] >= left:
+                return []
+            # Large results take several requests to compare.
+            if not (left := answer["not_compared"]):
+                return list(answer["outputs"])
+
     def _success(self, command_id: str) -> _Command:
         known = {"id": command_id, "node_id": self.node_by_command[command_id], "batch_id": self.batch_id}
-        return known | {"kind": self.kind, "state": "succeeded", "reason": "", "message": ""}
+        return known | {"state": "succeeded", "reason": "", "message": ""}
 
     def _completed(self, commands: Iterable[_Command]) -> Iterator[_Command]:
         """Add the commands that did not succeed."""

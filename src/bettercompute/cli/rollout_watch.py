@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 import typer
 
 from bettercompute.cli import output, signals
+from bettercompute.cli.batch_results import BatchResults
 from bettercompute.cli.batch_run import RESTART_S, STOP_S, TERMINAL, retry_unavailable
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.live_output import Live, LiveOutput, RunProgress
@@ -205,16 +206,22 @@ def follow_own_rollout(client: ApiClient, rollout: dict[str, Any], *, quiet: boo
     return watch.rollout
 
 
-def read_outcome(client: ApiClient, rollout: dict[str, Any]) -> RolloutOutcome:
-    """Return the outcome of a stopped rollout: its commands, and the nodes that got none."""
+def read_outcome(
+    client: ApiClient,
+    rollout: dict[str, Any],
+    *,
+    read: Callable[[BatchResults], Iterable[dict[str, Any]]] = BatchResults.whole,
+) -> RolloutOutcome:
+    """Return the outcome of a stopped rollout: its commands as `read` gives them, and the nodes that got none."""
     rollout_id = rollout["rollout_id"]
 
-    def read() -> RolloutOutcome:
+    def outcome() -> RolloutOutcome:
         nodes = list(client.pages(f"{path_of('rollouts', rollout_id)}/nodes"))
         node_by_command = {node["command_id"]: node["node_id"] for node in nodes if node["state"] != "waiting"}
         node_by_command.pop(None, None)
-        found = client.pages("/v1/commands", batch_id=rollout_id) if node_by_command else iter(())
-        commands = [command for command in found if command["id"] in node_by_command]
+        succeeded = node_by_command.keys() & {node["command_id"] for node in nodes if node["state"] == "succeeded"}
+        results = BatchResults(client=client, batch_id=rollout_id, node_by_command=node_by_command, succeeded=succeeded)
+        commands = list(read(results))
         without_command = {node["node_id"] for node in nodes} - set(node_by_command.values())
         unable: dict[str, list[str]] = {}
         for node in nodes:
@@ -222,7 +229,7 @@ def read_outcome(client: ApiClient, rollout: dict[str, Any]) -> RolloutOutcome:
                 unable.setdefault(node["message"], []).append(node["node_id"])
         return RolloutOutcome(rollout, commands, sorted(without_command.difference(*unable.values())), unable)
 
-    return retry_unavailable(read, until=time.monotonic() + RESTART_S)
+    return retry_unavailable(outcome, until=time.monotonic() + RESTART_S)
 
 
 def describe_step(machine: dict[str, Any]) -> str:

@@ -110,7 +110,6 @@ class StartedRun:
         return BatchResults(
             client=self.client,
             batch_id=state.batch_id,
-            kind=state.kind,
             node_by_command={key: node for key, node in state.node_by_command.items() if key not in unreleased},
             succeeded=state.succeeded,
         )
@@ -385,7 +384,8 @@ def _drive(started: StartedRun, *, json: bool) -> None:
 
 def _follow(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
     """Wait for a rollout to end, and print the outcome."""
-    outcome = output.run(lambda: read_outcome(client, follow_own_rollout(client, rollout, quiet=json)))
+    read = BatchResults.whole if json else BatchResults.for_table
+    outcome = output.run(lambda: read_outcome(client, follow_own_rollout(client, rollout, quiet=json), read=read))
     _print_commands(outcome.commands, json=json)
     outcome.print_rest()
     if not outcome.succeeded:

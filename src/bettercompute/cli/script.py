@@ -10,7 +10,7 @@ import base64
 import re
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -20,6 +20,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from bettercompute.cli import confirmation, options, output
+from bettercompute.cli.batch_results import BatchResults
 from bettercompute.cli.batch_run import RESTART_S, STOP_S, retry_unavailable, stop_rest
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.live_output import FOLLOWED_MAX, RunProgress
@@ -205,7 +206,7 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], folder: OutputFo
                 output.note(STOPPING)
                 client.post(path_of("batches", batch_id, "cancel"), {"reason": "stopped by Ctrl-C"})
                 watch.follow(progress, until=time.monotonic() + STOPS_WITHIN_S)
-        return read_outcome(client, watch.rollout)
+        return read_outcome(client, watch.rollout, read=_reader(folder, json=json))
 
     try:
         outcome = output.run(follow)
@@ -220,6 +221,10 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], folder: OutputFo
     if not report.answered:
         return output.EXIT_UNAVAILABLE
     return 0 if outcome.succeeded and not report.has_incomplete_output else output.EXIT_FAILED
+
+
+def _reader(folder: OutputFolder | None, *, json: bool) -> Callable[[BatchResults], Iterator[dict[str, Any]]]:
+    return BatchResults.whole if json or folder is not None else BatchResults.for_report
 
 
 def _report(
@@ -308,8 +313,7 @@ class _RunFollower:
         """Follow the programs of many nodes, print a report, and return the exit code."""
         self._follow(live=None, quiet=json)
         state, report = self._state, Report(self._skip_reasons)
-        results = self._started.results()
-        ended = output.run(results.whole if json or self._folder is not None else results.for_report)
+        ended = output.run(lambda: _reader(self._folder, json=json)(self._started.results()))
         _report(self._client, output.each(ended), report, self._folder, json=json)
         report_unstarted(self._client, state)
         if self._interrupted:

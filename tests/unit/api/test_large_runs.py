@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from bettercompute.api import commands as commands_api
+from bettercompute.api import run_groups
 from bettercompute.cli import batch_results, results
 from bettercompute.cli.batch_results import BatchResults
 from bettercompute.cli.client import ApiClient
@@ -20,7 +21,7 @@ async def downloaded(database, monkeypatch):
     await database.query(
         "WITH made AS (INSERT INTO nodes (node_id, site, role, attestor, state) SELECT 'n' || to_char(i, 'FM00'), "
         "'lab', 'node', 'join-token', 'connected' FROM generate_series(1, 40) i RETURNING node_id) "
-        "INSERT INTO node_sessions (node_id) SELECT node_id FROM made"
+        "INSERT INTO node_sessions (node_id, capabilities) SELECT node_id, '{script}' FROM made"
     )
     for module in (results, batch_results):
         monkeypatch.setattr(module, "ROWS_MAX", 3)
@@ -72,8 +73,13 @@ async def test_json_has_every_result(bettercompute, asked, database, downloaded)
     assert (await asyncio.wait_for(run, 20)).stdout.count('"cpu"') == len(downloaded) == 40
 
 
-async def test_a_script_downloads_each_distinct_output_once(bettercompute, asked, database, downloaded):
-    run = bettercompute("script", "--all", "--", "uname", "-r")
+@pytest.mark.usefixtures("leading")
+@pytest.mark.parametrize("pace", [(), ("--max-concurrency", "100%", "--max-failures", "1")])
+async def test_a_script_downloads_each_distinct_output_once(
+    bettercompute, asked, database, downloaded, monkeypatch, pace
+):
+    monkeypatch.setattr(run_groups, "HASHED_BYTES_MAX", 200)
+    run = bettercompute("script", "--all", *pace, "--", "uname", "-r")
     await asked()
     own = {"n07": wrote(b"6.1\n"), "n09": wrote(b"6.1\n"), "n40": wrote(b"6.8\n", code=3)}
     await end_all(database, wrote(b"6.8\n"), own=own, failed=["n40"])
@@ -101,9 +107,7 @@ async def test_a_command_that_succeeds_after_the_wait_is_not_lost(clients, serve
     await end_all(database, wrote(b"same"))
     nodes = {command["id"]: command["node_id"] for command in made["commands"]}
     client = ApiClient(address=served.url, token="secret-operator")
-    batch = BatchResults(
-        client=client, batch_id=made["batch_id"], kind=made["kind"], node_by_command=nodes, succeeded=list(nodes)[:-1]
-    )
+    batch = BatchResults(client=client, batch_id=made["batch_id"], node_by_command=nodes, succeeded=list(nodes)[:-1])
     found = await asyncio.to_thread(lambda: list(read(batch)))
     client.close()
     assert [(command["id"], command["state"]) for command in found] == [(key, "succeeded") for key in nodes]
