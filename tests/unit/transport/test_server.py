@@ -488,7 +488,7 @@ def test_the_collector_is_tuned_and_can_be_put_back():
     young = [[] for _ in range(100_000)]
     try:
         tune_garbage_collector()
-        assert gc.get_threshold() == (20_000, 50, 1_000)
+        assert gc.get_threshold() == (20_000, 4, 1_000)
         assert gc.get_freeze_count() > frozen + len(young) // 2
     finally:
         gc.set_threshold(*before)
