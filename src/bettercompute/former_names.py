@@ -550,6 +550,7 @@ NAMES = {
     "transport.h2_connection.HoldAllowance": "transport.h2_connection.MemoryBudget",
     "transport.h2_plain.QuickH2": "transport.h2_fast_path.FastPathH2",
     "transport.limits.Limits": "transport.limits.TransportLimits",
+    "transport.limits.PROXY_REPLY_BYTES_MAX": "transport.dialing.PROXY_REPLY_BYTES_MAX",
     "transport.link.Link": "transport.h2_protocol.H2Protocol",
     "transport.server.tune_collector": "transport.server.tune_garbage_collector",
     "transport.server_link.ServerLink": "transport.server_protocol.ServerProtocol",

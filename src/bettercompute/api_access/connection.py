@@ -21,7 +21,7 @@ from bettercompute.protocol.addresses import authority_of, host_of_url, plain_ho
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.system import environment
 from bettercompute.transport import https
-from bettercompute.transport.limits import NEXT_ADDRESS_S
+from bettercompute.transport.dialing import NEXT_ADDRESS_S, DialFailed
 
 if TYPE_CHECKING:
     import asyncio
@@ -112,7 +112,6 @@ class ApiEndpoint:
         if not any(value and name.lower() in _PROXY_VARIABLES for name, value in environment.items()):
             return None
         # Imported lazily, as below: it pulls in asyncio, which takes as long to import as a short command takes to run.
-        from bettercompute.transport.calls import DialFailed
         from bettercompute.transport.proxy import proxy_for
 
         try:
@@ -132,7 +131,6 @@ class ApiEndpoint:
         import asyncio
 
         from bettercompute.transport import tcp
-        from bettercompute.transport.calls import DialFailed
 
         async def connect() -> socket.socket:
             async with asyncio.timeout(timeout_s):

@@ -10,7 +10,6 @@ import json
 import socket
 import struct
 from collections import deque
-from email.message import Message
 from typing import Final, cast
 
 from websockets.client import ClientProtocol
@@ -32,7 +31,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_frames import Closed, Frame, Opened
 from bettercompute.protocol.tunnel_requests import TunnelRequest, request_fields
 from bettercompute.session.tunnels import ALIVE_INTERVAL_S, DATA_BYTES_MAX
-from bettercompute.transport.calls import DialFailed
+from bettercompute.transport.dialing import DialFailed
 
 SUBPROTOCOL: Final = Subprotocol("bc.tunnel.v1")
 CONNECT_TIMEOUT_S: Final = 30.0
@@ -161,6 +160,8 @@ class _WebSocketLink(asyncio.Protocol):
             self._schedule_keep_alive()
             return
         if isinstance(failure, InvalidStatus):
+            from email.message import Message
+
             headers = Message()
             for name, value in self._response.headers.raw_items():
                 headers[name] = value

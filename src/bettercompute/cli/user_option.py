@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.protocol.tunnel_requests import USER_NAME
 from bettercompute.text.quoting import shown
 
 __all__ = ["USER_HELP", "choose_user"]
@@ -17,6 +16,8 @@ def choose_user(name: str | None, *, root: bool) -> tuple[bool, str]:
     """Return the `root` and `user` of a request. `--user root` means `--root`. Refuses with BAD_REQUEST."""
     if name is None or name == "root":
         return root or name == "root", ""
+    from bettercompute.protocol.tunnel_requests import USER_NAME  # slow to import, and `script` needs no more of it
+
     # This includes the empty name: `--user "$UNSET"` must not run as somebody else.
     if not USER_NAME.fullmatch(name):
         raise refuse(Reason.BAD_REQUEST, f"--user {shown(name)}: write the name of an account, as in postgres")

@@ -6,7 +6,6 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -68,6 +67,8 @@ class OutputFolder:
 
     def save(self, commands: Sequence[Mapping[str, Any]], *, waits_for_node: bool = False) -> dict[str, str]:
         """Write the files of these commands. Return why some are not whole, by command id."""
+        from concurrent.futures import ThreadPoolExecutor  # slow to import, and only --out needs it
+
         # A rollout that was resumed may have several commands for a node. The last one counts.
         latest = list({command["node_id"]: command for command in commands}.values())
         pool = ThreadPoolExecutor(NODES_AT_ONCE)

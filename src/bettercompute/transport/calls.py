@@ -13,6 +13,8 @@ from types import MappingProxyType
 from typing import Protocol
 
 from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.transport.dialing import DialFailed as DialFailed  # noqa: PLC0414 - part of this interface
+from bettercompute.transport.dialing import DialKind as DialKind  # noqa: PLC0414 - as above
 
 # Begins the status message of a call that was not refused by the gateway itself.
 FROM_PROXY = "a proxy before the gateway answered"
@@ -48,33 +50,6 @@ class CallEnded(Unavailable):
     """A call that ended without a gRPC status. The same call may succeed on a new connection."""
 
     def __init__(self, kind: EndKind, text: str) -> None:
-        super().__init__(text, reason=kind.value)
-        self.kind = kind
-
-
-class DialKind(StrEnum):
-    """The step at which a dial failed."""
-
-    BAD_TARGET = "bad-target"
-    NAME_LOOKUP = "name-lookup"
-    CONNECT = "connect"
-    TIMEOUT = "timeout"
-    PROXY = "proxy"
-    PIN_MISMATCH = "pin-mismatch"
-    SERVER_NAME = "server-name"
-    SERVER_CERTIFICATE = "server-certificate"
-    NO_CERTIFICATE = "no-certificate"
-    UNKNOWN_CA = "unknown-ca"
-    CERTIFICATE_EXPIRED = "certificate-expired"
-    CERTIFICATE_REFUSED = "certificate-refused"
-    TLS = "tls"
-    NOT_HTTP2 = "not-http2"
-
-
-class DialFailed(Unavailable):
-    """A failed dial. The message names the server and says how to fix the problem."""
-
-    def __init__(self, kind: DialKind, text: str) -> None:
         super().__init__(text, reason=kind.value)
         self.kind = kind
 

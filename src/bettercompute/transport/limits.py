@@ -42,12 +42,6 @@ WRITE_BYTES_MAX = 64 * KIB
 # clients that never read could occupy 20 GiB. This size allows 5 MB/s with a round trip of 50 ms.
 SOCKET_BUFFER_BYTES = 128 * KIB
 
-# Delay before the next address of a name is tried, as RFC 8305 recommends.
-NEXT_ADDRESS_S = 0.25
-
-# Limit for a proxy's answer to CONNECT, with its headers.
-PROXY_REPLY_BYTES_MAX = 8 * KIB
-
 # A ClientHello is one TLS record. These are the size of the record's header and the record's maximum size.
 TLS_RECORD_HEADER_BYTES = 5
 TLS_RECORD_BYTES_MAX = 16 * KIB + 256

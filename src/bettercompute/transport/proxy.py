@@ -18,8 +18,7 @@ from dataclasses import dataclass, field
 from urllib.parse import unquote, urlsplit
 
 from bettercompute.protocol.addresses import authority_of, plain_host
-from bettercompute.transport.calls import DialFailed, DialKind
-from bettercompute.transport.limits import PROXY_REPLY_BYTES_MAX
+from bettercompute.transport.dialing import PROXY_REPLY_BYTES_MAX, DialFailed, DialKind
 
 HTTPS_PORT = 443
 _SEPARATORS = re.compile(r"[,\s]+")

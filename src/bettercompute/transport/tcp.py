@@ -15,8 +15,7 @@ from itertools import chain, zip_longest
 from typing import Any
 
 from bettercompute.protocol.addresses import authority_of
-from bettercompute.transport.calls import DialFailed, DialKind
-from bettercompute.transport.limits import NEXT_ADDRESS_S
+from bettercompute.transport.dialing import NEXT_ADDRESS_S, DialFailed, DialKind
 from bettercompute.transport.proxy import Proxy, connect_through
 
 # The result of getaddrinfo: family, kind, protocol, canonical name, address.

@@ -1,14 +1,18 @@
 """The command line loads what a command needs: imports were two thirds of the time that a command took."""
 
+import json
 import resource
 import subprocess
 import sys
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from typer.main import get_command
 
 from bettercompute.cli.application import app
 from bettercompute.cli.command_list import COMMANDS, help_text
+from tests.unit.cli.tunnel_api import tunnel_api
 
 # Each of them costs a command more than its own work.
 HEAVY = {
@@ -27,11 +31,14 @@ print("loaded", *sys.modules, file=sys.stderr)
 """
 
 
-def loaded(*arguments: str) -> set[str]:
+def loaded(*arguments: str, env=None, prints=None) -> set[str]:
     """Return the modules that a command line has loaded when it ends."""
     module = {"better-compute": "better_compute", "bcd": "bcd"}[arguments[0]]
     script = LOADED.format(module=f"bettercompute.cli.{module}", arguments=list(arguments))
-    ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
+    ended = subprocess.run(
+        [sys.executable, "-c", script], input="", env=env, capture_output=True, text=True, timeout=60, check=True
+    )
+    assert prints in {None, ended.stdout}, ended.stderr
     return set(ended.stderr.rpartition("loaded ")[2].split())
 
 
@@ -69,6 +76,39 @@ def test_commands_that_start_without_typer_are_listed_as_themselves():
     group = get_command(app)
     for name in [name for name, late in COMMANDS.items() if late.light]:
         assert group.commands[name].help == COMMANDS[name].summary
+
+
+def test_exec_loads_only_what_a_tunnel_needs():
+    with tunnel_api() as api:
+        modules = loaded("better-compute", "exec", "web-7", "--", "echo", "hi", env=api.environment, prints="hi\n")
+    unused = {"difflib", "email", "http.client", "importlib.metadata", "shutil", "tomllib", "typer"}
+    assert modules & {*HEAVY, *unused, "bettercompute.transport.calls", "bettercompute.transport.limits"} == set()
+
+
+class FinishedScript(BaseHTTPRequestHandler):
+    """Answers each request of `script` with one document, which has the fields of all responses."""
+
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("content-length", 0)))
+        command = {"id": "c", "node_id": "web-7", "state": "succeeded", "reason": "", "message": ""}
+        command |= {"result": {"stdout": {"data": "aGkK"}}}
+        batch = {"batch_id": "b", "commands": [command], "items": [command], "cursor": "", "without_session": []}
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(json.dumps(command | batch | {"approvals_required": 0, "gives_up_after_ms": 1}).encode())
+
+    do_POST = do_GET  # noqa: N815 - the base class looks for this name
+
+
+def test_script_into_a_pipe_loads_neither_rich_nor_asyncio(tmp_path):
+    with HTTPServer(("127.0.0.1", 0), FinishedScript) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            env = {"BETTER_COMPUTE_API": f"http://127.0.0.1:{server.server_port}", "HOME": str(tmp_path)}
+            modules = loaded("better-compute", "script", "web-7", "--", "true", env=env, prints="hi\n")
+        finally:
+            server.shutdown()
+    assert modules & {*HEAVY, "asyncio", "importlib.metadata", "websockets"} == set()
 
 
 def test_exec_starts_fast():
