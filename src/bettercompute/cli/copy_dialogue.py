@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
@@ -58,7 +59,7 @@ class Dialogue:
         self._unsent, self._unread = bytearray(), b""
         self._written = 0
         self._arrived: list[memoryview] = []
-        self._news, self._room = asyncio.Event(), asyncio.Event()
+        self._news, self._room = threading.Condition(), asyncio.Event()
         self._has_ended = False
 
     def write(self, data: bytes) -> int:
@@ -87,7 +88,7 @@ class Dialogue:
         """Return the next bytes of the output, at least one."""
         data, self._unread = self._unread, b""
         self.flush()
-        return data or self._wait(self._receive())
+        return data or self._receive()
 
     def unread(self, data: bytes) -> None:
         """Put back the end of what `read` returned."""
@@ -111,15 +112,18 @@ class Dialogue:
                 if isinstance(frame, Data) and frame.channel:
                     on_errors(bytes(frame.data))
                 elif isinstance(frame, Data) and frame.data:
-                    self._arrived.append(frame.data)
-                    self._news.set()
-                    if len(self._arrived) >= _BUFFERED_FRAMES:
+                    with self._news:
+                        self._arrived.append(frame.data)
+                        is_full = len(self._arrived) >= _BUFFERED_FRAMES
+                        self._news.notify()
+                    if is_full:
                         self._room.clear()
                         await self._room.wait()
             return frame
         finally:
-            self._has_ended = True
-            self._news.set()
+            with self._news:
+                self._has_ended = True
+                self._news.notify()
 
     def _wait(self, step: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(step, self._loop).result()
@@ -132,14 +136,14 @@ class Dialogue:
         if last:
             self._tunnel.end_input()
 
-    async def _receive(self) -> bytes:
-        while not self._arrived:
-            if self._has_ended:
-                raise _ScriptEndedError
-            self._news.clear()
-            await self._news.wait()
-        arrived, self._arrived = self._arrived, []
-        self._room.set()
+    def _receive(self) -> bytes:
+        with self._news:
+            self._news.wait_for(lambda: self._arrived or self._has_ended)
+            arrived, self._arrived = self._arrived, []
+        if not arrived:
+            raise _ScriptEndedError
+        if len(arrived) >= _BUFFERED_FRAMES:
+            self._loop.call_soon_threadsafe(self._room.set)
         return b"".join(arrived)
 
 

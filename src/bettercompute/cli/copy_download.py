@@ -292,8 +292,9 @@ class _Section(io.RawIOBase):
                 self._has_ended = True
                 self._dialogue.unread(after)
             else:
-                # The end may be the beginning of the boundary.
-                piece, self._held = piece[: -len(self._boundary)], piece[-len(self._boundary) :]
+                # The end may be the beginning of the boundary. It rarely is, and then nothing is copied.
+                held = next(n for n in reversed(range(len(self._boundary))) if piece.endswith(self._boundary[:n]))
+                piece, self._held = piece[: len(piece) - held], self._boundary[:held]
         self._digest.update(piece)
         self._count(len(piece))
         return piece

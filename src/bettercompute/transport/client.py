@@ -26,7 +26,7 @@ from bettercompute.transport.calls import (
     ServerCertificate,
 )
 from bettercompute.transport.client_protocol import ClientProtocol, SocketClientCall
-from bettercompute.transport.h2_protocol import read_buffer
+from bettercompute.transport.h2_protocol import client_read_buffer
 from bettercompute.transport.limits import DEFAULT_LIMITS, TransportLimits
 from bettercompute.transport.tls_dial import TlsDial, dialing
 from bettercompute.world import World
@@ -206,7 +206,7 @@ class _Dial:
         link = ClientProtocol(
             world=self._world,
             limits=self._limits,
-            buffer=read_buffer(),
+            buffer=client_read_buffer(),
             authority=authority_of(self._name, self._port),
         )
         await self._tls.start(link, context)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import asyncio.sslproto
 import ssl
+import threading
 from collections.abc import Callable
 from typing import cast
 
@@ -20,11 +21,13 @@ from bettercompute.transport.calls import CallEnded, EndKind
 from bettercompute.transport.h2_connection import H2Core
 from bettercompute.transport.h2_events import ConnectionEnded, Event, PingAnswered
 from bettercompute.transport.limits import READ_BUFFER_BYTES, STDLIB_TLS_BUFFER_BYTES, WRITE_BYTES_MAX, TransportLimits
+from bettercompute.transport.pacing import BURST_BYTES
 from bettercompute.transport.tls_errors import explain_tls_error
 from bettercompute.world import World
 
 ABUSE_KINDS = frozenset({EndKind.ENHANCE_YOUR_CALM, EndKind.PROTOCOL})
 PING_PAYLOAD = b"\x00bc-ping"
+_THREAD = threading.local()
 
 
 def read_buffer() -> memoryview:
@@ -33,6 +36,13 @@ def read_buffer() -> memoryview:
     The connections of a listener can share one, because each read is processed before the next begins.
     """
     return memoryview(bytearray(READ_BUFFER_BYTES))
+
+
+def client_read_buffer() -> memoryview:
+    """Return the buffer that the dialed connections of this thread share. It holds a whole burst of a tunnel."""
+    if not hasattr(_THREAD, "buffer"):
+        _THREAD.buffer = memoryview(bytearray(BURST_BYTES))
+    return cast("memoryview", _THREAD.buffer)
 
 
 def bound_stdlib_tls(loop: asyncio.AbstractEventLoop) -> None:

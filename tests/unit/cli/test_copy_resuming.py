@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -252,3 +253,13 @@ def test_very_many_nodes_need_their_number_typed(api, here, there):
         window.type(f"{answer}\r")
         window.wait_for("web-[1-6,8-101]: there is no node web-[1-6,8-101]" if has_copied else "not confirmed")
         assert (window.ended(), (there / "a").exists()) == (1, has_copied)
+
+
+@pytest.mark.parametrize("size", [1, 3, 5, 100])
+def test_a_download_ends_at_its_boundary_wherever_the_frames_are_cut(size):
+    content = b"0-01-012-0123-0012"
+    output = content + b"01234 0\n"
+    pieces = [output[start : start + size] for start in range(0, len(output), size)]
+    dialogue = SimpleNamespace(read=lambda: pieces.pop(0), unread=lambda rest: pieces.insert(0, rest))
+    section = copy_download._Section(dialogue, b"01234", lambda _: None, source="file")
+    assert (b"".join(iter(section.next_piece, b"")), b"".join(pieces)) == (content, b" 0\n")

@@ -277,10 +277,13 @@ class ProgramInput(_Stream):
             if self._program_ended:
                 raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
             try:
-                remaining = remaining[os.write(self._descriptor, remaining) :]
+                written = os.write(self._descriptor, remaining)
             except BlockingIOError:
                 await self._wait(loop.add_writer, loop.remove_writer)
-            else:
+                continue
+            remaining = remaining[written:]
+            # Large writes cannot starve the event loop: a few of them use up all that has arrived.
+            if written < _READ_BYTES:
                 await asyncio.sleep(0)
 
     async def end(self) -> None:
