@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -28,7 +29,7 @@ from bench.measure import allow_many_files, options, report
 from bench.scale_fleet import add_certified_nodes, answer_like_bcd
 from bench.scale_installation import operator_environment
 from bench.scale_meter import CLI
-from bench.stack import BenchStack, stack
+from bench.stack import BenchStack, add_nodes, stack
 from bettercompute.store.database import Database
 from bettercompute.testing.fake_daemon import FakeDaemon
 
@@ -36,18 +37,19 @@ ROLES = ("api", "gateway", "worker")
 WAIT_S = 120.0
 SIZES = "SELECT relname, pg_total_relation_size(relid) AS bytes FROM pg_stat_user_tables"
 PUBLISHED = "SELECT NOT EXISTS (SELECT FROM outbox WHERE position IS NULL)"
-UNAME = ("--yes", "--", "uname", "-r")
+REFRESH = ("run", "inventory.refresh")
+SCRIPT = ("script", "--yes", "--", "uname", "-r")
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How many of each are made in a turn."""
+    """How many nodes join in a turn. Commands go to all that have joined."""
 
     nodes: int
     repeats: int
 
 
-FULL = Sizes(nodes=500, repeats=3)
+FULL = Sizes(nodes=200, repeats=3)
 QUICK = Sizes(nodes=5, repeats=1)
 
 
@@ -60,7 +62,8 @@ class Growth:
     async def row(self, name: str, make: Callable[[], Awaitable[int]], **facts: object) -> None:
         """Print the bytes for each of the records that `make` makes and counts."""
         await make()
-        before, count = await self._table_bytes(), 0
+        before = after = await self._table_bytes()
+        count = 0
         for _ in range(self.sizes.repeats):
             count += await make()
             after = await self._table_bytes()
@@ -77,14 +80,14 @@ class Growth:
                     return
                 await asyncio.sleep(0.1)
 
-    async def cli(self, *words: str) -> int:
-        """Run a command line that addresses one turn's nodes, and return their number."""
-        process = await asyncio.create_subprocess_exec(
-            *CLI, *words, env=operator_environment(self.running), stdout=asyncio.subprocess.DEVNULL
-        )
-        if await process.wait():
-            raise SystemExit(f"`{' '.join(words)}` ended with {process.returncode}")
-        return self.sizes.nodes
+    async def cli(self, *words: str, node_ids: Sequence[str]) -> int:
+        """Run a command line on these nodes, and return their number."""
+        command = [*CLI, words[0], "--node", ",".join(node_ids), *words[1:]]
+        environment = operator_environment(self.running)
+        ended = await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True)
+        if ended.returncode:
+            raise SystemExit(f"`{' '.join(words)}` ended with {ended.returncode}: {ended.stderr[-400:]}")
+        return len(node_ids)
 
     async def real_inventory(self) -> Mapping[str, bytes]:
         """Return the sections that `bcd` reports for this machine."""
@@ -93,7 +96,7 @@ class Growth:
         )
         try:
             await bcd_idle.connected(self.database)
-            await self.cli("run", "inventory.refresh", "--node", bcd_idle.NODE_ID)
+            await self.cli(*REFRESH, node_ids=[bcd_idle.NODE_ID])
             await self.until("SELECT (SELECT count(*) FROM inventory_hashes) = count(*) FROM inventory_sections")
         finally:
             bcd.terminate()
@@ -134,11 +137,11 @@ async def measure(running: BenchStack, sizes: Sizes) -> None:
             return sizes.nodes
 
         await growth.row("node", join, inventory_bytes=sum(map(len, inventory.values())))
-        await add_certified_nodes(running, database, count=sizes.nodes, prefix="away")
-        connected, away = (f"{prefix}-[00000-{sizes.nodes - 1:05}]" for prefix in ("n0", "away"))
-        await growth.row("command_and_result", partial(growth.cli, "run", "inventory.refresh", "--node", connected))
-        await growth.row("script_and_result", partial(growth.cli, "script", "--node", connected, *UNAME))
-        await growth.row("command", partial(growth.cli, "run", "inventory.refresh", "--node", away, "--detach"))
+        connected = [daemon.node_id for daemon in daemons]
+        away = [node.node_id for node in await add_nodes(running, database, count=len(daemons), prefix="away")]
+        await growth.row("command_and_result", partial(growth.cli, *REFRESH, node_ids=connected))
+        await growth.row("script_and_result", partial(growth.cli, *SCRIPT, node_ids=connected))
+        await growth.row("command", partial(growth.cli, *REFRESH, "--detach", node_ids=away))
         await growth.row("event", record_events)
         await growth.row("audit_entry", be_audited)
 
