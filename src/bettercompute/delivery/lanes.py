@@ -140,14 +140,14 @@ def open_daemon_lane(*, granted: int, holders: Iterable[str]) -> DaemonLane:
 
 def on_received(lane: DaemonLane) -> DaemonLane:
     """Return the count after a command frame arrived."""
-    return replace(lane, received=lane.received + 1)
+    return DaemonLane(credits=lane.credits, received=lane.received + 1, holders=lane.holders)
 
 
 def held(lane: DaemonLane, command_id: str) -> DaemonLane:
     """Return the count after a command was accepted."""
-    return replace(lane, holders=lane.holders | {command_id})
+    return DaemonLane(credits=lane.credits, received=lane.received, holders=lane.holders | {command_id})
 
 
 def release_credit(lane: DaemonLane, command_id: str) -> DaemonLane:
     """Return the count after the terminal update of a command was sent."""
-    return replace(lane, holders=lane.holders - {command_id})
+    return DaemonLane(credits=lane.credits, received=lane.received, holders=lane.holders - {command_id})

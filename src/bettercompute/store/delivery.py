@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import chain, repeat
 from operator import itemgetter
 from typing import NamedTuple
@@ -298,7 +299,7 @@ async def dispatch(
             demand.epoch,
             lane.lane,
             lane.pending,
-            None if demand.kinds is None else ",".join(sorted(demand.kinds)),
+            None if demand.kinds is None else _listed(demand.kinds),
             demand.signed_only,
         )
         for demand in demands
@@ -332,6 +333,12 @@ async def dispatch(
             )
         )
     return marked
+
+
+@lru_cache(maxsize=64)
+def _listed(kinds: frozenset[str]) -> str:
+    """Return the kinds as one text. A fleet has few different sets, and each lane of each node names one."""
+    return ",".join(sorted(kinds))
 
 
 async def marked(queries: Queries, keys: Sequence[SessionKey]) -> dict[str, list[HeldCommand]]:

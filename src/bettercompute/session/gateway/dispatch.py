@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from functools import lru_cache
 from operator import attrgetter
 
 from bettercompute.delivery import lanes
@@ -67,7 +68,12 @@ def kinds_allowed(state: GatewaySession) -> frozenset[str] | None:
         return upgrade if allowed is None else upgrade & allowed
     if not state.lacking:
         return allowed
-    return (frozenset(KINDS) if allowed is None else allowed) - state.lacking
+    return _kinds_without(state.lacking) if allowed is None else allowed - state.lacking
+
+
+@lru_cache(maxsize=64)
+def _kinds_without(lacking: frozenset[str]) -> frozenset[str]:
+    return frozenset(KINDS) - lacking
 
 
 def kinds_lacking(capabilities: Iterable[str]) -> frozenset[str]:

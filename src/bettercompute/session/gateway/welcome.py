@@ -68,7 +68,9 @@ def spec_to_offer(plan: HelloPlan, spec: StoredSpec | None) -> Offer | None:
 
 def command_frame(command: OutgoingCommand) -> messages.ServerFrame:
     """Return the frame of a command: its stored bytes, never re-encoded."""
-    frame = messages.Command(body=command.body, attempt=command.attempt)
+    outer = messages.ServerFrame()
+    frame = outer.command  # filled in place: a message that is passed to another is copied
+    frame.body, frame.attempt = command.body, command.attempt
     if command.seen is not None:
         frame.seen = messages.CommandState.ValueType(command.seen)
     if command.signature:
@@ -77,7 +79,7 @@ def command_frame(command: OutgoingCommand) -> messages.ServerFrame:
         frame.batch_approval.MergeFromString(command.batch_approval)
     if command.batch_proof:
         frame.batch_proof.MergeFromString(command.batch_proof)
-    return messages.ServerFrame(command=frame)
+    return outer
 
 
 def cancel_frame(command_id: str, *, reason: str = "") -> messages.ServerFrame:
