@@ -71,6 +71,8 @@ RECONNECT_GRACE_MS: Final = 60_000
 _STEP_NODES_MAX: Final = 200
 # Looking for offline nodes reads all that wait, so a busy rollout does it only this often. Less than `INTERVAL_MS`.
 _OFFLINE_CHECK_MS: Final = 4_000
+# A rollout so large that this takes long waits this many times as long before it looks again.
+_OFFLINE_CHECK_REST: Final = 20
 
 _WAITS_FOR_NODES: Final = frozenset({WaitsFor.NODES, WaitsFor.CANARIES})
 
@@ -88,8 +90,8 @@ class RolloutController:
         self._sweep = FollowerSweep(context, controller=NAME, report=self._report)
         self._read_up_to: dict[str, str] = {}
         """For each rollout with more results than one step reads: the last node that was read."""
-        self._offline_checked_at_ms: dict[str, int] = {}
-        """For each rollout past its deadline: when it last gave up on all its offline nodes."""
+        self._offline_check_due_ms: dict[str, int] = {}
+        """For each rollout past its deadline: when it next looks for offline nodes, on the database's clock."""
 
     @property
     def interval_ms(self) -> int:
@@ -103,7 +105,7 @@ class RolloutController:
         """Take a step in each open rollout. Return whether any of them can take another step at once."""
         await self._sweep.run()
         open_ids = await rollouts.open_ids(self._context.database, paused_max_ms=pacing.PAUSED_MAX_MS)
-        self._offline_checked_at_ms = {one: self._offline_checked_at_ms.get(one, 0) for one in open_ids}
+        self._offline_check_due_ms = {one: self._offline_check_due_ms.get(one, 0) for one in open_ids}
         return await self._loop.run(open_ids)
 
     async def _take_step(self, rollout_id: str) -> bool:
@@ -210,8 +212,9 @@ class RolloutController:
 
     async def _give_up_on_offline(self, transaction: Transaction, rollout: StoredRollout) -> bool:
         """Give up on a page of offline nodes, except those that have only just left. Return whether it was full."""
-        if abs(rollout.now_ms - self._offline_checked_at_ms.get(rollout.rollout_id, 0)) < _OFFLINE_CHECK_MS:
+        if rollout.now_ms < self._offline_check_due_ms.get(rollout.rollout_id, 0):
             return False
+        began_ms = self._context.world.clock.monotonic_ms()
         absent = "its site agent" if rollout.type in ON_MACHINES else "the node"
         page = await rollouts.end_waiting_page(
             transaction,
@@ -230,7 +233,8 @@ class RolloutController:
             why="the node was offline for too long",
         )
         if len(page) < rollouts.PAGE_NODES:
-            self._offline_checked_at_ms[rollout.rollout_id] = rollout.now_ms
+            rest_ms = _OFFLINE_CHECK_REST * (self._context.world.clock.monotonic_ms() - began_ms)
+            self._offline_check_due_ms[rollout.rollout_id] = rollout.now_ms + max(_OFFLINE_CHECK_MS, rest_ms)
             return False
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
         return True

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from bettercompute import telemetry
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.rollouts.superseding import inner_parts, parts_left
-from bettercompute.rollouts.workflows import SUPERSEDED, WorkflowState
+from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import commands, followers, rollouts, superseding
 from bettercompute.store.database import Transaction
-from bettercompute.store.rollouts import EndedNode, StoredRollout
+from bettercompute.store.rollouts import StoredRollout
 
 __all__ = ["apply_overrides", "supersede_parts", "supersede_upgrades"]
 
@@ -115,14 +115,9 @@ async def _supersede(
             parts=parts,
             left_parts=left,
             superseded_by=message,
+            revision=rollout.revision + 1,
         )
-        waiting = [node for node in marked if node.state == WorkflowState.WAITING]
-        ended = [
-            EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=SUPERSEDED, message=message)
-            for node in waiting
-        ]
-        await rollouts.end_workflows(transaction, rollout, ended)
-        held += [node.command_id for node in waiting]
+        held += [node.command_id for node in marked if node.state == WorkflowState.SKIPPED]
     if held:
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
     return [command_id for command_id in held if command_id is not None]

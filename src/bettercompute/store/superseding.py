@@ -37,8 +37,12 @@ async def mark(
     parts: Sequence[str],
     left_parts: Sequence[str],
     superseded_by: str,
+    revision: int,
 ) -> list[Superseded]:
-    """Record that a newer decision has set `parts`. Return the work for which earlier ones have set `left_parts`."""
+    """Record that a newer decision has set `parts`. Return the work for which earlier ones have set `left_parts`.
+
+    Such work is skipped if it waits. `revision` is the rollout's next one.
+    """
     rows = await transaction.fetch(
         "superseding.mark",
         rollout_id=rollout_id,
@@ -47,6 +51,7 @@ async def mark(
         parts=list(parts),
         left_parts=list(left_parts),
         superseded_by=superseded_by,
+        revision=revision,
     )
     return [
         Superseded(workflow_id=row["workflow_id"], state=row["state"], command_id=row["command_id"])

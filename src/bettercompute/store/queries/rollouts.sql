@@ -278,7 +278,8 @@ UPDATE rollouts SET at_once = :at_once, failures_max = :failures_max, not_after 
  WHERE rollout_id = :rollout_id;
 
 -- name: rollouts.nodes
--- other: read; a page of the rollout's nodes
+-- other: read; a page of the rollout's nodes. A new rollout has no statistics, so with a known limit the planner would
+-- expect a single page, and read and sort all nodes for each
 SELECT w.subject, w.canary, w.state, w.reason, w.message, w.command_id, w.tries, to_ms(w.started_at) AS started_at_ms,
        to_ms(w.ended_at) AS ended_at_ms, n.state = 'connected' AS connected, to_ms(s.disconnected_at) AS away_since_ms,
        coalesce(s.upgrade_only, false) AS upgrade_only,
@@ -291,7 +292,7 @@ SELECT w.subject, w.canary, w.state, w.reason, w.message, w.command_id, w.tries,
   LEFT JOIN node_sessions s ON s.node_id = n.node_id
  WHERE w.rollout_id = :rollout_id AND w.subject > :after AND w.revision > :since
    AND (:state::text IS NULL OR w.state = :state)
- ORDER BY w.subject LIMIT :page_size;
+ ORDER BY w.subject LIMIT (SELECT :page_size::bigint);
 
 -- name: rollouts.subjects
 -- other: read; all nodes of a rollout, as one array, which the driver decodes far faster than rows
