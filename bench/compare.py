@@ -16,7 +16,7 @@ from pathlib import Path
 
 Row = Mapping[str, object]
 
-RATES = ("per_s", "rate_ratio")
+RATES = ("per_s", "rate_ratio", "commands_to_jetstream")
 """Figures by the end of their names of which more is better; of every other less is."""
 
 

@@ -20,6 +20,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import psutil
+
 from bench.measure import Figures, Meter, TreeMeter
 from bench.scale_installation import Installation, Server, operator_environment
 
@@ -31,7 +33,7 @@ TERMINAL_SIZE = struct.pack("HHHH", 50, 160, 0, 0)
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """What a step took. Processes are named by their role; several gateways add their time, and the worst counts."""
+    """What a step took, by role. A role's processes add their time; of memory and `/healthz` the worst counts."""
 
     wall_s: float
     cpu_s: dict[str, float]
@@ -68,17 +70,18 @@ class StepMeter:
 
     def measure(self, work: Callable[[StepMeter], Figures | None]) -> Cost:
         """Do `work`, which may return figures of its own."""
-        servers = list(self.whole.servers.values())
-        for server in servers:
-            Path(f"/proc/{server.process.pid}/clear_refs").write_text("5", encoding="ascii")  # resets the peak
+        for _, process_id in self._resident():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a backend has ended
+                Path(f"/proc/{process_id}/clear_refs").write_text("5", encoding="ascii")  # resets the peak
         _, ended_before = self.whole.sessions()
-        with self._profiled(), _probed(servers) as healthz_ms:
+        with self._profiled(), _probed(list(self.whole.servers.values())) as healthz_ms:
             before, began = self._cpu_s(), time.monotonic()
             own = work(self) or {}
             wall_s, after = time.monotonic() - began, self._cpu_s()
         peak_mb = {"cli": self._cli_peak_mb}
-        for server in servers:
-            peak_mb[server.role] = max(peak_mb.get(server.role, 0), _peak_mb(server.process.pid))
+        for role, process_id in self._resident():
+            peak_mb[role] = max(peak_mb.get(role, 0), _peak_mb(process_id))
+        own = {**own, "postgres_all_mb": self._postgres_mb()}
         cpu_s = {role: after[role] - before[role] for role in after}
         return Cost(wall_s, cpu_s, peak_mb, healthz_ms, self.whole.sessions()[1] - ended_before, own)
 
@@ -127,6 +130,22 @@ class StepMeter:
         for role, process_id in self._processes().values():
             spent[role] = spent.get(role, 0) + Meter(process_id).read().cpu_s
         return spent | {"postgres": TreeMeter(self.whole.running.database_process_id).cpu_s()}
+
+    def _postgres(self) -> list[psutil.Process]:
+        return psutil.Process(self.whole.running.database_process_id).children()
+
+    def _postgres_mb(self) -> float:
+        """Return the memory of all of PostgreSQL's processes, in which shared pages count once."""
+        total = 0
+        for process in self._postgres():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                total += process.memory_full_info().pss
+        return total / 2**20
+
+    def _resident(self) -> list[tuple[str, int]]:
+        """Return the processes whose memory counts, with their roles."""
+        servers = [(server.role, server.process.pid) for server in self.whole.servers.values()]
+        return servers + [("postgres", process.pid) for process in self._postgres()]
 
     def _processes(self) -> dict[str, tuple[str, int]]:
         servers = {name: (server.role, server.process.pid) for name, server in self.whole.servers.items()}
@@ -188,9 +207,10 @@ def _probed(servers: list[Server]) -> Iterator[dict[str, float]]:
 
 
 def _peak_mb(process_id: int) -> float:
-    for line in Path(f"/proc/{process_id}/status").read_text(encoding="utf-8").splitlines():
-        if line.startswith("VmHWM"):
-            return int(line.split()[1]) / 1024
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        for line in Path(f"/proc/{process_id}/status").read_text(encoding="utf-8").splitlines():
+            if line.startswith("VmHWM"):
+                return int(line.split()[1]) / 1024
     return 0  # it has ended
 
 

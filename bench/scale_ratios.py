@@ -11,7 +11,7 @@ import contextlib
 import statistics
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -171,7 +171,7 @@ class Run:
         """Measure nodes that are only rows. The rollouts come last, because their worker changes the nodes' states."""
         with installation(self.sizes.rows, rows=True) as whole:
             read = self.turns(whole, {name: ROWS[name] for name in ("fleet", "list-terminal")})
-            return {**read, **self.turns(whole, {name: ROWS[name] for name in ("rollout",)})}
+            return {**read, **self.turns(whole, {"rollout": ROWS["rollout"]})}
 
     async def unsigned_per_s(self, running: BenchStack) -> list[float]:
         """Return each turn's rate of `commands.py` at saturation."""
@@ -189,32 +189,48 @@ class Run:
         return [run["per_s"] for run in runs]
 
 
-def measure(sizes: Sizes) -> list[str]:
-    """Print all rows, and return the steps that failed."""
-    run = Run(sizes)
-    allow_many_files()
+def connected_targets(run: Run) -> Iterator[Target]:
+    """Measure both fleets, and the unsigned bench just before them."""
     with stack() as running:
         unsigned_per_s = uvloop.run(run.unsigned_per_s(running))
-    small, large, rows = run.fleet(sizes.small), run.fleet(sizes.large), run.rows()
-    targets = list(rate_against_unsigned(small, unsigned_per_s))
+    small, large = run.fleet(run.sizes.small), run.fleet(run.sizes.large)
+    yield from rate_against_unsigned(small, unsigned_per_s)
     for fleet in (small, large):
-        targets += time_against(f"spec_to_run_{fleet.nodes}", fleet.steps, "spec", "run", limit=1.2)
-        targets += time_against(f"spec_to_run_{fleet.nodes}_delayed", fleet.delayed, "spec", "run", limit=1.2)
-    targets += cpu_for_each_node(small, large)
-    targets += healthz_against_idle(large)
-    targets += time_against("rows_list_to_first_fleet", rows, "list-terminal", "fleet", limit=3)
-    targets += rollout_over_rows(rows)
-    for target in targets:
-        report(f"scale_{target.name}", [{target.figure: value} for value in target.turns], target=target.limit)
+        yield from time_against(f"spec_to_run_{fleet.nodes}", fleet.steps, "spec", "run", limit=1.2)
+        yield from time_against(f"spec_to_run_{fleet.nodes}_delayed", fleet.delayed, "spec", "run", limit=1.2)
+    yield from cpu_for_each_node(small, large)
+    yield from healthz_against_idle(large)
+
+
+def rows_targets(run: Run) -> Iterator[Target]:
+    """Measure the nodes that are only rows."""
+    rows = run.rows()
+    yield from time_against("rows_list_to_first_fleet", rows, "list-terminal", "fleet", limit=3)
+    yield from rollout_over_rows(rows)
+
+
+PARTS = {"connected": connected_targets, "rows": rows_targets}
+
+
+def measure(sizes: Sizes, parts: Iterable[str] = PARTS) -> list[str]:
+    """Print all rows, and return the steps that failed."""
+    run, targets = Run(sizes), []
+    allow_many_files()
+    for part in parts:
+        for target in PARTS[part](run):
+            report(f"scale_{target.name}", [{target.figure: value} for value in target.turns], target=target.limit)
+            targets.append(target)
     print(*targets, sep="\n", file=sys.stderr)
     return run.failed
 
 
 def main() -> None:
     """Print the rows."""
-    wanted = options(__doc__).parse_args()
+    parser = options(__doc__)
+    parser.add_argument("--only", action="append", choices=PARTS, help="measure this part")
+    wanted = parser.parse_args()
     sizes = QUICK if wanted.quick else FULL
-    if failed := measure(replace(sizes, repeats=wanted.repeats or sizes.repeats)):
+    if failed := measure(replace(sizes, repeats=wanted.repeats or sizes.repeats), wanted.only or PARTS):
         sys.exit(f"these steps failed, and their ratios are missing: {', '.join(failed)}")
 
 

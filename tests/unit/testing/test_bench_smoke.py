@@ -21,6 +21,7 @@ from bench import (
     caller_limit,
     client_import,
     commands,
+    database_growth,
     deploy_image,
     events,
     gateway_streams,
@@ -30,6 +31,7 @@ from bench import (
     machine_rollout,
     placement,
     rollouts,
+    scale_ratios,
     site_agent,
     tunnel,
     webhooks,
@@ -200,3 +202,21 @@ def test_placement(printed: Printed, postgres_server: postgres.TestServer) -> No
 def test_client_import(printed: Printed) -> None:
     client_import.measure(repeats=1)
     assert printed()["client_import"]["import_ms"] > 0
+
+
+@pytest.mark.long
+def test_scale_ratios(capsys: pytest.CaptureFixture[str]) -> None:
+    assert scale_ratios.measure(scale_ratios.QUICK) == []
+    rows = {row["bench"]: row for row in map(json.loads, capsys.readouterr().out.splitlines())}
+    for name in ("spec_to_run_10_delayed", "cpu_large_to_small_script", "healthz_to_idle_api"):
+        assert rows[f"scale_{name}"]["ratio"] > 0
+    assert rows["scale_rows_rollout_peak_mb"]["peak_mb"] > 0
+
+
+@pytest.mark.long
+def test_database_growth(capsys: pytest.CaptureFixture[str]) -> None:
+    with stack(roles=database_growth.ROLES) as started:
+        uvloop.run(database_growth.measure(started, database_growth.QUICK))
+    rows = {row["bench"]: row for row in map(json.loads, capsys.readouterr().out.splitlines())}
+    assert len(rows) == 6
+    assert rows["growth_event"]["tables"]["node_events"] > 100
