@@ -26,6 +26,7 @@ from bettercompute.delivery.commands import TERMINAL
 from bettercompute.delivery.limits import BATCH_NODES_MAX
 from bettercompute.models.commands import Batch, BatchItem, BatchOutput, BatchSummary, CommandOutput
 from bettercompute.models.fields import Id
+from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.commands.unknown import no_batch
 from bettercompute.store import commands, run_groups
 from bettercompute.store.api_tokens import Login
@@ -36,6 +37,8 @@ WAIT_MS_MAX: Final = 30_000
 # How many batches are cached. One of 20,000 commands takes about 8 MB.
 # A client that returns to an evicted batch receives it in full again.
 WATCHES_MAX: Final = 32
+# Twice the largest run. The batch of a rollout may be far larger.
+_COMMANDS_MAX: Final = 2 * BATCH_NODES_MAX
 # The fallback poll of unfinished commands: its shortest interval, and the most rows that it reads per millisecond.
 POLL_MS_MIN: Final = 1_000
 POLL_ROWS_PER_MS: Final = 2
@@ -114,9 +117,16 @@ class BatchWatch:
                 self._record_states(await commands.states(self._context.database, command_ids=stale_ids))
 
     async def _read_new(self, after: str) -> None:
-        self._record_states(
-            await commands.states_of_batch(self._context.database, batch_id=self._batch_id, after=after)
+        states = await commands.states_of_batch(
+            self._context.database, batch_id=self._batch_id, after=after, page_size=_COMMANDS_MAX + 1
         )
+        if len(states) > _COMMANDS_MAX:
+            raise refuse(
+                Reason.BAD_REQUEST,
+                f"batch {self._batch_id} has more than {_COMMANDS_MAX} commands, which is the limit for one answer: "
+                "read them in pages from /v1/commands?batch_id=, or follow its rollout at /v1/rollouts",
+            )
+        self._record_states(states)
 
     def _record_states(self, states: list[CommandStatus]) -> None:
         for state in states:

@@ -292,9 +292,12 @@ async def newest_batches(queries: Queries, *, before: str = NEWEST, page_size: i
     ]
 
 
-async def states_of_batch(queries: Queries, *, batch_id: str, after: str = "") -> list[CommandStatus]:
-    """Return the states of a batch's commands after the id `after`, ordered by id."""
-    return [_state(row) for row in await queries.fetch("commands.states_of_batch", batch_id=batch_id, after=after)]
+async def states_of_batch(
+    queries: Queries, *, batch_id: str, after: str = "", page_size: int | None = None
+) -> list[CommandStatus]:
+    """Return the states of a batch's commands after the id `after`, ordered by id. `page_size` None: all."""
+    rows = await queries.fetch("commands.states_of_batch", batch_id=batch_id, after=after, page_size=page_size)
+    return [_state(row) for row in rows]
 
 
 def _state(row: Row) -> CommandStatus:

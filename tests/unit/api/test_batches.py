@@ -98,6 +98,14 @@ async def test_a_long_poll_gathers_results_but_no_longer_than_it_may_wait(
     gathering.cancel()
 
 
+async def test_a_batch_too_large_for_one_answer_is_refused(clients: Clients, two_nodes, monkeypatch) -> None:
+    monkeypatch.setattr(batches, "_COMMANDS_MAX", 1)
+    made = (await clients["operator"].post("/v1/commands", json=RUN)).json()
+    answer = await clients["viewer"].get(f"/v1/batches/{made['batch_id']}")
+    assert answer.status_code == 400
+    assert "more than 1 commands" in answer.text
+
+
 async def test_a_run_proceeds_step_by_step_in_one_batch(clients: Clients, context: ApiContext, two_nodes) -> None:
     first = (await clients["operator"].post("/v1/commands", json={"kind": "inventory.refresh", "nodes": ["n1"]})).json()
     path = f"/v1/batches/{first['batch_id']}"

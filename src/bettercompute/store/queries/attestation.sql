@@ -1,7 +1,7 @@
 -- Verdicts on the signatures of nodes. Gateways have no right to write these columns.
 
 -- name: attestation.due_updates
--- other: read by the controller, with the certificates that the node may have used, newest first
+-- other: read by the controller, with the certificates that the node may have used, newest first; for the LIMIT, see commands.list_of_batch
 SELECT c.id AS command_id, c.node_id, c.kind, c.state::int AS state, c.result, c.update_signature,
        c.dispatched_at IS NOT NULL AS sent,
        ARRAY(SELECT s.chain FROM node_certs s
@@ -11,7 +11,7 @@ SELECT c.id AS command_id, c.node_id, c.kind, c.state::int AS state, c.result, c
   FROM commands c
  WHERE c.attestation = 'expected' AND c.state >= 5
  ORDER BY c.id
- LIMIT :page_size;
+ LIMIT (SELECT :page_size::bigint);
 
 -- name: attestation.record_updates
 -- other: written once; a row that already has a verdict is not changed

@@ -99,7 +99,8 @@ SELECT id AS command_id, node_id, kind, lane, seq, batch_id, payload::text AS pa
        AND (:node_id::text IS NULL OR node_id = :node_id)
        AND (:kind::text IS NULL OR kind = :kind)
        AND (:states::smallint[] IS NULL OR state = ANY (:states))
-     ORDER BY id LIMIT :page_size) c
+     -- A planner that knows the limit, and takes a new batch for smaller, reads and sorts all of it for each page.
+     ORDER BY id LIMIT (SELECT :page_size::bigint)) c
  WHERE coalesce(before_bytes, 0) < :page_bytes
  ORDER BY id;
 
@@ -126,7 +127,9 @@ SELECT output_offset, data, dropped_bytes FROM command_output
 -- other: read by clients that follow a batch; a new run starts at 0 again, as in commands.output
 SELECT c.id AS command_id, c.kind, c.progress, o.output_offset, o.data, o.dropped_bytes
   FROM unnest(:command_ids::text[], :from_offsets::bigint[]) AS wanted (command_id, from_offset)
-  JOIN commands c ON c.id = wanted.command_id AND c.batch_id = :batch_id
+  -- The LIMIT keeps the planner from starting at the batch. It takes a new one for tiny, and would read all of it.
+  JOIN LATERAL (SELECT id, kind, progress, batch_id FROM commands WHERE id = wanted.command_id LIMIT 1) c
+    ON c.batch_id = :batch_id
   LEFT JOIN LATERAL (
     SELECT output_offset, data, dropped_bytes FROM command_output
      WHERE command_id = wanted.command_id
@@ -184,7 +187,7 @@ SELECT DISTINCT node_id FROM commands WHERE batch_id = :batch_id;
 -- name: commands.states_of_batch
 -- other: read by clients that wait for the end of a batch; only small columns
 SELECT id AS command_id, node_id, state, reason, message FROM commands WHERE batch_id = :batch_id AND id > :after
- ORDER BY id;
+ ORDER BY id LIMIT :page_size;
 
 -- name: commands.newest_batches
 -- other: read; skips along the index from batch to batch, so it reads only the commands of the returned batches

@@ -34,9 +34,9 @@ SELECT state, reason, message, array_agg(node_id) AS node_ids FROM commands WHER
  GROUP BY state, reason, message;
 
 -- name: run_groups.results
--- other: read; a page of the commands, oldest first; the length of a result is known without reading it
+-- other: read; a page of the commands, oldest first; the length of a result is known without reading it; for the LIMIT, see commands.list_of_batch
 SELECT id AS command_id, node_id, state, octet_length(result) AS result_bytes FROM commands
- WHERE batch_id = :batch_id AND id > :after ORDER BY id LIMIT :page_size;
+ WHERE batch_id = :batch_id AND id > :after ORDER BY id LIMIT (SELECT :page_size::bigint);
 
 -- name: run_groups.result_digests
 -- other: read; the caller limits the bytes
