@@ -9,9 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, Final
 
-from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.batch_run import retry_unavailable
+from bettercompute.cli.client import PAGE_ROWS, ApiClient, path_of
 from bettercompute.cli.results import ROWS_MAX
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Status
@@ -38,22 +40,24 @@ class BatchResults:
 
     def whole(self) -> Iterator[_Command]:
         """Yield every command with all its fields."""
-        return self._wanted(self.client.pages("/v1/commands", batch_id=self.batch_id) if self.node_by_command else ())
+        return self._listed()
+
+    def unsuccessful(self) -> Iterator[_Command]:
+        """Yield the commands that have not succeeded."""
+        return self._listed(state=_NOT_SUCCEEDED) if len(self.succeeded) < len(self.node_by_command) else iter(())
 
     def for_table(self) -> Iterator[_Command]:
         """Yield the commands for `results.print_outcome`. Successes past its last row have no `result`."""
         if len(self.succeeded) <= ROWS_MAX:
             return self.whole()
         first: list[_Command] = []
-        rows, after = 0, None
-        while rows < ROWS_MAX:
-            page = self.client.get("/v1/commands", batch_id=self.batch_id, after=after, limit=ROWS_MAX)
-            found = list(self._wanted(page["items"]))
-            first += found
-            rows += sum(bool(command["result"]) for command in found)
-            if (after := page.get("next")) is None:
-                return iter(first)
-        return self._completed([*map(self._success, self.succeeded), *first])
+        rows = 0
+        for command in self._listed(limit=ROWS_MAX):
+            first.append(command)
+            rows += bool(command["result"])
+            if rows == ROWS_MAX:
+                return self._completed([*map(self._success, self.succeeded), *first])
+        return iter(first)
 
     def for_report(self) -> Iterator[_Command]:
         """Yield the commands for `script_output.Report`. Successes with the same output share one `result`."""
@@ -73,15 +77,15 @@ class BatchResults:
             if group["count"] == len(self.node_by_command):
                 node_ids = self.node_by_command.values()
             elif group["count"] > len(node_ids):
-                node_ids = self.client.get(path_of("batches", self.batch_id, "nodes"), group=group["group"])["nodes"]
-            results |= dict.fromkeys(node_ids, self.client.get(path_of("commands", group["command_id"]))["result"])
+                node_ids = self._get(path_of("batches", self.batch_id, "nodes"), group=group["group"])["nodes"]
+            results |= dict.fromkeys(node_ids, self._get(path_of("commands", group["command_id"]))["result"])
         return results
 
     def _output_groups(self) -> list[dict[str, Any]]:
         left = math.inf
         while True:
             try:
-                answer = self.client.get(path_of("batches", self.batch_id, "groups"), limit=_GROUPS_MAX)
+                answer = self._get(path_of("batches", self.batch_id, "groups"), limit=_GROUPS_MAX)
             except Refused as refusal:
                 if refusal.status is not Status.NOT_FOUND:  # an older control plane lacks the route
                     raise
@@ -98,13 +102,19 @@ class BatchResults:
 
     def _completed(self, commands: Iterable[_Command]) -> Iterator[_Command]:
         """Add the commands that did not succeed."""
-        by_id = {command["id"]: command for command in commands}
-        if len(by_id) < len(self.node_by_command):
-            others = self.client.pages("/v1/commands", batch_id=self.batch_id, state=_NOT_SUCCEEDED)
-            by_id |= {command["id"]: command for command in self._wanted(others)}
+        by_id = {command["id"]: command for command in chain(commands, self.unsuccessful())}
         if len(by_id) < len(self.node_by_command):  # one has succeeded since the wait ended
             return self.whole()
         return (by_id[command_id] for command_id in sorted(by_id))
 
-    def _wanted(self, commands: Iterable[_Command]) -> Iterator[_Command]:
-        return (command for command in commands if command["id"] in self.node_by_command)
+    def _listed(self, *, limit: int = PAGE_ROWS, state: str | None = None) -> Iterator[_Command]:
+        after = None
+        while self.node_by_command:
+            page = self._get("/v1/commands", batch_id=self.batch_id, state=state, after=after, limit=limit)
+            yield from (command for command in page["items"] if command["id"] in self.node_by_command)
+            if (after := page.get("next")) is None:
+                return
+
+    def _get(self, path: str, **query: str | int | None) -> Any:
+        """Wait for an API that restarts, so that a listing goes on where it was."""
+        return retry_unavailable(lambda: self.client.get(path, **query), until=math.inf)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -153,6 +153,8 @@ class RolloutOutcome:
     """Nodes that are still waiting, or were cancelled or skipped before they got a command."""
     unable: dict[str, list[str]]
     """Nodes that failed without a command, grouped by error message."""
+    results: BatchResults | None = None
+    """Reads the commands for printing."""
 
     @property
     def succeeded(self) -> bool:
@@ -206,30 +208,32 @@ def follow_own_rollout(client: ApiClient, rollout: dict[str, Any], *, quiet: boo
     return watch.rollout
 
 
-def read_outcome(
-    client: ApiClient,
-    rollout: dict[str, Any],
-    *,
-    read: Callable[[BatchResults], Iterable[dict[str, Any]]] = BatchResults.whole,
-) -> RolloutOutcome:
-    """Return the outcome of a stopped rollout: its commands as `read` gives them, and the nodes that got none."""
+def read_outcome(client: ApiClient, rollout: dict[str, Any], *, successes: bool = True) -> RolloutOutcome:
+    """Return the outcome of a stopped rollout: its commands, and the nodes that got none.
+
+    Without `successes`, `commands` lacks those that succeeded. `results` reads them without holding all in memory.
+    """
     rollout_id = rollout["rollout_id"]
 
-    def outcome() -> RolloutOutcome:
-        nodes = list(client.pages(f"{path_of('rollouts', rollout_id)}/nodes"))
-        node_by_command = {node["command_id"]: node["node_id"] for node in nodes if node["state"] != "waiting"}
-        node_by_command.pop(None, None)
-        succeeded = node_by_command.keys() & {node["command_id"] for node in nodes if node["state"] == "succeeded"}
-        results = BatchResults(client=client, batch_id=rollout_id, node_by_command=node_by_command, succeeded=succeeded)
-        commands = list(read(results))
-        without_command = {node["node_id"] for node in nodes} - set(node_by_command.values())
+    def read() -> RolloutOutcome:
+        node_by_command: dict[str, str] = {}
+        succeeded: set[str] = set()
+        not_asked: list[str] = []
         unable: dict[str, list[str]] = {}
-        for node in nodes:
-            if node["state"] == "failed" and node["command_id"] is None:
+        for node in client.pages(f"{path_of('rollouts', rollout_id)}/nodes"):
+            if node["command_id"] is not None and node["state"] != "waiting":
+                node_by_command[node["command_id"]] = node["node_id"]
+                if node["state"] == "succeeded":
+                    succeeded.add(node["command_id"])
+            elif node["state"] == "failed":
                 unable.setdefault(node["message"], []).append(node["node_id"])
-        return RolloutOutcome(rollout, commands, sorted(without_command.difference(*unable.values())), unable)
+            else:
+                not_asked.append(node["node_id"])
+        results = BatchResults(client=client, batch_id=rollout_id, node_by_command=node_by_command, succeeded=succeeded)
+        commands = list(results.whole() if successes else results.unsuccessful())
+        return RolloutOutcome(rollout, commands, sorted(not_asked), unable, results)
 
-    return retry_unavailable(outcome, until=time.monotonic() + RESTART_S)
+    return retry_unavailable(read, until=time.monotonic() + RESTART_S)
 
 
 def describe_step(machine: dict[str, Any]) -> str:

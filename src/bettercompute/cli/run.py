@@ -36,6 +36,7 @@ from bettercompute.cli.options import Api, Json
 from bettercompute.cli.pause_notice import PauseNotice
 from bettercompute.cli.results import print_outcome
 from bettercompute.cli.rollout_watch import follow_own_rollout, read_outcome
+from bettercompute.delivery.limits import BATCH_NODES_MAX, describe_too_many
 from bettercompute.errors import Refused
 from bettercompute.protocol.limits import MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Status
@@ -209,20 +210,21 @@ def begin(
     """
     client = output.run(lambda: ApiClient.from_environment(api))
     if run_options.dry_run:
-        _print_preview(
-            output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body)), json=run_options.json
-        )
+        _print_preview(_preview(client, body, run_options), json=run_options.json)
         return None
     if len(body.get("nodes", ())) != 1 and confirmation.should_prompt(yes=run_options.yes):
-        preview = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))
+        preview = _preview(client, body, run_options)
         # A run that needs approval needs no prompt: approvers review it before anything is sent.
         if preview.get("destructive") and not preview["approvals_required"]:
             nodes = [item["node_id"] for item in preview["nodes"]]
             confirmation.confirm_nodes(
                 f"{preview['kind']} interrupts {output.pluralize(len(nodes), 'node')}: {_name_list(nodes)}", len(nodes)
             )
-            # Run on the nodes that were shown, even if more match by now.
-            body = _without(body, "all", "selector") | {"nodes": nodes}
+            # Run on the nodes that were shown, even if more match by now. If they are too many to name, refuse more.
+            if len(nodes) > BATCH_NODES_MAX:
+                body = body | {"max_nodes": len(nodes)}
+            else:
+                body = _without(body, "all", "selector") | {"nodes": nodes}
     if body.get("not_before_ms"):
         output.note(_delay_sentence(body["not_before_ms"]))
     if run_options.is_rollout:
@@ -244,6 +246,14 @@ def begin(
         _print_batch(batch, json=run_options.json)
         return None
     return StartedRun(client=client, body=body, state=state)
+
+
+def _preview(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> dict[str, Any]:
+    """Return the nodes that the request chooses. The API previews as many as a rollout takes, and a run takes fewer."""
+    preview: dict[str, Any] = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))
+    if len(preview["nodes"]) > BATCH_NODES_MAX and not run_options.is_rollout:
+        output.fail(describe_too_many(BATCH_NODES_MAX, is_command=True), code=output.EXIT_USAGE)
+    return preview
 
 
 def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> dict[str, Any]:
@@ -372,32 +382,37 @@ def _drive(started: StartedRun, *, json: bool) -> None:
         _follow(client, started.rollout, json=json)
         return
     try:
-        commands = output.run(lambda: _wait_for_commands(started, quiet=json, whole=json))
+        output.run(lambda: _wait_for_commands(started, quiet=json))
+        have_succeeded = _print_commands(started.results(), json=json)
     except typer.Exit:
         stop_waiting(client, state)
         raise
-    _print_commands(commands, json=json)
     report_unstarted(client, state)
-    if state.not_asked or any(command["state"] != "succeeded" for command in commands):
+    if state.not_asked or not have_succeeded:
         raise typer.Exit(output.EXIT_FAILED)
 
 
 def _follow(client: ApiClient, rollout: dict[str, Any], *, json: bool) -> None:
     """Wait for a rollout to end, and print the outcome."""
-    read = BatchResults.whole if json else BatchResults.for_table
-    outcome = output.run(lambda: read_outcome(client, follow_own_rollout(client, rollout, quiet=json), read=read))
-    _print_commands(outcome.commands, json=json)
+    outcome = output.run(lambda: read_outcome(client, follow_own_rollout(client, rollout, quiet=json), successes=False))
+    assert outcome.results is not None
+    _print_commands(outcome.results, json=json)
     outcome.print_rest()
     if not outcome.succeeded:
         raise typer.Exit(output.EXIT_FAILED)
 
 
-def _print_commands(commands: list[dict[str, Any]], *, json: bool) -> None:
-    if json:
-        for command in commands:
-            output.print_json(command)
-    else:
+def _print_commands(results: BatchResults, *, json: bool) -> bool:
+    """Print the commands, and return whether all of them succeeded."""
+    if not json:
+        commands = output.run(lambda: list(results.for_table()))
         print_outcome(commands)
+        return all(command["state"] == "succeeded" for command in commands)
+    have_succeeded = True
+    for command in output.each(results.whole()):
+        output.print_json(command)
+        have_succeeded &= command["state"] == "succeeded"
+    return have_succeeded
 
 
 def stop_waiting(client: ApiClient, state: Run) -> None:
@@ -430,16 +445,15 @@ def wait_for_batch(client: ApiClient, made: dict[str, Any], *, quiet: bool) -> l
     """
     state = Run(kind=made["kind"])
     state.add(made)
-    return _wait_for_commands(StartedRun(client=client, body={}, state=state, rolling=None), quiet=quiet, whole=True)
+    started = StartedRun(client=client, body={}, state=state, rolling=None)
+    _wait_for_commands(started, quiet=quiet)
+    return list(started.results().whole())
 
 
-def _wait_for_commands(started: StartedRun, *, quiet: bool, whole: bool) -> list[dict[str, Any]]:
+def _wait_for_commands(started: StartedRun, *, quiet: bool) -> None:
     live = None if quiet else LiveOutput(started.client)
     with RunProgress(started.state.total, kind=started.state.kind, quiet=quiet) as progress:
         proceed(started, live=live, progress=progress)
-    results = started.results()
-    read = results.whole if whole else results.for_table
-    return retry_unavailable(lambda: list(read()), until=time.monotonic() + RESTART_S)
 
 
 def proceed(

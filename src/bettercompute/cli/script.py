@@ -10,7 +10,7 @@ import base64
 import re
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -206,7 +206,7 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], folder: OutputFo
                 output.note(STOPPING)
                 client.post(path_of("batches", batch_id, "cancel"), {"reason": "stopped by Ctrl-C"})
                 watch.follow(progress, until=time.monotonic() + STOPS_WITHIN_S)
-        return read_outcome(client, watch.rollout, read=_reader(folder, json=json))
+        return read_outcome(client, watch.rollout, successes=False)
 
     try:
         outcome = output.run(follow)
@@ -214,7 +214,8 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], folder: OutputFo
         output.note(f"stopped watching; the rollout continues: better-compute rollouts watch {batch_id}")
         raise
     report = Report({})
-    _report(client, iter(outcome.commands), report, folder, json=json)
+    assert outcome.results is not None
+    _report(client, outcome.results, report, folder, json=json)
     outcome.print_rest()
     if interrupted:
         return EXIT_INTERRUPTED
@@ -223,14 +224,11 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], folder: OutputFo
     return 0 if outcome.succeeded and not report.has_incomplete_output else output.EXIT_FAILED
 
 
-def _reader(folder: OutputFolder | None, *, json: bool) -> Callable[[BatchResults], Iterator[dict[str, Any]]]:
-    return BatchResults.whole if json or folder is not None else BatchResults.for_report
-
-
 def _report(
-    client: ApiClient, commands: Iterator[dict[str, Any]], report: Report, folder: OutputFolder | None, *, json: bool
+    client: ApiClient, results: BatchResults, report: Report, folder: OutputFolder | None, *, json: bool
 ) -> None:
     """Print what the programs wrote and how they ended."""
+    commands = output.each(output.run(results.whole if json or folder is not None else results.for_report))
     while chunk := list(islice(commands, FOLLOWED_MAX)):
         chunk = list(output.each(with_live_output(client, chunk)))
         problems = {} if folder is None else folder.save(chunk)
@@ -313,8 +311,7 @@ class _RunFollower:
         """Follow the programs of many nodes, print a report, and return the exit code."""
         self._follow(live=None, quiet=json)
         state, report = self._state, Report(self._skip_reasons)
-        ended = output.run(lambda: _reader(self._folder, json=json)(self._started.results()))
-        _report(self._client, output.each(ended), report, self._folder, json=json)
+        _report(self._client, self._started.results(), report, self._folder, json=json)
         report_unstarted(self._client, state)
         if self._interrupted:
             return EXIT_INTERRUPTED

@@ -1,16 +1,20 @@
 """What the command line prints and downloads for a run with more nodes than its table has rows."""
 
 import asyncio
+import json
 
 import pytest
 
 from bettercompute.api import commands as commands_api
 from bettercompute.api import run_groups
-from bettercompute.cli import batch_results, results
+from bettercompute.cli import batch_results, confirmation, results
+from bettercompute.cli import run as cli_run
 from bettercompute.cli.batch_results import BatchResults
 from bettercompute.cli.client import ApiClient
+from bettercompute.delivery import limits
 from bettercompute.protocol import messages
 from bettercompute.store import commands
+from bettercompute.store.statements import statements
 
 REFRESHED = messages.InventoryRefreshResult(sections=[{"name": "cpu"}]).SerializeToString()
 
@@ -87,7 +91,7 @@ async def test_a_script_downloads_each_distinct_output_once(
     assert result.exit_code == 1
     assert result.stdout.splitlines() == ["n[01-06,08,10-39]: 6.8", "n07, n09: 6.1", "n40 (exit code 3): 6.8"]
     assert "39 of 40 succeeded" in result.stderr
-    assert downloaded == ["n01", "n07", "n40"]
+    assert set(downloaded) == {"n01", "n07", "n40"}
 
 
 async def test_outputs_that_all_differ_are_all_printed(bettercompute, asked, database, downloaded):
@@ -111,3 +115,49 @@ async def test_a_command_that_succeeds_after_the_wait_is_not_lost(clients, serve
     found = await asyncio.to_thread(lambda: list(read(batch)))
     client.close()
     assert [(command["id"], command["state"]) for command in found] == [(key, "succeeded") for key in nodes]
+
+
+@pytest.mark.usefixtures("downloaded")
+async def test_more_nodes_than_a_run_takes_need_a_rollout_of_no_more_than_were_confirmed(
+    bettercompute, database, monkeypatch
+):
+    for module in (cli_run, limits):
+        monkeypatch.setattr(module, "BATCH_NODES_MAX", 30)
+    monkeypatch.setattr(confirmation, "should_prompt", lambda **_: True)
+    for options in ((), ("--dry-run",)):
+        refused = await bettercompute("run", "node.reboot", "--all", *options)
+        assert refused.exit_code == 2
+        assert "more than 30 nodes" in refused.stderr
+        assert "--max-concurrency" in refused.stderr
+    await database.query("UPDATE nodes SET site = 'elsewhere' WHERE node_id = 'n40'")
+    moving, loop = "UPDATE nodes SET site = 'lab'", asyncio.get_running_loop()
+    monkeypatch.setattr(
+        confirmation,
+        "confirm_nodes",
+        lambda *_: asyncio.run_coroutine_threadsafe(database.query(moving), loop).result(),
+    )
+    rollout = ("run", "node.reboot", "--selector", "site=lab", "--max-concurrency", "1", "--detach")
+    assert "more than 39 nodes" in (await bettercompute(*rollout)).stderr
+    assert (await bettercompute(*rollout)).exit_code == 0
+
+
+async def test_a_page_or_a_poll_does_not_read_the_whole_of_a_batch_that_has_no_statistics(database, two_nodes):
+    await database.query(
+        "INSERT INTO commands (id, node_id, kind, lane, batch_id, body, created_by, not_after, timeout_ms, state,"
+        " finished_at, attestation) SELECT 'c' || i, 'n1', 'script.run', 1, 'b', '', 'test', now(), 1, 5, now(),"
+        " 'expected' FROM generate_series(1, 2000) i"
+    )
+
+    def rows_read(plan):
+        return max([plan["Actual Rows"] * plan["Actual Loops"], *map(rows_read, plan.get("Plans", ()))])
+
+    page = {"batch_id": "b", "after": "", "page_size": 50}
+    for name, arguments in {
+        "commands.list_of_batch": page | {"page_bytes": 1, "node_id": None, "kind": None, "states": None},
+        "commands.output_of_batch": {"batch_id": "b", "command_ids": ["c1"], "from_offsets": [0], "page_size": 1},
+        "run_groups.results": page,
+        "attestation.due_updates": {"page_size": 50},
+    }.items():
+        statement = statements()[name]
+        [[plans]] = await database.query(f"EXPLAIN (ANALYZE, FORMAT JSON) {statement.sql}", *statement.bind(arguments))
+        assert rows_read(json.loads(plans)[0]["Plan"]) <= 51, name

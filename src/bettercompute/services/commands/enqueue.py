@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
+from bettercompute.delivery.limits import BATCH_NODES_MAX
 from bettercompute.pki.identity import ROLE_RAMDISK
 from bettercompute.pki.intent import IntentSigner
 from bettercompute.pki.quorum import ApproverSet
@@ -178,7 +179,8 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
     nodes = await choose(queries, kind, request.targets)
     if scripts.is_script(kind) and any(node.role == ROLE_RAMDISK for node in nodes):
         check_login(request, root=True)  # a ramdisk has no other user
-    _check_size(payload, nodes_count=len(nodes))
+    # Only a rollout has more nodes, and it makes their commands in steps.
+    _check_size(payload, nodes_count=min(len(nodes), BATCH_NODES_MAX))
     approvers = await quorum.approvers_for(queries, kind, unbatched=request.unbatched)
     if request.batch_id is not None and not request.begins_batch and not request.replaces_approved:
         await _check_batch(queries, kind, asked_by=request.asked_by, batch_id=request.batch_id)
