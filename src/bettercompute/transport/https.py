@@ -61,7 +61,7 @@ def quick_context(environment: Mapping[str, str]) -> ssl.SSLContext | None:
     """
     folder = ssl.get_default_verify_paths().capath
     # OpenSSL finds a CA by a file name that is its hash.
-    if environment.get("SSL_CERT_FILE") or folder is None or not any(Path(folder).glob("*.0")):
+    if environment.get("SSL_CERT_FILE") or not folder or not any(Path(folder).glob("*.0")):
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(capath=folder)
