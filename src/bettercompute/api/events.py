@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from fnmatch import fnmatchcase
 from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Any
@@ -28,9 +29,10 @@ from bettercompute.api.id_prefixes import FilteredNodeId
 from bettercompute.api.paging import PAGE_ROWS, Limit
 from bettercompute.api.problems import problem
 from bettercompute.models.events import EventPage
+from bettercompute.models.fields import LowerText
 from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason
-from bettercompute.services.events import event_shape
+from bettercompute.services.events import checked_patterns, event_shape
 from bettercompute.store import api_tokens, channels, outbox
 from bettercompute.store.outbox import PublishedEvent
 
@@ -41,13 +43,14 @@ FOLLOW_ROWS = 200
 SEND_S = 20.0
 # How long a stalled client then has to read the final error event.
 END_S = 20.0
-# The most positions that one page scans. This bounds the cost of filtering by node.
+# The most positions that one page scans. This bounds the cost of filtering by node or type.
 SPAN_POSITIONS = 20_000
 # How often an idle stream sends a keep-alive. Proxies close connections that are idle for a minute.
 KEEP_ALIVE_S = 15.0
 # After this time the client must reconnect, which checks its token again.
 FOLLOW_S = 3_600.0
 EVENT_STREAM = "text/event-stream"
+_TYPES_MAX = 100
 
 _DROPPED = (
     "event: dropped\ndata: "
@@ -81,10 +84,19 @@ async def list_events(
     last_event_id: Annotated[
         int | None, Header(ge=0, le=MAX_BIGINT, description="Resume the stream after this position. Wins over `after`.")
     ] = None,
+    types: Annotated[
+        list[LowerText] | None,
+        Query(
+            alias="type",
+            max_length=_TYPES_MAX,
+            description="Only events of this type; may be repeated. `*` stands for any text, as in `instance.*`.",
+        ),
+    ] = None,
 ) -> EventPage | Response:
     """List events after a position. As `text/event-stream`, keep streaming new events, by default from now."""
+    patterns = checked_patterns(types or ())
     bounds = await outbox.bounds(context.database)
-    event_filter = partial(_visible_events, context, caller, node_id)
+    event_filter = partial(_visible_events, context, caller, node_id, patterns)
     first = 0
     if since is not None:
         found = await outbox.position_at(context.database, since_ms=int(since.timestamp() * 1000))
@@ -117,6 +129,7 @@ async def list_events(
         node_id=node_id,
         newest_first=newest_first,
         page_size=limit,
+        types=patterns,
     )
     if len(page) == limit:
         next_position: int | None = page[-1].position
@@ -133,10 +146,12 @@ async def list_events(
 
 
 async def _visible_events(
-    context: ApiContext, caller: Principal, node_id: str | None, page: Sequence[PublishedEvent]
+    context: ApiContext, caller: Principal, node_id: str | None, patterns: Sequence[str], page: Sequence[PublishedEvent]
 ) -> list[PublishedEvent]:
-    """Filter a page by the requested node, if any, and by the caller's current scope."""
+    """Filter a page by the requested node and types, if any, and by the caller's current scope."""
     of_node = [event for event in page if node_id in {None, event.node_id}]
+    if patterns:
+        of_node = [event for event in of_node if any(fnmatchcase(event.type, pattern) for pattern in patterns)]
     node_ids = {event.node_id for event in of_node if event.node_id is not None}
     in_scope = await label_scopes.within(context.database, caller, node_ids)
     return of_node if in_scope is None else [event for event in of_node if event.node_id in in_scope]

@@ -32,10 +32,14 @@ def events(
     ] = None,
     api: Api = None,
     json: Json = False,
+    types: Annotated[
+        list[str] | None,
+        typer.Option("--type", metavar="TYPE", help="Only this type, with * for any text: 'node.*'; may be repeated."),
+    ] = None,
 ) -> None:
     """Show what happened in the fleet, the newest last. --json prints all fields, each event with its position."""
     client = output.run(lambda: ApiClient.from_environment(api))
-    filters: dict[str, Any] = {"node_id": node} | ({} if since is None else _since_query(since))
+    filters: dict[str, Any] = {"node_id": node, "type": types or None} | ({} if since is None else _since_query(since))
     if follow:
         if since is None and not json:
             for event in (recent := _newest(client, limit or SHOWN_BEFORE, filters)):
@@ -56,7 +60,9 @@ def events(
     if node is not None:
         output.run(lambda: client.get(path_of("nodes", node)))  # fails if there is no such node
     if not json:
-        output.note(f"no events{f' of {node}' if node else ''}{' since then' if since else ' yet'}")
+        output.note(
+            f"no {'such ' if types else ''}events{f' of {node}' if node else ''}{' since then' if since else ' yet'}"
+        )
 
 
 def _since_query(since: str) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from datetime import datetime
 
@@ -21,13 +21,22 @@ class Events(Area[Transport]):
 
     @listing
     def list(
-        self, *, after: int | None = None, since: datetime | None = None, node_id: str | None = None
+        self,
+        *,
+        after: int | None = None,
+        since: datetime | None = None,
+        node_id: str | None = None,
+        types: Sequence[str] = (),
     ) -> AsyncGenerator[EventShape]:
-        """List the events that are kept, the oldest first."""
-        return self._session.pages(EventShape, "/v1/events", after=after, since=since, node_id=node_id)
+        """List the events that are kept, the oldest first. In `types`, `*` stands for any text."""
+        return self._session.pages(
+            EventShape, "/v1/events", after=after, since=since, node_id=node_id, type=_patterns(types)
+        )
 
     @listing
-    async def follow(self, *, after: int | None = None, node_id: str | None = None) -> AsyncGenerator[EventShape]:
+    async def follow(
+        self, *, after: int | None = None, node_id: str | None = None, types: Sequence[str] = ()
+    ) -> AsyncGenerator[EventShape]:
         """Yield events for ever: from now, after a position, or with `after=0` from the oldest that is kept.
 
         A broken connection is resumed without a loss. If retention has removed events meanwhile, `reason` is `gap`.
@@ -35,7 +44,7 @@ class Events(Area[Transport]):
         session, backoff = self._session, None
         while True:
             failure = ApiError("the API keeps ending the event stream", "unavailable")
-            target, frame = target_of("/v1/events", {"after": after, "node_id": node_id}), {}
+            target, frame = target_of("/v1/events", {"after": after, "node_id": node_id, "type": _patterns(types)}), {}
             try:
                 async with aclosing(session.transport.lines(target, {"accept": "text/event-stream"})) as lines:
                     async for line in lines:
@@ -59,6 +68,10 @@ class Events(Area[Transport]):
             backoff = backoff or Backoff(session.transport, within_ms=max(session.retry_ms, 10))
             if not await backoff.pause():
                 raise failure
+
+
+def _patterns(types: Sequence[str]) -> list[str]:
+    return [types] if isinstance(types, str) else list(types)
 
 
 def _event(frame: Mapping[str, str], *, after: int | None) -> EventShape | None:

@@ -1,13 +1,34 @@
-"""Stored events in the form that every reader gets: pages, the stream and webhooks."""
+"""Stored events in the form that every reader gets: pages, the stream and webhooks. And patterns of their types."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from typing import Final
+
+from bettercompute import telemetry
 from bettercompute.delivery.event_sentences import describe_event
 from bettercompute.models.events import EventShape
 from bettercompute.models.times import rfc3339
+from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store.outbox import PublishedEvent
+from bettercompute.text.quoting import shown
 
-__all__ = ["event_shape"]
+__all__ = ["checked_patterns", "event_shape"]
+
+_PATTERN: Final = re.compile(r"[a-z0-9.*-]{1,64}")
+_EVENT_TYPES: Final = sorted(value for name, value in vars(telemetry).items() if name.startswith("EVENT_"))
+
+
+def checked_patterns(patterns: Sequence[str]) -> list[str]:
+    """Refuse a pattern that matches nothing, because a misspelled one would fail in silence."""
+    for pattern in patterns:
+        if _PATTERN.fullmatch(pattern) is None or not any(fnmatchcase(known, pattern) for known in _EVENT_TYPES):
+            family = [known for known in _EVENT_TYPES if known.partition(".")[0] == pattern.partition(".")[0]]
+            choices = family or sorted({f"{known.partition('.')[0]}.*" for known in _EVENT_TYPES})
+            raise refuse(Reason.BAD_REQUEST, f"no event has the type {shown(pattern)}: there are {', '.join(choices)}")
+    return list(dict.fromkeys(patterns))
 
 
 def event_shape(event: PublishedEvent) -> EventShape:

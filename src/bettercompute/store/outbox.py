@@ -97,16 +97,26 @@ async def read_span(
     node_id: str | None = None,
     newest_first: bool = False,
     page_size: int = 500,
+    types: Sequence[str] = (),
 ) -> list[PublishedEvent]:
-    """Return events between two positions, both included. `node_id`: only the events of that node."""
+    """Return events between two positions, both included. `node_id`: only the events of that node.
+
+    `types`: only those whose type matches one of these patterns.
+    """
     rows = await queries.fetch(
         "outbox.read_span_newest" if newest_first else "outbox.read_span",
         first_position=first_position,
         last_position=last_position,
         node_id=node_id,
+        patterns=like_patterns(types) or None,
         page_size=page_size,
     )
     return _published(rows)
+
+
+def like_patterns(patterns: Sequence[str]) -> list[str]:
+    """Return patterns of types, in which `*` stands for any text, as SQL's LIKE takes them."""
+    return [pattern.replace("_", r"\_").replace("*", "%") for pattern in patterns]
 
 
 async def of_node(queries: Queries, *, node_id: str, before: str = NEWEST, page_size: int) -> list[PublishedEvent]:

@@ -8,7 +8,7 @@ from typing import Final
 
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Row, Transaction
-from bettercompute.store.outbox import PublishedEvent
+from bettercompute.store.outbox import PublishedEvent, like_patterns
 
 __all__ = [
     "Backlog",
@@ -212,7 +212,7 @@ async def next_events(queries: Queries, *, after: int, patterns: Sequence[str]) 
         "webhooks.next_events",
         after=after,
         until=until,
-        patterns=[pattern.replace("_", r"\_").replace("*", "%") for pattern in patterns],
+        patterns=like_patterns(patterns),
         page_size=_PAGE_EVENTS,
     )
     events = [

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from fnmatch import fnmatchcase
 from typing import Final
 
-from bettercompute import telemetry
 from bettercompute.errors import Refused
 from bettercompute.models.webhooks import WebhookChange, WebhookRequest
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.events import checked_patterns
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.webhooks import credentials
 from bettercompute.services.webhooks.bodies import trial_event
@@ -29,8 +27,6 @@ __all__ = ["WebhookService", "find"]
 # Each one reads the stream by itself.
 _WEBHOOKS_MAX: Final = 50
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
-_PATTERN: Final = re.compile(r"[a-z0-9.*-]{1,64}")
-_EVENT_TYPES: Final = sorted(value for name, value in vars(telemetry).items() if name.startswith("EVENT_"))
 
 
 async def find(queries: Queries, name: str) -> Webhook:
@@ -58,7 +54,7 @@ class WebhookService:
                 f"{shown(name)} cannot name a webhook: write 1 to 63 letters, digits and any of . _ - that begin with "
                 "a letter or digit",
             )
-        origin, events = self._checked_origin(request.url), _checked_patterns(request.events)
+        origin, events = self._checked_origin(request.url), checked_patterns(request.events)
         await webhooks.lock(transaction)
         names = [webhook.name for webhook in await webhooks.list_all(transaction)]
         if name in names:
@@ -83,7 +79,7 @@ class WebhookService:
     async def change(self, transaction: Transaction, name: str, change: WebhookChange, *, by: str) -> Webhook:
         """Change a webhook. Its cursor stays unless the change moves it."""
         origin = None if change.url is None else self._checked_origin(change.url)
-        events = None if change.events is None else _checked_patterns(change.events)
+        events = None if change.events is None else checked_patterns(change.events)
         webhook_id = await _revise(transaction, name, by=by)
         await webhooks.change(
             transaction,
@@ -165,16 +161,6 @@ async def _revise(transaction: Transaction, name: str, *, by: str) -> str:
     if webhook_id is None:
         raise _not_found(name)
     return webhook_id
-
-
-def _checked_patterns(patterns: Sequence[str]) -> list[str]:
-    """Refuse a pattern that matches nothing, because a misspelled one would fail in silence."""
-    for pattern in patterns:
-        if _PATTERN.fullmatch(pattern) is None or not any(fnmatchcase(known, pattern) for known in _EVENT_TYPES):
-            family = [known for known in _EVENT_TYPES if known.partition(".")[0] == pattern.partition(".")[0]]
-            choices = family or sorted({f"{known.partition('.')[0]}.*" for known in _EVENT_TYPES})
-            raise refuse(Reason.BAD_REQUEST, f"no event has the type {shown(pattern)}: there are {', '.join(choices)}")
-    return list(dict.fromkeys(patterns))
 
 
 def _not_found(name: str) -> Refused:

@@ -46,6 +46,7 @@ SELECT id, type, node_id, payload::text AS payload, to_ms(created_at) AS created
 SELECT id, type, node_id, payload::text AS payload, to_ms(created_at) AS created_at_ms, position
   FROM outbox
  WHERE position BETWEEN :first_position AND :last_position AND (:node_id::text IS NULL OR node_id = :node_id)
+   AND (:patterns::text[] IS NULL OR type LIKE ANY (:patterns))
  ORDER BY position
  LIMIT :page_size;
 
@@ -54,6 +55,7 @@ SELECT id, type, node_id, payload::text AS payload, to_ms(created_at) AS created
 SELECT id, type, node_id, payload::text AS payload, to_ms(created_at) AS created_at_ms, position
   FROM outbox
  WHERE position BETWEEN :first_position AND :last_position AND (:node_id::text IS NULL OR node_id = :node_id)
+   AND (:patterns::text[] IS NULL OR type LIKE ANY (:patterns))
  ORDER BY position DESC
  LIMIT :page_size;
 
