@@ -10,6 +10,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from itertools import chain
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar, cast
@@ -104,8 +105,10 @@ def print_table(
         for line in table.separated(all_rows):
             sys.stdout.write(line + "\n")
         return
-    for text in table.fitted(all_rows, room=None if wide else console.width):
-        console.print(text)
+    # Not through rich, which takes a quarter of a millisecond for each row.
+    for page in table.painted(all_rows, room=None if wide else console.width, paint=cache(console.paint)):
+        sys.stdout.write(page)
+        sys.stdout.flush()
 
 
 def check_one_format(**chosen: bool) -> None:

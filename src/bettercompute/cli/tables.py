@@ -11,6 +11,7 @@ import io
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,6 +41,8 @@ def printable(text: str, *, keep: str = "\t") -> str:
 
     An escape sequence could hide the surrounding text, which matters most for approvers.
     """
+    if text.isprintable():
+        return text
     return "".join(character if character.isprintable() or character in keep else "\ufffd" for character in text)
 
 
@@ -90,7 +93,7 @@ class Table:
         """Yield a header and each row with all columns, their cells separated by tabs."""
         yield "\t".join(column.name for column in self._columns)
         for row in rows:
-            yield "\t".join(_escape_formula(printable(_plain(value), keep="")) for value in row)
+            yield "\t".join(_escape_formulas(_printable_cells([_plain(value) for value in row])))
 
     def comma_separated(self, rows: Iterable[Sequence[object]]) -> Iterator[str]:
         """Yield a header and each row as records of RFC 4180, with their line ends."""
@@ -102,39 +105,46 @@ class Table:
             yield record.getvalue()
 
     def fitted(self, rows: Iterable[Sequence[object]], *, room: int | None) -> Iterator[Text]:
-        """Yield a header and each row fitted to a line width of `room`. If it is None, show all columns.
+        """Yield the lines of `painted` as rich's texts."""
+        from rich.style import Style
+        from rich.text import Text
 
-        Rows that need a different layout from earlier rows get a header of their own.
+        for page in self.painted(rows, room=room, paint=lambda text, style: Style.parse(style).render(text)):
+            yield from map(Text.from_ansi, page.splitlines())
+
+    def painted(
+        self, rows: Iterable[Sequence[object]], *, room: int | None, paint: Callable[[str, str], str]
+    ) -> Iterator[str]:
+        """Yield a header and the rows, a page at a time, in a line width of `room`. If it is None, show all columns.
+
+        `paint` gives a text a style. Rows that need a different layout from earlier rows get a header of their own.
         """
         remaining, layout = iter(rows), _Layout()
         while page := list(islice(remaining, PAGE_ROWS)):
-            cells = [self._format_row(row) for row in page]
+            # By column, because most columns have few distinct values, and each is formatted once.
+            cells = [
+                [text or "-" for text in _printable_cells(list(map(column.show, values)))]
+                for column, values in zip(self._columns, zip(*page, strict=True), strict=True)
+            ]
             needed = self._layout(cells, room=room)
             if not layout.accommodates(needed):
                 layout = needed
-                titles = [column.name.upper() for column in self._columns]
-                yield _line(titles, layout, styles=dict.fromkeys(layout.widths, "bold"))
-            for line in cells:
-                styles = {
-                    index: _STATE_COLOURS.get(line[index].partition(" ")[0], "")
-                    for index in layout.widths
-                    if self._columns[index].state
-                }
-                yield _line(line, layout, styles=styles)
+                titles = [[column.name.upper()] for column in self._columns]
+                yield _lines(titles, layout, paint=lambda _, text: paint(text, "bold"))
+            yield _lines(cells, layout, paint=partial(self._coloured, paint=paint))
 
-    def _format_row(self, row: Sequence[object]) -> list[str]:
-        return [printable(column.show(value), keep="") or "-" for column, value in zip(self._columns, row, strict=True)]
+    def _coloured(self, index: int, text: str, *, paint: Callable[[str, str], str]) -> str:
+        colour = self._columns[index].state and _STATE_COLOURS.get(text.partition(" ")[0])
+        return paint(text, colour) if colour else text
 
     def _layout(self, cells: Sequence[Sequence[str]], *, room: int | None) -> _Layout:
-        from rich.cells import cell_len
-
         widths: dict[int, int] = {}
         used = 0
         for index in self._order:
-            column = self._columns[index]
-            if widths and room is not None and all(line[index] == "-" for line in cells):
+            column, texts = self._columns[index], set(cells[index])
+            if widths and room is not None and texts == {"-"}:
                 continue
-            width = max(cell_len(text) for text in chain([column.name], (line[index] for line in cells)))
+            width = max(map(_width, [column.name, *texts]))
             free_width = width if room is None else room - used - GAP * bool(widths)
             if width > free_width and column.text and free_width >= TEXT_CELLS_MIN:
                 width = free_width
@@ -144,22 +154,34 @@ class Table:
         return _Layout(widths)
 
 
-def _line(cells: Sequence[str], layout: _Layout, *, styles: Mapping[int, str]) -> Text:
-    from rich.cells import cell_len, set_cell_size
-    from rich.text import Text
+def _lines(cells: Sequence[Sequence[str]], layout: _Layout, *, paint: Callable[[int, str], str]) -> str:
+    """Return the lines for cells that are given by column. `paint` takes a column's index and a text."""
+    from rich.cells import set_cell_size
 
-    line = Text()
+    columns = []
     last = list(layout.widths)[-1]
     for index, width in layout.widths.items():
-        text, text_width = cells[index], cell_len(cells[index])
-        if text_width > width:
-            text = set_cell_size(text, width - 1) + "…"
-        line.append(text, style=styles.get(index, ""))
-        if index != last:
-            line.append(" " * (max(0, width - text_width) + GAP))
-    return line
+        shown = {}
+        for text in set(cells[index]):
+            spare = width - _width(text)
+            cut = text if spare >= 0 else set_cell_size(text, width - 1) + "…"
+            shown[text] = paint(index, cut) + ("\n" if index == last else " " * (max(0, spare) + GAP))
+        columns.append(map(shown.__getitem__, cells[index]))
+    return "".join(chain.from_iterable(zip(*columns, strict=True)))
 
 
-def _escape_formula(text: str) -> str:
-    """Prefix a formula-like cell with an apostrophe, so that spreadsheets treat it as text."""
-    return "'" + text if _FORMULA.match(text) else text
+def _width(text: str) -> int:
+    if text.isascii():
+        return len(text)
+    from rich.cells import cell_len
+
+    return cell_len(text)
+
+
+def _printable_cells(texts: list[str]) -> list[str]:
+    return texts if "".join(texts).isprintable() else [printable(text, keep="") for text in texts]
+
+
+def _escape_formulas(texts: Iterable[str]) -> list[str]:
+    """Prefix formula-like cells with an apostrophe, so that spreadsheets treat them as text."""
+    return ["'" + text if text[:1] in "=+-@" and _FORMULA.match(text) else text for text in texts]

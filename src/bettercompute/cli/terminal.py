@@ -51,6 +51,12 @@ class Terminal:
         else:
             self.rich.print(*shown, end=end, **options)
 
+    def paint(self, text: str, style: str) -> str:
+        """Return `text` with the escape sequences that `print` would write for a style, if any."""
+        with self.rich.capture() as captured:
+            self.rich.print(text, style=style, end="")
+        return captured.get()
+
     def print_json(self, *, data: object) -> None:
         """Print `data` as JSON for people to read."""
         self.print(json.dumps(data, indent=2, ensure_ascii=False), markup=False, highlight=True)

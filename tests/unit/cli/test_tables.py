@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import io
+
 import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 from rich.cells import cell_len
+from rich.console import Console
 
 from bettercompute.cli import tables
 from bettercompute.cli.tables import Column, Table
+from bettercompute.cli.terminal import Terminal
 
 ID = "01a2a931-b996-7676-8be1-3792b9afacd3"
 COLUMNS = ("id", "node", "kind", Column(name="reason", text=True), "age")
@@ -16,7 +20,19 @@ ROWS = [(ID, "node-1", "inventory.refresh", None, "26s"), (ID, "node-12", "node.
 
 
 def lines(table: Table, rows, room: int | None) -> list[str]:
-    return [text.plain for text in table.fitted(rows, room=room)]
+    return "".join(table.painted(rows, room=room, paint=lambda text, _: text)).splitlines()
+
+
+@pytest.mark.parametrize("no_color", [False, True])
+def test_a_page_has_the_escape_sequences_that_rich_would_write(no_color) -> None:
+    table, rows = Table(("node", Column(name="state", state=True), "site")), [("東京", "failed", "a"), ("b", "new", "")]
+    terminal = Terminal()
+    terminal.rich = Console(file=io.StringIO(), force_terminal=True, color_system="standard", no_color=no_color)
+    [header, page] = table.painted(rows, room=80, paint=terminal.paint)
+    for text in table.fitted(rows, room=80):
+        terminal.print(text)
+    assert header + page == terminal.rich.file.getvalue()
+    assert ("\x1b[31mfailed\x1b[0m" in page) != no_color
 
 
 def test_what_does_not_fit_is_left_out_and_ids_stay_whole() -> None:
