@@ -13,6 +13,11 @@ import { counted, listed, number } from "./words.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
 
+// The API's limit for a run that names its nodes.
+const RUN_NODES_MAX = 20_000;
+const TOO_MANY = `A run from the console takes at most ${number(RUN_NODES_MAX)} nodes. ` +
+  "Select fewer, or use the command line with --selector and --max-concurrency.";
+
 /** @type {Set<string>} */ const picked = new Set();
 /** The labels that most nodes have. @type {string[]} */ let common = [];
 let countedVersion = -1;
@@ -112,7 +117,9 @@ function acts(found) {
     h("b", null, `${number(ids.length)} selected`),
     ids.length > 0 &&
       [
-        act("Run…", { needs: "operator" }, () => runDialog(ids)),
+        ids.length > RUN_NODES_MAX
+          ? h("button", { type: "button", disabled: true, title: TOO_MANY }, "Run…")
+          : act("Run…", { needs: "operator" }, () => runDialog(ids)),
         act("Label…", { needs: "operator", whole: true }, () => labelDialog(ids)),
         act("Lock…", { needs: "operator" }, () => lockDialog(ids)),
       ],

@@ -12,6 +12,8 @@ import { number } from "./words.js";
 
 const LEFT = 96, GAP = 6, NAME = 16, BAND_MIN = 34, BAND_GAP = 10;
 const SIZE_MAX = 44, SIZE_MIN = 14, NAMED_FROM = 22, CELL_MAX = 8, CELL_MIN = 2;
+// Thousands of blocks get smaller still and closer, or they would push the table off the screen.
+const DENSE_SIZE_MIN = 4, DENSE_GAP = 2;
 // A site is known by the beginning of its name.
 const BAND_HEAD = 5;
 
@@ -43,12 +45,13 @@ export function layout(nodes, by, width, height) {
   let size = SIZE_MAX;
   const rows = (/** @type {Band} */ band) => Math.ceil(band.blocks.length / across(size, width));
   const tall = (/** @type {Band} */ band) => Math.max(rows(band) * step(size), BAND_MIN) + BAND_GAP;
-  while (size > SIZE_MIN && bands.reduce((sum, band) => sum + tall(band), 0) > height) size -= 2;
+  const canShrink = () => size > SIZE_MIN || size > DENSE_SIZE_MIN && bands.some((band) => rows(band) > 3);
+  while (canShrink() && bands.reduce((sum, band) => sum + tall(band), 0) > height) size -= 2;
   let y = 0;
   for (const band of bands) {
     band.y = y;
     band.blocks.forEach((block, index) => {
-      block.x = LEFT + (index % across(size, width)) * (size + GAP);
+      block.x = LEFT + (index % across(size, width)) * (size + gap(size));
       block.y = y + Math.floor(index / across(size, width)) * step(size);
     });
     y += tall(band);
@@ -56,9 +59,10 @@ export function layout(nodes, by, width, height) {
   return { bands, size, height: y };
 }
 
+const gap = (/** @type {number} */ size) => size < SIZE_MIN ? DENSE_GAP : GAP;
 const across = (/** @type {number} */ size, /** @type {number} */ width) =>
-  Math.max(1, Math.floor((width - LEFT + GAP) / (size + GAP)));
-const step = (/** @type {number} */ size) => size + GAP + (size >= NAMED_FROM ? NAME : 0);
+  Math.max(1, Math.floor((width - LEFT + gap(size)) / (size + gap(size))));
+const step = (/** @type {number} */ size) => size + gap(size) + (size >= NAMED_FROM ? NAME : 0);
 
 /** How many nodes stand side by side in a block, and how large each is. @param {Block} block @param {number} size */
 function cells(block, size) {
@@ -102,7 +106,7 @@ export function paint(canvas, { bands, size, height }, found) {
       context.globalAlpha = !found || block.nodes.some(found) ? 1 : 0.4;
       context.fillStyle = colour("well");
       context.beginPath();
-      context.roundRect(block.x, block.y, size, size, 3);
+      context.roundRect(block.x, block.y, size, size, Math.min(3, size / 4));
       context.fill();
       paintNodes(context, block, size, found, colour);
       context.globalAlpha = 1;
