@@ -216,8 +216,6 @@ async def test_no_large_table_is_read_whole(
 ) -> None:
     if statement.sql.partition("*/")[2].strip().startswith("LOCK"):
         return
-    if statement.name == "nodes.fleet":
-        return  # reads every node on purpose, by a scan or in index order; all who watch the fleet share one read
     # As the server plans for any values, which is what a prepared statement gets in the long run.
     await fleet.script(f"SET plan_cache_mode = force_generic_plan; PREPARE explained AS {statement.sql}")
     values = ", ".join("NULL" for _ in statement.arguments)

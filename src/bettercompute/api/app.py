@@ -39,6 +39,7 @@ from bettercompute.api import (
     networks,
     node_groups,
     node_locks,
+    node_table,
     nodes,
     pending_reasons,
     problems,
@@ -108,8 +109,8 @@ def create_app(context: ApiContext) -> FastAPI:
         title="better-compute",
         version=bettercompute.__version__,
         summary="Nodes, commands, rollouts, instances, bookings and machines.",
-        docs_url=None,
-        redoc_url=None,
+        openapi_url=None,  # `reference` serves it
+        redirect_slashes=False,  # `problems` does, and says why
         webhooks=webhooks.deliveries,
         dependencies=[Depends(gate.check_request)],
     )
@@ -137,6 +138,7 @@ def create_app(context: ApiContext) -> FastAPI:
         node_events_router,
         fleet.router,
         nodes.router,
+        node_table.router,
         timeline.router,
         node_locks.router,
         node_groups.router,
@@ -184,6 +186,7 @@ def create_app(context: ApiContext) -> FastAPI:
     ):
         app.include_router(part)
         routes += part.routes
+    app.state.routes = routes
     app.openapi = functools.cache(lambda: build_document(app, routes))  # type: ignore[method-assign]
     # Added last, so that it is outermost and also sees what the limits refuse.
     app.add_middleware(RequestMetricsMiddleware, metrics=app.state.request_metrics, routes=routes)

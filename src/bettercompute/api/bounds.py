@@ -31,9 +31,10 @@ from bettercompute.text.quoting import shown
 
 # A run names up to 20,000 nodes and carries a payload of up to 1 MiB. A step names up to 20,000 commands.
 RUN_BODY_BYTES_MAX: Final = 2 * MIB
-RUN_PATHS: Final = frozenset(
-    {"/v1/commands", "/v1/commands/preview", "/v1/rollouts", "/v1/nodes/label", "/v1/nodes/lock", "/v1/nodes/unlock"}
-)
+RUN_PATHS: Final = frozenset({"/v1/commands", "/v1/commands/preview", "/v1/rollouts"})
+# The names of 100,000 nodes, of up to 38 characters each.
+GROUP_BODY_BYTES_MAX: Final = 4 * MIB
+GROUP_PATHS: Final = frozenset({"/v1/nodes/label", "/v1/nodes/lock", "/v1/nodes/unlock"})
 # Up to 5,000 machines: a supplier's list, or the disks of each.
 MACHINES_BODY_BYTES_MAX: Final = 2 * MIB
 MACHINES_PATHS: Final = frozenset({"/v1/machines", "/v1/machine-lists", "/v1/rollouts/machines"})
@@ -53,7 +54,7 @@ HEADERS_MAX: Final = 100
 PATH_BYTES_MAX: Final = 4 * KIB
 # Room for two such ids as filters, which is more than real queries need.
 QUERY_BYTES_MAX: Final = 8 * KIB
-# Each client that waits for commands holds one slot. In the worst case, 512 bodies of 2 MiB take 1 GiB of memory, but
+# Each client that waits for commands holds one slot. In the worst case, 512 bodies of 4 MiB take 2 GiB of memory, but
 # only authenticated clients can send them.
 REQUESTS_MAX: Final = 512
 # One caller, such as a script that has run away, must leave room for others. A token's sessions count with it.
@@ -90,6 +91,8 @@ def body_bytes_max(method: str, path: str) -> int:
     """Return how large this request's body may be."""
     if method == "POST" and path in RUN_PATHS:
         return RUN_BODY_BYTES_MAX
+    if method == "POST" and path in GROUP_PATHS:
+        return GROUP_BODY_BYTES_MAX
     if method == "POST" and path in MACHINES_PATHS:
         return MACHINES_BODY_BYTES_MAX
     if method == "POST" and path.startswith("/v1/batches/") and path.endswith("/steps"):
@@ -209,6 +212,7 @@ def _refuse_oversized(scope: Scope, *, body_bytes: int) -> Response | None:
 
 def _too_large(scope: Scope, limit: int) -> str:
     cure = "split the nodes over several runs" if scope["path"] in RUN_PATHS else "send less"
+    cure = "name fewer nodes, or send a selector (`--selector` with `--yes`)" if scope["path"] in GROUP_PATHS else cure
     cure = "send fewer machines at a time" if scope["path"] in MACHINES_PATHS else cure
     return f"the body is larger than the {limit} bytes that a {scope['method']} takes here: {cure}"
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final
 
-from fastapi import APIRouter, Depends, Query, Request
+from fastapi import APIRouter, Depends, Query, Request, Response
 from pydantic import AwareDatetime, Field, StringConstraints
 
 from bettercompute.api import fleet, label_scopes
@@ -37,12 +37,16 @@ from bettercompute.services.instances import losses, networks
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import controller_runs
 from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.slices import slices
 
 __all__ = ["router"]
 
 # A tag gets the copy as it is for this many times as long as reading it took. So however many consoles poll, they cost
 # a twentieth of a core.
 _AGE_PER_READ: Final = 20
+
+# How many hosts are compared or encoded at a time. One with eight GPUs takes a tenth of a millisecond.
+_HOSTS_PER_SLICE: Final = 100
 
 # The most nodes that a preview names for one reason.
 _NAMED_MAX: Final = 10_000
@@ -258,7 +262,7 @@ class _HostsCopy:
             rest = sorted((key, host) for key, (at, host) in self._hosts.items() if at > known and key > after)
             changed = rest[:limit]
             return CapacityList(
-                items=[_shape(host) for _, host in changed if host is not None],
+                items=await _shaped([host for _, host in changed if host is not None]),
                 next=changed[-1][0] if len(changed) < len(rest) else None,
                 tag=f"{self._tag_prefix}.{self._version}",
                 whole=whole,
@@ -269,21 +273,19 @@ class _HostsCopy:
         world = self._context.world
         began_ms = world.clock.monotonic_ms()
         found = {host.node_id: host for host in await hosts.read(self._context.database)}
-        if not self._tag_prefix or len(self._hosts) > len(found) + fleet.GONE_MAX:
-            self._tag_prefix = world.ids.random_bytes(6).hex()
-            self._hosts.clear()
-        changed = [
-            node_id
-            for node_id in found.keys() | self._hosts.keys()
-            if self._hosts.get(node_id, (0, None))[1] != found.get(node_id)
-        ]
+        known = self._hosts if len(self._hosts) <= len(found) + fleet.GONE_MAX else {}
+        changed: list[str] = []
+        async for some in slices(list(found.keys() | known.keys()), _HOSTS_PER_SLICE):
+            changed += [node_id for node_id in some if known.get(node_id, (0, None))[1] != found.get(node_id)]
+        if not self._tag_prefix or known is not self._hosts:
+            self._tag_prefix, self._hosts = world.ids.random_bytes(6).hex(), known
         self._version += bool(changed)
         self._hosts.update({node_id: (self._version, found.get(node_id)) for node_id in changed})
         now_ms = world.clock.monotonic_ms()
         self._stale_at_ms = now_ms + min(fleet.AGE_MS_MAX, _AGE_PER_READ * (now_ms - began_ms))
 
 
-@router.get("")
+@router.get("", response_model=CapacityList)
 async def list_capacity(
     request: Request,
     context: Context,
@@ -294,22 +296,30 @@ async def list_capacity(
     ] = "",
     after: AfterNode = None,
     limit: Annotated[int | None, Query(ge=1, le=PAGE_ROWS_MAX, description="Hosts per page. Default: all.")] = None,
-) -> CapacityList:
+) -> Response:
     """List the nodes that are or were enabled, by id. A customer's token sees none."""
     if caller.owner is not None:
-        return CapacityList(items=[], next=None)
+        return await _response(CapacityList(items=[], next=None))
     if not hasattr(request.app.state, "capacity"):
         request.app.state.capacity = _HostsCopy(context)
     copy: _HostsCopy = request.app.state.capacity
     if caller.labels is None:
-        return await copy.answer(since, after=after or "", limit=limit)
+        return await _response(await copy.answer(since, after=after or "", limit=limit))
     # Changes would reveal hosts that have left the scope, so this caller's tag is no version of the copy.
     everyone = await copy.answer(since and "scoped", after=after or "", limit=None)
     in_scope = await label_scopes.within(context.database, caller, [item.node_id for item in everyone.items]) or ()
     # The page is cut last, so that its cursor names no host outside the scope.
     rest = [item for item in everyone.items if item.node_id in in_scope]
     items = rest[:limit]
-    return CapacityList(items=items, next=items[-1].node_id if len(items) < len(rest) else None, tag="scoped")
+    cursor = items[-1].node_id if len(items) < len(rest) else None
+    return await _response(CapacityList(items=items, next=cursor, tag="scoped"))
+
+
+async def _response(page: CapacityList) -> Response:
+    """Encode a page. The framework would do that in one step, however many hosts it has."""
+    items = [",".join(map(CapacityShape.model_dump_json, some)) async for some in slices(page.items, _HOSTS_PER_SLICE)]
+    rest = page.model_dump_json(exclude={"items"}).removeprefix("{")
+    return Response(f'{{"items":[{",".join(items)}],{rest}', media_type="application/json")
 
 
 @router.post("/enable")
@@ -452,8 +462,11 @@ def _refuse_customer(caller: Principal) -> None:
 
 
 async def _shapes(queries: Queries, node_ids: Sequence[str]) -> list[CapacityShape]:
-    found = await hosts.read(queries, node_ids)
-    return [_shape(host) for host in found]
+    return await _shaped(await hosts.read(queries, node_ids))
+
+
+async def _shaped(found: Sequence[Host]) -> list[CapacityShape]:
+    return [_shape(host) async for some in slices(found, _HOSTS_PER_SLICE) for host in some]
 
 
 def _shape(host: Host) -> CapacityShape:

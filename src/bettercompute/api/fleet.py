@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple
 
 from fastapi import APIRouter, Depends, Header, Query, Request, Response
@@ -24,6 +24,7 @@ from bettercompute.models.fields import Storable
 from bettercompute.models.model import Model
 from bettercompute.store import booking_table, instance_views, nodes
 from bettercompute.store.nodes import FleetNode
+from bettercompute.store.slices import slices
 
 # The copy stays fresh for AGE_PER_READ times as long as reading it took, and for at least AGE_MS_MIN. Refreshing thus
 # costs at most a twentieth of a core, however many callers there are. AGE_MS_MAX goes before that: a read that the
@@ -33,6 +34,8 @@ AGE_MS_MAX: Final = 5_000
 AGE_PER_READ: Final = 20
 # How many nodes' inventories one refresh decodes. The others follow in the next ones.
 _HOSTS_PER_READ: Final = 5_000
+# How many nodes are read or encoded at a time. Each takes some microseconds, in which no other request is served.
+_NODES_PER_SLICE: Final = 1_000
 # How many deleted nodes are remembered for deltas.
 # Beyond that, all tags are invalidated and every caller reloads the whole fleet.
 GONE_MAX: Final = 10_000
@@ -124,7 +127,7 @@ class FleetCopy:
             if after not in self._answers:
                 if len(self._answers) >= ANSWERS_MAX:
                     del self._answers[next(iter(self._answers))]
-                self._answers[after] = await asyncio.to_thread(self._encode, after)
+                self._answers[after] = await self._encode(after)
             return self._answers[after]
 
     async def within(self, caller: Principal) -> bytes:
@@ -133,40 +136,32 @@ class FleetCopy:
             await self._refresh()
             fleet_nodes = list(self._nodes.values())
         scope = (caller.labels or {}).items()
-        label_sets = {text for text in {node.labels for node in fleet_nodes} if scope <= json.loads(text).items()}
-        in_scope = await label_scopes.within(
-            self._context.database, caller, [node.node_id for node in fleet_nodes if node.labels in label_sets]
-        )
-        return _encoded(
-            [node for node in fleet_nodes if in_scope is None or node.node_id in in_scope],
-            self._hosts,
-            in_use=self._in_use,
-            level=CHANGES_LEVEL,
-        )
+        visible: list[FleetNode] = []
+        async for some in slices(fleet_nodes, _NODES_PER_SLICE):
+            label_sets = {text for text in {node.labels for node in some} if scope <= json.loads(text).items()}
+            in_scope = await label_scopes.within(
+                self._context.database, caller, [node.node_id for node in some if node.labels in label_sets]
+            )
+            visible += [node for node in some if in_scope is None or node.node_id in in_scope]
+        return await _encoded(visible, self._hosts, in_use=self._in_use, level=CHANGES_LEVEL)
 
     async def _refresh(self) -> None:
         clock = self._context.world.clock
         began_ms = clock.monotonic_ms()
         if self._tag_prefix and began_ms < self._stale_at_ms:
             return
-        # Nodes with the same labels share one string.
-        label_sets: dict[str, str] = {}
-        fleet_nodes = {
-            node.node_id: node._replace(labels=label_sets.setdefault(node.labels, node.labels))
-            for node in await nodes.fleet(self._context.database)
-        }
+        fleet_nodes, changed, outdated = await self._read_nodes()
         in_use = {
             "has_instances": await instance_views.in_use(self._context.database),
             "has_gpus": await booking_table.in_use(self._context.database),
         }
-        new_hosts = await self._read_hosts(fleet_nodes.values())
+        new_hosts = await self._read_hosts(outdated)
+        # Nothing is awaited from here on, so a read that fails or is cancelled leaves the copy as it was.
         self._hosts.update(new_hosts)
+        changed += new_hosts
         if in_use != self._in_use:
             self._in_use = in_use
             self._answers.clear()
-        changed = [
-            node_id for node_id, node in fleet_nodes.items() if self._nodes.get(node_id) != node or node_id in new_hosts
-        ]
         gone = self._nodes.keys() - fleet_nodes.keys()
         if not self._tag_prefix or len(self._deleted_in_version) > GONE_MAX:
             self._tag_prefix = self._context.world.ids.random_bytes(6).hex()
@@ -187,13 +182,30 @@ class FleetCopy:
         self._read_at_ms = began_ms
         self._stale_at_ms = now_ms + min(AGE_MS_MAX, max(AGE_MS_MIN, AGE_PER_READ * (now_ms - began_ms)))
 
-    async def _read_hosts(self, fleet_nodes: Iterable[FleetNode]) -> dict[str, _Host]:
-        """Return the hosts whose inventory is newer than what the copy has."""
-        outdated = [
-            node
-            for node in fleet_nodes
-            if node.host_reported_ms != self._hosts.get(node.node_id, _UNREPORTED).reported_ms
-        ][:_HOSTS_PER_READ]
+    async def _read_nodes(self) -> tuple[dict[str, FleetNode], list[str], list[FleetNode]]:
+        """Return all nodes, the ids of those that differ from the copy, and those whose inventory is newer."""
+        fleet_nodes: dict[str, FleetNode] = {}
+        changed: list[str] = []
+        outdated: list[FleetNode] = []
+        # Nodes with the same labels share one string.
+        label_sets: dict[str, str] = {}
+        after = ""
+        while True:
+            page = await nodes.fleet(self._context.database, after=after, page_size=_NODES_PER_SLICE)
+            for node in page:
+                # An unchanged node keeps its objects, so a refresh leaves little to free and to collect.
+                kept = self._nodes.get(node.node_id)
+                if kept is None or kept != node:
+                    kept = node._replace(labels=label_sets.setdefault(node.labels, node.labels))
+                    changed.append(node.node_id)
+                fleet_nodes[kept.node_id] = kept
+                if kept.host_reported_ms != self._hosts.get(kept.node_id, _UNREPORTED).reported_ms:
+                    outdated.append(kept)
+            if len(page) < _NODES_PER_SLICE:
+                return fleet_nodes, changed, outdated[:_HOSTS_PER_READ]
+            after = page[-1].node_id
+
+    async def _read_hosts(self, outdated: Sequence[FleetNode]) -> dict[str, _Host]:
         found = await hosts.read(self._context.database, [node.node_id for node in outdated]) if outdated else {}
         return {
             node.node_id: _Host(node.host_reported_ms, host.hostname, host.address)
@@ -202,17 +214,19 @@ class FleetCopy:
             for node in outdated
         }
 
-    def _encode(self, after: int | None) -> bytes:
+    async def _encode(self, after: int | None) -> bytes:
         tag = f"{self._tag_prefix}.{self._version}"
         if after is None:
-            return _encoded(self._nodes.values(), self._hosts, tag=tag, in_use=self._in_use, level=WHOLE_LEVEL)
+            return await _encoded([*self._nodes.values()], self._hosts, tag=tag, in_use=self._in_use, level=WHOLE_LEVEL)
         changed = [self._nodes[node_id] for node_id, version in self._changed_in_version.items() if version > after]
         gone = [node_id for node_id, version in self._deleted_in_version.items() if version > after]
-        return _encoded(changed, self._hosts, tag=tag, gone=gone, whole=False, in_use=self._in_use, level=CHANGES_LEVEL)
+        return await _encoded(
+            changed, self._hosts, tag=tag, gone=gone, whole=False, in_use=self._in_use, level=CHANGES_LEVEL
+        )
 
 
-def _encoded(
-    fleet_nodes: Iterable[FleetNode],
+async def _encoded(
+    fleet_nodes: Sequence[FleetNode],
     known_hosts: Mapping[str, _Host],
     *,
     tag: str = "",
@@ -222,17 +236,29 @@ def _encoded(
     level: int,
 ) -> bytes:
     label_indexes: dict[str, int] = {}
-    rows, details = [], {}
-    for node in fleet_nodes:
-        host = known_hosts.get(node.node_id, _UNREPORTED)
-        label_index = label_indexes.setdefault(node.labels, len(label_indexes))
-        rows.append((*node[:5], host.address or node.address, node.flags, label_index))
-        if more := _details(node, host):
-            details[node.node_id] = more
+    row_texts, details_texts = [], []
+    async for some in slices(fleet_nodes, _NODES_PER_SLICE):
+        rows, details = [], {}
+        for node in some:
+            host = known_hosts.get(node.node_id, _UNREPORTED)
+            label_index = label_indexes.setdefault(node.labels, len(label_indexes))
+            rows.append((*node[:5], host.address or node.address, node.flags, label_index))
+            if more := _details(node, host):
+                details[node.node_id] = more
+        row_texts.append(_members(rows))
+        if details:
+            details_texts.append(_members(details))
     head = {"tag": tag, "release": bettercompute.__version__, "whole": whole, "gone": list(gone), **in_use}
-    rest = json.dumps({**head, "nodes": rows, "details": details}, separators=(",", ":"))[1:]
     # The labels come from the database as JSON text, so splice them in without parsing.
-    return gzip.compress(f'{{"labels":[{",".join(label_indexes)}],{rest}'.encode(), level)
+    labels, all_rows, all_details = (",".join(texts) for texts in (label_indexes, row_texts, details_texts))
+    text = f'{{"labels":[{labels}],{_members(head)},"nodes":[{all_rows}],"details":{{{all_details}}}}}'
+    # Unlike the JSON encoder, zlib releases the interpreter's lock, so a thread does not hold up the event loop.
+    return await asyncio.to_thread(gzip.compress, text.encode(), level)
+
+
+def _members(value: object) -> str:
+    """Return the JSON of an array or an object without its brackets."""
+    return json.dumps(value, separators=(",", ":"))[1:-1]
 
 
 def _details(node: FleetNode, host: _Host) -> dict[str, Any]:
@@ -263,5 +289,5 @@ async def get_fleet(
     if "gzip" in accept_encoding:
         headers["content-encoding"] = "gzip"
     else:
-        body = gzip.decompress(body)
+        body = await asyncio.to_thread(gzip.decompress, body)
     return Response(body, media_type="application/json", headers=headers)

@@ -15,27 +15,35 @@ from bettercompute.protocol import messages
 from bettercompute.store import inventory
 from bettercompute.store.database import Queries
 from bettercompute.store.inventory import StoredSection
+from bettercompute.store.slices import slices
 
 SECTIONS = ("network", "software", "system")
+_HOSTS_PER_SLICE = 200
 
 Message = TypeVar("Message", bound=messages.ProtoMessage)
 
 
 async def read(queries: Queries, node_ids: Collection[str]) -> Mapping[str, HostShape]:
     """Return the hosts of the nodes that have reported an inventory."""
-    found = await inventory.read(queries, node_ids=list(node_ids), sections=SECTIONS)
-    return {node_id: host for node_id, sections in found.items() if (host := host_of(sections)) is not None}
+    found = await inventory.bodies(queries, node_ids=list(node_ids), sections=SECTIONS)
+    host_by_node: dict[str, HostShape] = {}
+    async for some in slices(list(found), _HOSTS_PER_SLICE):
+        host_by_node |= {node_id: _host(found[node_id]) for node_id in some}
+    return host_by_node
 
 
 def host_of(sections: Mapping[str, StoredSection]) -> HostShape | None:
     """Return the host that these inventory sections describe, or None if none was reported."""
-    if not any(name in sections for name in SECTIONS):
-        return None
-    system = _decoded(messages.SystemInventory(), sections.get("system"))
-    software = _decoded(messages.SoftwareInventory(), sections.get("software"))
+    bodies = {name: sections[name].body for name in SECTIONS if name in sections}
+    return _host(bodies) if bodies else None
+
+
+def _host(bodies: Mapping[str, bytes]) -> HostShape:
+    system = _decoded(messages.SystemInventory(), bodies.get("system"))
+    software = _decoded(messages.SoftwareInventory(), bodies.get("software"))
     return HostShape(
         hostname=system.hostname,
-        address=_address(_decoded(messages.NetworkInventory(), sections.get("network"))),
+        address=_address(_decoded(messages.NetworkInventory(), bodies.get("network"))),
         os_name=software.os_name,
         os_id=software.os_id,
         os_version=software.os_version,
@@ -43,11 +51,11 @@ def host_of(sections: Mapping[str, StoredSection]) -> HostShape | None:
     )
 
 
-def _decoded(message: Message, section: StoredSection | None) -> Message:
+def _decoded(message: Message, body: bytes | None) -> Message:
     """Return a section's message. An undecodable section counts as empty, as it does in the inventory."""
-    if section is not None:
+    if body is not None:
         try:
-            message.ParseFromString(section.body)
+            message.ParseFromString(body)
         except DecodeError:
             message.Clear()
     return message
@@ -56,5 +64,4 @@ def _decoded(message: Message, section: StoredSection | None) -> Message:
 def _address(network: messages.NetworkInventory) -> str:
     route_rank = {route.interface: rank for rank, route in reversed([*enumerate(network.default_routes)])}
     interfaces = sorted(network.interfaces, key=lambda item: route_rank.get(item.name, len(route_rank)))
-    addresses = [address for interface in interfaces for address in interface.addresses]
-    return addresses[0].partition("/")[0] if addresses else ""
+    return next((interface.addresses[0].partition("/")[0] for interface in interfaces if interface.addresses), "")

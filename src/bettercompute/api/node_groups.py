@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated
+from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends
 from pydantic import Field
@@ -14,17 +14,22 @@ from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.secret_labels import check_labels
 from bettercompute.delivery import selectors
-from bettercompute.models.fields import Body
+from bettercompute.models.fields import Body, NodeId
 from bettercompute.models.model import Model
-from bettercompute.models.nodes import LabelsRequest, LockRequest, NodeIds, Selector
+from bettercompute.models.nodes import LabelsRequest, LockRequest, Selector
 from bettercompute.pki.identity import ROLES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import node_groups
 from bettercompute.services.commands.targets import Targets, choose_by_role
 from bettercompute.session.node_locks import Lock
 from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.slices import slices
 
 __all__ = ["router"]
+
+# One transaction holds the rows of all its nodes, and their sessions cannot begin or end meanwhile.
+_NODES_MAX: Final = 100_000
+_NAMES_PER_SLICE: Final = 1_000
 
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
 
@@ -32,7 +37,7 @@ router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
 class GroupRequest(Body):
     """Named nodes, those that match a selector, or all."""
 
-    nodes: NodeIds | None = None
+    nodes: Annotated[list[NodeId], Field(max_length=_NODES_MAX)] | None = None
     """The ids of the nodes. Give exactly one of `nodes`, `selector` and `all`."""
     selector: Selector | None = None
     """The nodes whose labels and fields match, as in `gpu=h100,site!=x`."""
@@ -141,7 +146,12 @@ async def _chosen(queries: Queries, request: GroupRequest, caller: Principal) ->
         raise refuse(
             Reason.BAD_REQUEST, "name the nodes in `nodes`, select them by `selector`, or set `all`; one of the three"
         )
-    await label_scopes.check_nodes(queries, caller, request.nodes or ())
+    if request.nodes:
+        node_ids = sorted(set(request.nodes))
+        await label_scopes.check_nodes(queries, caller, node_ids)
+        async for some in slices(node_ids, _NAMES_PER_SLICE):  # refuses unknown names
+            await choose_by_role(queries, Targets(node_ids=some), roles=set(ROLES), work="")
+        return node_ids
     selected = () if request.selector is None else selectors.parse(request.selector)
-    targets = Targets(node_ids=request.nodes or None, requirements=(*label_scopes.requirements(caller), *selected))
+    targets = Targets(node_ids=None, requirements=(*label_scopes.requirements(caller), *selected), nodes_max=_NODES_MAX)
     return [node.node_id for node in await choose_by_role(queries, targets, roles=set(ROLES), work="")]

@@ -29,8 +29,10 @@ from bettercompute.services import nodes as services
 from bettercompute.services.allowed_kinds import parse_allowed_kinds
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import attestation, conditions, controller_runs, inventory, nodes
+from bettercompute.store.slices import slices
 
 CSR_PEM_CHARACTERS_MAX = 16_384
+_SHAPES_PER_SLICE = 100
 
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
 
@@ -90,12 +92,15 @@ _node_filters.__signature__ = Signature(  # type: ignore[attr-defined] # `inspec
     ]
 )
 
+NodeFilters = Annotated[tuple[Requirement, ...], Depends(_node_filters)]
+"""A route's parameter: the requirements of the query parameters `state`, `site` and `role`."""
+
 
 @router.get("")
 async def list_nodes(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
-    filters: Annotated[tuple[Requirement, ...], Depends(_node_filters)],
+    filters: NodeFilters,
     after: AfterNode = None,
     limit: Limit = PAGE_ROWS,
     selector: SelectorQuery = None,
@@ -107,10 +112,10 @@ async def list_nodes(
     page = await nodes.list_page(context.database, after=after or "", page_size=limit, requirements=requirements)
     host_by_node = await hosts.read(context.database, [node.node_id for node in page])
     now_ms = await controller_runs.now_ms(context.database)
-    return Page(
-        items=[NodeShape(**node_fields(node, host=host_by_node.get(node.node_id), now_ms=now_ms)) for node in page],
-        next=page[-1].node_id if len(page) == limit else None,
-    )
+    items: list[NodeShape] = []
+    async for some in slices(page, _SHAPES_PER_SLICE):
+        items += [NodeShape(**node_fields(node, host=host_by_node.get(node.node_id), now_ms=now_ms)) for node in some]
+    return Page(items=items, next=page[-1].node_id if len(page) == limit else None)
 
 
 @router.get("/{node_id}")

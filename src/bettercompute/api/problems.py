@@ -10,7 +10,7 @@ from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse
 from starlette.exceptions import HTTPException
-from starlette.routing import compile_path
+from starlette.routing import Route
 
 from bettercompute.api import validation_errors
 from bettercompute.errors import BetterComputeError, Bug, Unavailable
@@ -103,11 +103,16 @@ def install(app: FastAPI) -> None:
         detail = str(error.detail)
         route = f"{request.method} {shown(request.url.path)}"
         if error.status_code == HTTPStatus.METHOD_NOT_ALLOWED:
-            allowed = ", ".join(_methods(request))
+            allowed = ", ".join(_methods(request, request.url.path))
             detail = f"there is no {route}: this path takes {allowed}; /openapi.json lists all routes"
             return problem(error.status_code, detail, reason="http", headers={"allow": allowed})
         if error.status_code == HTTPStatus.NOT_FOUND:
             detail = f"there is no {route}: /openapi.json lists all routes"
+            if (path := request.url.path.rstrip("/")) != request.url.path and _methods(request, path):
+                # For clients that do not follow redirects, the body says what is wrong.
+                detail = f"there is no {route}: leave out the slash at its end"
+                location = {"location": str(request.url.replace(path=path))}
+                return problem(HTTPStatus.TEMPORARY_REDIRECT, detail, reason="http", headers=location)
         headers = dict(error.headers) if error.headers else None
         reason = _REASONS.get(HTTPStatus(error.status_code), "http")
         return problem(error.status_code, detail, reason=reason, headers=headers)
@@ -128,11 +133,11 @@ def _body_fields(request: Request) -> list[str]:
     return [field.alias or name for name, field in fields.items()]
 
 
-def _methods(request: Request) -> list[str]:
-    """Return the methods allowed on this path. The framework lists only those of the first matching route."""
-    paths = request.app.openapi()["paths"].items()
-    matches = [methods for path, methods in paths if compile_path(path)[0].match(request.url.path)]
-    return sorted({method.upper() for methods in matches for method in methods})
+def _methods(request: Request, path: str) -> list[str]:
+    """Return the methods allowed on a path. The framework lists only those of the first matching route."""
+    known = getattr(request.app.state, "routes", request.app.routes)
+    routes = [route for route in known if isinstance(route, Route) and route.path_regex.match(path)]
+    return sorted({method for route in routes for method in route.methods or ()})
 
 
 def _internal_error(error: Exception, *, path: str) -> JSONResponse:

@@ -1,7 +1,8 @@
-"""`/docs`: the OpenAPI document as a page to read. It has no script and loads nothing, so it needs no internet."""
+"""The OpenAPI document, and `/docs`: the same as a page that has no script and loads nothing from the internet."""
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 import html
@@ -11,8 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import starmap
 from typing import Any
 
-from fastapi import APIRouter, Request
-from fastapi.responses import HTMLResponse
+from fastapi import APIRouter, FastAPI, Request, Response
+from fastapi.responses import HTMLResponse, JSONResponse
 
 __all__ = ["render", "router"]
 
@@ -59,13 +60,30 @@ _ANY_INTEGER = (-(2**63), 1 - 2**63, 2**63 - 1, 2**63)
 router = APIRouter()
 
 
+@router.api_route("/openapi.json", methods=["GET", "HEAD"], include_in_schema=False)
+async def openapi(request: Request) -> Response:
+    """Return the document."""
+    document, _ = await _published(request.app)
+    return Response(document, media_type="application/json")
+
+
 @router.get("/docs", include_in_schema=False)
 async def reference(request: Request) -> HTMLResponse:
-    """Return the page. Anybody may ask for it, so it is rendered once."""
-    state = request.app.state
-    if not hasattr(state, "reference"):
-        state.reference = render(request.app.openapi()).encode()
-    return HTMLResponse(state.reference, headers=_HEADERS)
+    """Return the page."""
+    _, page = await _published(request.app)
+    return HTMLResponse(page, headers=_HEADERS)
+
+
+async def _published(app: FastAPI) -> tuple[bytes, bytes]:
+    """Return the document and the page. They take seconds and anybody may ask, so a thread makes them, once."""
+
+    def build() -> tuple[bytes, bytes]:
+        document = app.openapi()
+        return bytes(JSONResponse(document).body), render(document).encode()
+
+    if not hasattr(app.state, "reference"):
+        app.state.reference = asyncio.get_running_loop().run_in_executor(None, build)
+    return await asyncio.shield(app.state.reference)
 
 
 def render(document: _Json) -> str:

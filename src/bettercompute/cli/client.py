@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 import json
+import queue
+import threading
 import time
 import weakref
 from collections.abc import Iterator, Mapping
@@ -99,6 +101,28 @@ class ApiClient:
                 raise _missing_field("items")
             yield from page["items"]
             after = page.get("next")
+            if after is None:
+                return
+
+    def pages_ahead(self, path: str, **query: str | int | bool | None) -> Iterator[list[Any]]:
+        """Yield the items of a listing by page. The server makes the next page while the caller works on this one."""
+        answers: queue.SimpleQueue[Any] = queue.SimpleQueue()
+
+        def ask(after: str | None) -> None:
+            try:
+                answers.put(self.get(path, **query, after=after))
+            except Exception as error:  # noqa: BLE001 - raised below
+                answers.put(error)
+
+        ask(None)
+        while True:
+            page = answers.get()
+            if not isinstance(page, _Document):
+                raise page if isinstance(page, Exception) else _missing_field("items")
+            if (after := page.get("next")) is not None:
+                # A daemon thread, so that Ctrl-C and a closed pipe do not wait for the answer.
+                threading.Thread(target=ask, args=(after,), daemon=True).start()
+            yield page["items"]
             if after is None:
                 return
 

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import json as json_module
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
 from bettercompute.cli import confirmation, node_groups, options, output
-from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.client import PAGE_ROWS, ApiClient, path_of
 from bettercompute.cli.durations import format_age, parse_duration_ms
 from bettercompute.cli.hardware import describe_bytes, describe_inventory, describe_machine
 from bettercompute.cli.node_groups import NodeGroup
@@ -20,11 +21,13 @@ from bettercompute.cli.selector_hints import likely_label
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, local, relative
 from bettercompute.commit import describe_version
+from bettercompute.errors import Refused
 from bettercompute.text.quoting import describe_fields
 
 CERTIFICATES_SHOWN = 3
 COMMANDS_SHOWN = 10
 FACTS_SHOWN = 50
+_FLAGS: Final = {"revoked": 2, "quarantined": 4, "locked": 1}
 
 app = typer.Typer(no_args_is_help=True, help="The fleet's nodes.")
 
@@ -74,7 +77,7 @@ def list_nodes(
     output.check_one_format(json=json, ansible=ansible)
     filters = {"state": state, "site": site, "selector": selector}
     client = output.run(lambda: ApiClient.from_environment(api))
-    nodes = output.each(client.pages("/v1/nodes", **filters))
+    nodes = chain.from_iterable(output.each(client.pages_ahead("/v1/nodes", limit=PAGE_ROWS, **filters)))
     if ansible:
         # Imported late, because it brings the tunnel client.
         from bettercompute.cli.ansible_inventory import inventory
@@ -87,13 +90,32 @@ def list_nodes(
         return
     output.print_table(
         [column for column, _ in LISTED],
-        ([value(node) for _, value in LISTED] for node in nodes),
+        chain.from_iterable(output.each(_table_pages(client, filters))),
         order=("node", "state", "standing", "seen", "host", "address", "system", "site", "role", "daemon", "gateway"),
         wide=wide,
         empty=(lambda: _no_match_message(client, filters))
         if any(filters.values())
         else "no nodes: create a join token with `better-compute token create`, then run `bcd join` on a machine",
     )
+
+
+def _table_pages(client: ApiClient, filters: dict[str, str | None]) -> Iterator[list[Sequence[object]]]:
+    """Yield the rows of `LISTED`. An older release has no table, so there they are made from whole nodes."""
+    try:
+        for rows in client.pages_ahead("/v1/node-table", **filters):
+            yield [_listed(row) for row in rows]
+    except Refused as refusal:
+        if refusal.reason != node_groups.NO_ROUTE:
+            raise
+        for nodes in client.pages_ahead("/v1/nodes", limit=PAGE_ROWS, **filters):
+            yield [[value(node) for _, value in LISTED] for node in nodes]
+
+
+def _listed(row: Sequence[Any]) -> Sequence[object]:
+    node_id, state, flags, site, role, daemon, gateway, epoch, age_ms, host, address, os_id, os_version, *_ = row
+    standing = ",".join(name for name, bit in _FLAGS.items() if flags & bit) if flags else "-"
+    session = (daemon or "-", gateway or "-", epoch, format_age(age_ms))
+    return (node_id, state, standing, site, role, *session, host, address, f"{os_id} {os_version}".strip())
 
 
 def _host(node: dict[str, Any]) -> dict[str, str]:

@@ -51,8 +51,9 @@ def _file_of(path: str) -> str:
 
 
 def console_routes() -> list[BaseRoute]:
-    """Return the routes of the console: its files below `/console/`, and a redirect from `/`."""
+    """Return the routes of the console: its files below `/console/`, and redirects from `/` and `/console`."""
     return [
         Route("/", lambda _: RedirectResponse("/console/")),
+        Route("/console", lambda request: RedirectResponse(request.url.replace(path="/console/"))),
         Mount("/console", _Files(directory=WEB), name="console"),
     ]

@@ -14,14 +14,16 @@ from bettercompute.delivery.selectors import check_label, check_label_key
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.unknown_node import no_node
-from bettercompute.session.node_locks import Lock, in_force
-from bettercompute.store import audit, controller_runs, node_groups, node_locks, nodes, outbox
+from bettercompute.session.node_locks import Lock
+from bettercompute.store import audit, controller_runs, node_groups, node_locks, outbox
 from bettercompute.store.database import Transaction
+from bettercompute.store.slices import slices
 
 __all__ = ["change_labels", "check_label_changes", "lock", "locks_in_force", "outlasting", "unlock"]
 
 LABEL_CHANGES_MAX: Final = 200_000
 """The most labels times nodes in one transaction."""
+_NODES_PER_SLICE: Final = 1_000
 
 
 async def lock(
@@ -44,13 +46,10 @@ async def lock(
 async def locks_in_force(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, Lock]:
     """Return the locks of those nodes that have one. Nobody else can change them until the transaction ends."""
     await node_groups.lock_sessions(transaction, node_ids=node_ids)
-    now_ms = await controller_runs.now_ms(transaction)
-    locks = {
-        node.node_id: Lock(by=node.locked_by or "", reason=node.lock_reason or "", until_ms=node.locked_until_ms)
-        for node in await nodes.get_many(transaction, node_ids=node_ids)
-        if node.locked_at_ms is not None
-    }
-    return {node_id: held for node_id, held in locks.items() if in_force(held, now_ms=now_ms)}
+    locks: dict[str, Lock] = {}
+    async for some in slices(node_ids, _NODES_PER_SLICE):
+        locks |= await node_locks.in_force(transaction, node_ids=some)
+    return locks
 
 
 async def outlasting(transaction: Transaction, node_ids: Sequence[str], *, ttl_ms: int | None) -> dict[str, Lock]:
@@ -112,13 +111,14 @@ async def _check_found(transaction: Transaction, node_ids: Sequence[str], found:
 async def _publish(
     context: ServiceContext, transaction: Transaction, name: str, node_ids: Sequence[str], payload: Mapping[str, Any]
 ) -> None:
-    events = [
-        outbox.NewEvent(
-            id=context.world.ids.uuid7(), type=name, node_id=node_id, payload={"nodeId": node_id, **payload}
-        )
-        for node_id in node_ids
-    ]
-    await outbox.publish(transaction, events)
+    async for some in slices(node_ids, _NODES_PER_SLICE):
+        events = [
+            outbox.NewEvent(
+                id=context.world.ids.uuid7(), type=name, node_id=node_id, payload={"nodeId": node_id, **payload}
+            )
+            for node_id in some
+        ]
+        await outbox.publish(transaction, events)
 
 
 async def _record(
@@ -131,7 +131,8 @@ async def _record(
     actor: str,
     why: str = "",
 ) -> None:
-    details_by_target = {f"node/{node_id}": details for node_id in node_ids}
-    await audit.record_each(
-        transaction, details_by_target, actor=actor, action=action, why=why, draw_id=context.world.ids.uuid7
-    )
+    async for some in slices(node_ids, _NODES_PER_SLICE):
+        details_by_target = {f"node/{node_id}": details for node_id in some}
+        await audit.record_each(
+            transaction, details_by_target, actor=actor, action=action, why=why, draw_id=context.world.ids.uuid7
+        )

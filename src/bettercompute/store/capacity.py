@@ -12,6 +12,7 @@ from bettercompute.protocol import messages
 from bettercompute.store import capacity_gpus, channels
 from bettercompute.store.database import Queries, Row, Transaction
 from bettercompute.store.notifications import notify_after_commit
+from bettercompute.store.slices import slices
 
 __all__ = [
     "Allocation",
@@ -35,6 +36,8 @@ __all__ = [
     "set_state",
     "unmark",
 ]
+
+_HOSTS_PER_SLICE = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -170,8 +173,15 @@ async def hosts(
     `with_gpus` adds the devices of old daemons, and who holds each device. Without `with_peaks`, the bookings of a
     host are added up only if it is short of something; that is enough to place a booking, which looks at its own time.
     """
-    if not node_ids:
-        return []
+    found: list[Host] = []
+    async for some in slices(sorted(set(node_ids)), _HOSTS_PER_SLICE):
+        found += await _hosts(queries, some, label_keys=label_keys, with_gpus=with_gpus, with_peaks=with_peaks)
+    return found
+
+
+async def _hosts(
+    queries: Queries, node_ids: Sequence[str], *, label_keys: Collection[str], with_gpus: bool, with_peaks: bool
+) -> list[Host]:
     found = {row["node_id"]: _host(row) for row in await queries.fetch("capacity.hosts", node_ids=list(node_ids))}
     booked = [node_id for node_id, host in found.items() if host.bookings]
     if booked and not with_peaks:

@@ -106,6 +106,14 @@ async def read(
     return found
 
 
+async def bodies(queries: Queries, *, node_ids: Sequence[str], sections: Sequence[str]) -> dict[str, dict[str, bytes]]:
+    """Return only the bodies of stored sections, by node id and name."""
+    found: dict[str, dict[str, bytes]] = {}
+    for row in await queries.fetch("inventory.bodies", node_ids=list(node_ids), sections=list(sections)):
+        found.setdefault(row["node_id"], {})[row["section"]] = row["body"]
+    return found
+
+
 async def disagreeing(queries: Queries, *, node_id: str) -> tuple[str, ...]:
     """Return the reported sections whose stored copy is missing or different."""
     return tuple(row["section"] for row in await queries.fetch("inventory.disagreeing", node_id=node_id))

@@ -159,6 +159,14 @@ async def barred(queries: Queries) -> list[NodeStanding]:
     return [_standing(row) for row in await queries.fetch("node_locks.barred")]
 
 
+async def in_force(queries: Queries, *, node_ids: Sequence[str]) -> dict[str, Lock]:
+    """Return the locks of those of the nodes that have one, by node id."""
+    return {
+        row["node_id"]: Lock(by=row["locked_by"], reason=row["lock_reason"], until_ms=row["locked_until_ms"])
+        for row in await queries.fetch("node_locks.in_force", node_ids=list(node_ids))
+    }
+
+
 async def _notify_gateways(transaction: Transaction, *node_ids: str) -> None:
     await transaction.execute("node_locks.notify", channel=channels.REVOCATIONS, payloads=channels.payloads(node_ids))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from bettercompute.delivery.selectors import Requirement, Source
 from bettercompute.protocol.limits import MAX_LABELS
@@ -210,10 +210,15 @@ async def list_page(
     return await get_many(queries, node_ids=[node.node_id for node in chosen])
 
 
-async def fleet(queries: Queries) -> list[FleetNode]:
-    """Return every node, by node id."""
-    names = FleetNode._fields
-    return [FleetNode(*[row[name] for name in names]) for row in await queries.fetch("nodes.fleet")]
+async def table_rows(queries: Queries, *, node_ids: Sequence[str]) -> list[Sequence[Any]]:
+    """Return id, state, flags, site, role, daemon version, gateway, epoch and the age of the last sign of life."""
+    return cast("list[Sequence[Any]]", await queries.fetch("nodes.table_rows", node_ids=list(node_ids)))
+
+
+async def fleet(queries: Queries, *, after: str = "", page_size: int | None = None) -> list[FleetNode]:
+    """Return the next nodes after the id `after`, by node id. Without `page_size`, return all of them."""
+    rows = cast("list[Sequence[Any]]", await queries.fetch("nodes.fleet", after=after, page_size=page_size))
+    return [FleetNode(*row) for row in rows]
 
 
 async def state_counts(queries: Queries) -> Mapping[str, int]:
@@ -250,14 +255,13 @@ def _selected_node(row: Row) -> SelectedNode:
     return SelectedNode(node_id=row["node_id"], role=row["role"], state=row["state"])
 
 
+_SESSION_COLUMNS = tuple(name for name in NodeSession.__dataclass_fields__ if name != "capabilities")
+_JSON_COLUMNS = ("hardware_claims", "system_labels", "operator_labels")
+_PLAIN_COLUMNS = tuple(name for name in Node.__dataclass_fields__ if name not in {*_JSON_COLUMNS, "session"})
+
+
 def _node(row: Row) -> Node:
-    session = NodeSession(
-        **{name: row[name] for name in NodeSession.__dataclass_fields__ if name != "capabilities"},
-        capabilities=tuple(row["capabilities"]),
-    )
-    decoded = ("hardware_claims", "system_labels", "operator_labels")
-    values: dict[str, Any] = {
-        name: row[name] for name in Node.__dataclass_fields__ if name not in {*decoded, "session"}
-    }
-    values |= {name: json_columns.decode(row[name]) for name in decoded}
+    session = NodeSession(**{name: row[name] for name in _SESSION_COLUMNS}, capabilities=tuple(row["capabilities"]))
+    values: dict[str, Any] = {name: row[name] for name in _PLAIN_COLUMNS}
+    values |= {name: json_columns.decode(row[name]) for name in _JSON_COLUMNS}
     return Node(**values, session=session)

@@ -219,6 +219,7 @@ async def test_every_other_route_is_closed_to_a_scope(clients: Clients, context:
         ("post", "/v1/commands/{command_id}/cancel"),
         ("get", "/v1/events"),
         ("get", "/v1/fleet"),
+        ("get", "/v1/node-table"),
         ("get", "/v1/releases"),
         ("get", "/v1/releases/{version}"),
         ("get", "/v1/dispatch"),  # a pause holds back its commands too

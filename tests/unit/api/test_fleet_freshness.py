@@ -27,9 +27,9 @@ def stalling(context, clock, monkeypatch):
     """A context in which each read of the nodes or hosts takes 30 s."""
 
     def slow(read):
-        async def slowly(*arguments):
+        async def slowly(*arguments, **options):
             clock.now_ms += 30_000
-            return await read(*arguments)
+            return await read(*arguments, **options)
 
         return slowly
 

@@ -43,6 +43,11 @@ SELECT s.node_id, s.section, s.sha256, s.body, to_ms(s.collected_at) AS collecte
  WHERE s.node_id = ANY (:node_ids::text[]) AND (:sections::text[] IS NULL OR s.section = ANY (:sections))
  ORDER BY s.node_id, s.section;
 
+-- name: inventory.bodies
+-- other: read
+SELECT node_id, section, body FROM inventory_sections
+ WHERE node_id = ANY (:node_ids::text[]) AND section = ANY (:sections::text[]);
+
 -- name: inventory.disagreeing
 -- other: read; reported sections whose stored copy is missing or different
 SELECT h.section FROM inventory_hashes h

@@ -41,6 +41,14 @@ SELECT node_id, locked_by, lock_reason, to_ms(locked_until) AS locked_until_ms, 
   FROM nodes WHERE locked_at IS NOT NULL OR revoked_at IS NOT NULL
  ORDER BY node_id;
 
+-- name: node_locks.in_force
+-- other: read
+SELECT node_id, locked_by, lock_reason, to_ms(locked_until) AS locked_until_ms
+  FROM nodes
+ WHERE node_id = ANY (:node_ids::text[]) AND locked_at IS NOT NULL
+   AND (locked_until IS NULL OR locked_until > compute_now())
+ ORDER BY node_id;
+
 -- name: node_locks.lock_node
 -- other: locks the node before its commands, to keep the lock order
 SELECT n.node_id, n.identity_generation, s.gateway_id

@@ -135,21 +135,31 @@ DELETE FROM node_labels l USING locked
 -- other: read
 SELECT count(*) AS labels FROM node_labels WHERE node_id = :node_id;
 
+-- name: nodes.table_rows
+-- other: read
+SELECT n.node_id, n.state,
+       (n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > (SELECT compute_now())))::int
+         + 2 * (n.revoked_at IS NOT NULL)::int + 4 * (n.quarantined_at IS NOT NULL)::int AS flags,
+       n.site, n.role, s.daemon_version, s.gateway_id, s.session_epoch,
+       CASE WHEN s.last_seen IS NOT NULL THEN greatest(0, (SELECT to_ms(compute_now())) - to_ms(s.last_seen)) END
+         AS last_seen_age_ms
+  FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
+ WHERE n.node_id = ANY (:node_ids::text[]) AND s.node_id = ANY (:node_ids::text[])
+ ORDER BY n.node_id;
+
 -- name: nodes.fleet
--- other: read; a few columns of every node, for the fleet view
+-- other: read; a few columns of the next nodes, for the fleet view
 SELECT n.node_id, n.state, to_ms(n.state_changed_at) AS since_ms, n.site, n.role,
-       coalesce(s.peer_address, '') AS address,
+       coalesce((SELECT s.peer_address FROM node_sessions s WHERE s.node_id = n.node_id), '') AS address,
        (n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now()))::int
          + 2 * (n.revoked_at IS NOT NULL)::int + 4 * (n.quarantined_at IS NOT NULL)::int AS flags,
-       coalesce(l.labels, '{}') AS labels, coalesce(d.types, '') AS conditions,
-       coalesce(to_ms(i.received_at), 0) AS host_reported_ms
+       coalesce((SELECT json_object_agg(l.key, l.value ORDER BY l.key)::text FROM node_labels l
+                  WHERE l.node_id = n.node_id), '{}') AS labels,
+       coalesce((SELECT json_agg(d.type ORDER BY d.type)::text FROM node_conditions d
+                  WHERE d.node_id = n.node_id AND d.status = 'true'), '') AS conditions,
+       coalesce((SELECT to_ms(max(i.received_at)) FROM inventory_sections i
+                  WHERE i.node_id = n.node_id AND i.section IN ('network', 'system')), 0) AS host_reported_ms
   FROM nodes n
-  JOIN node_sessions s ON s.node_id = n.node_id
-  LEFT JOIN (SELECT node_id, json_agg(type ORDER BY type)::text AS types
-               FROM node_conditions WHERE status = 'true' GROUP BY node_id) d ON d.node_id = n.node_id
-  LEFT JOIN (SELECT node_id, max(received_at) AS received_at
-               FROM inventory_sections WHERE section IN ('network', 'system') GROUP BY node_id) i ON i.node_id = n.node_id
-  LEFT JOIN (SELECT node_id, json_object_agg(key, value ORDER BY key)::text AS labels
-               FROM node_labels GROUP BY node_id) l ON l.node_id = n.node_id
- WHERE (n.role <> 'ramdisk' OR n.state = 'connected')
- ORDER BY n.node_id;
+ WHERE n.node_id > :after AND (n.role <> 'ramdisk' OR n.state = 'connected')
+ ORDER BY n.node_id
+ LIMIT :page_size;

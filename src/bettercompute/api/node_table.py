@@ -1,0 +1,62 @@
+"""`/v1/node-table`: a short row for each node, in large pages. A row costs a tenth of an item of `/v1/nodes`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from fastapi import APIRouter, Depends, Query
+
+from bettercompute.api import hosts, label_scopes
+from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.nodes import NodeFilters
+from bettercompute.api.paging import AfterNode, SelectorQuery
+from bettercompute.delivery import selectors
+from bettercompute.models.model import Model
+from bettercompute.store import nodes
+
+__all__ = ["router"]
+
+_ROWS_MAX: Final = 2_000
+
+_Row = tuple[str, str, int, str, str, str | None, str | None, int, int | None, str, str, str, str]
+
+router = APIRouter(prefix="/v1", tags=["nodes"])
+
+
+class NodeTable(Model):
+    """A page of nodes, in the order of their ids."""
+
+    items: list[_Row]
+    """Id, state, flags, site, role, daemon version, gateway, epoch, `last_seen_age_ms`, and then the host's name,
+    address, `os_id` and `os_version`. They mean the same as in `/v1/nodes`.
+
+    Flags are the sum of 1: locked, 2: revoked, 4: quarantined.
+    """
+    next: str | None
+    """Pass it as `after` to get the next page. Null: this is the last one."""
+
+
+@router.get("/node-table")
+async def get_node_table(
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+    filters: NodeFilters,
+    after: AfterNode = None,
+    limit: Annotated[int, Query(ge=1, le=_ROWS_MAX, description="Rows per page.")] = _ROWS_MAX,
+    selector: SelectorQuery = None,
+) -> NodeTable:
+    """List nodes in the columns of `nodes list`. It takes the filters of `/v1/nodes`, and is much quicker."""
+    requirements = [*label_scopes.requirements(caller), *filters]
+    if selector is not None:
+        requirements += selectors.parse(selector)
+    chosen = await nodes.choose(context.database, requirements, after=after or "", page_size=limit)
+    node_ids = [node.node_id for node in chosen]
+    host_by_node = await hosts.read(context.database, node_ids)
+    rows = [
+        (*row, host.hostname, host.address, host.os_id, host.os_version)
+        if (host := host_by_node.get(row[0]))
+        else (*row, "", "", "", "")
+        for row in await nodes.table_rows(context.database, node_ids=node_ids)
+    ]
+    return NodeTable(items=rows, next=node_ids[-1] if len(node_ids) == limit else None)
