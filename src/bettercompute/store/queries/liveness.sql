@@ -1,4 +1,6 @@
 -- The liveness controller's statements: state changes that no gateway records. None of them releases resources.
+-- When a gateway has just died, the statistics know of no disconnected node. `coalesce` then keeps the planner from
+-- expecting one such row, and from comparing each of thousands with each input row.
 
 -- name: liveness.overdue
 -- other: read; connected nodes whose gateway is lost, or that were silent for at least the shortest limit
@@ -19,7 +21,7 @@ LIMIT :page_size;
 SELECT s.node_id, s.session_id, s.session_epoch, to_ms(compute_now()) - to_ms(n.state_changed_at) AS disconnected_age_ms
 FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
 WHERE n.state = 'disconnected' AND n.state_changed_at < compute_now() - ms(:unreachable_after_ms)
-  AND s.gateway_id IS NULL
+  AND coalesce(s.gateway_id IS NULL, false)
 ORDER BY n.state_changed_at
 LIMIT :page_size;
 
@@ -59,13 +61,13 @@ WITH input AS MATERIALIZED (
     :outbox_payloads::text[]) AS u (node_id, session_epoch, reason, outbox_id, outbox_payload)
 ), locked AS MATERIALIZED (
   SELECT input.* FROM node_sessions s JOIN input ON input.node_id = s.node_id
-  WHERE s.gateway_id IS NULL AND s.session_epoch = input.session_epoch
+  WHERE coalesce(s.gateway_id IS NULL, false) AND s.session_epoch = input.session_epoch
   ORDER BY s.node_id
   FOR NO KEY UPDATE OF s
 ), nodes_locked AS MATERIALIZED (
   SELECT n.node_id, n.role, locked.reason, locked.outbox_id, locked.outbox_payload
   FROM nodes n JOIN locked ON locked.node_id = n.node_id
-  WHERE n.state = 'disconnected'
+  WHERE coalesce(n.state = 'disconnected', false)
   ORDER BY n.node_id
   FOR NO KEY UPDATE OF n
 ), marked AS (
