@@ -37,7 +37,7 @@ from bettercompute.services.instances import losses, networks
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import controller_runs
 from bettercompute.store.database import Queries, Transaction
-from bettercompute.store.slices import slices
+from bettercompute.store.slices import paced_slices
 
 __all__ = ["router"]
 
@@ -275,7 +275,7 @@ class _HostsCopy:
         found = {host.node_id: host for host in await hosts.read(self._context.database)}
         known = self._hosts if len(self._hosts) <= len(found) + fleet.GONE_MAX else {}
         changed: list[str] = []
-        async for some in slices(list(found.keys() | known.keys()), _HOSTS_PER_SLICE):
+        async for some in paced_slices(list(found.keys() | known.keys()), _HOSTS_PER_SLICE):
             changed += [node_id for node_id in some if known.get(node_id, (0, None))[1] != found.get(node_id)]
         if not self._tag_prefix or known is not self._hosts:
             self._tag_prefix, self._hosts = world.ids.random_bytes(6).hex(), known
@@ -317,7 +317,8 @@ async def list_capacity(
 
 async def _response(page: CapacityList) -> Response:
     """Encode a page. The framework would do that in one step, however many hosts it has."""
-    items = [",".join(map(CapacityShape.model_dump_json, some)) async for some in slices(page.items, _HOSTS_PER_SLICE)]
+    pieces = paced_slices(page.items, _HOSTS_PER_SLICE)
+    items = [",".join(map(CapacityShape.model_dump_json, some)) async for some in pieces]
     rest = page.model_dump_json(exclude={"items"}).removeprefix("{")
     return Response(f'{{"items":[{",".join(items)}],{rest}', media_type="application/json")
 
@@ -462,11 +463,12 @@ def _refuse_customer(caller: Principal) -> None:
 
 
 async def _shapes(queries: Queries, node_ids: Sequence[str]) -> list[CapacityShape]:
-    return await _shaped(await hosts.read(queries, node_ids))
+    found = await hosts.read(queries, node_ids)
+    return [_shape(host) for host in found]
 
 
 async def _shaped(found: Sequence[Host]) -> list[CapacityShape]:
-    return [_shape(host) async for some in slices(found, _HOSTS_PER_SLICE) for host in some]
+    return [_shape(host) async for some in paced_slices(found, _HOSTS_PER_SLICE) for host in some]
 
 
 def _shape(host: Host) -> CapacityShape:

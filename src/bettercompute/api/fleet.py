@@ -24,7 +24,7 @@ from bettercompute.models.fields import Storable
 from bettercompute.models.model import Model
 from bettercompute.store import booking_table, instance_views, nodes
 from bettercompute.store.nodes import FleetNode
-from bettercompute.store.slices import slices
+from bettercompute.store.slices import paced_slices
 
 # The copy stays fresh for AGE_PER_READ times as long as reading it took, and for at least AGE_MS_MIN. Refreshing thus
 # costs at most a twentieth of a core, however many callers there are. AGE_MS_MAX goes before that: a read that the
@@ -137,7 +137,7 @@ class FleetCopy:
             fleet_nodes = list(self._nodes.values())
         scope = (caller.labels or {}).items()
         visible: list[FleetNode] = []
-        async for some in slices(fleet_nodes, _NODES_PER_SLICE):
+        async for some in paced_slices(fleet_nodes, _NODES_PER_SLICE):
             label_sets = {text for text in {node.labels for node in some} if scope <= json.loads(text).items()}
             in_scope = await label_scopes.within(
                 self._context.database, caller, [node.node_id for node in some if node.labels in label_sets]
@@ -237,7 +237,7 @@ async def _encoded(
 ) -> bytes:
     label_indexes: dict[str, int] = {}
     row_texts, details_texts = [], []
-    async for some in slices(fleet_nodes, _NODES_PER_SLICE):
+    async for some in paced_slices(fleet_nodes, _NODES_PER_SLICE):
         rows, details = [], {}
         for node in some:
             host = known_hosts.get(node.node_id, _UNREPORTED)

@@ -18,17 +18,17 @@ from bettercompute.store.inventory import StoredSection
 from bettercompute.store.slices import slices
 
 SECTIONS = ("network", "software", "system")
-_HOSTS_PER_SLICE = 200
+_HOSTS_PER_SLICE = 500
 
 Message = TypeVar("Message", bound=messages.ProtoMessage)
 
 
 async def read(queries: Queries, node_ids: Collection[str]) -> Mapping[str, HostShape]:
     """Return the hosts of the nodes that have reported an inventory."""
-    found = await inventory.bodies(queries, node_ids=list(node_ids), sections=SECTIONS)
     host_by_node: dict[str, HostShape] = {}
-    async for some in slices(list(found), _HOSTS_PER_SLICE):
-        host_by_node |= {node_id: _host(found[node_id]) for node_id in some}
+    for some in slices(list(node_ids), _HOSTS_PER_SLICE):
+        found = await inventory.bodies(queries, node_ids=some, sections=SECTIONS)
+        host_by_node |= {node_id: _host(bodies) for node_id, bodies in found.items()}
     return host_by_node
 
 

@@ -149,7 +149,7 @@ async def _chosen(queries: Queries, request: GroupRequest, caller: Principal) ->
     if request.nodes:
         node_ids = sorted(set(request.nodes))
         await label_scopes.check_nodes(queries, caller, node_ids)
-        async for some in slices(node_ids, _NAMES_PER_SLICE):  # refuses unknown names
+        for some in slices(node_ids, _NAMES_PER_SLICE):  # refuses unknown names
             await choose_by_role(queries, Targets(node_ids=some), roles=set(ROLES), work="")
         return node_ids
     selected = () if request.selector is None else selectors.parse(request.selector)

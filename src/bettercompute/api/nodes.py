@@ -29,7 +29,7 @@ from bettercompute.services import nodes as services
 from bettercompute.services.allowed_kinds import parse_allowed_kinds
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import attestation, conditions, controller_runs, inventory, nodes
-from bettercompute.store.slices import slices
+from bettercompute.store.slices import paced_slices
 
 CSR_PEM_CHARACTERS_MAX = 16_384
 _SHAPES_PER_SLICE = 100
@@ -113,7 +113,7 @@ async def list_nodes(
     host_by_node = await hosts.read(context.database, [node.node_id for node in page])
     now_ms = await controller_runs.now_ms(context.database)
     items: list[NodeShape] = []
-    async for some in slices(page, _SHAPES_PER_SLICE):
+    async for some in paced_slices(page, _SHAPES_PER_SLICE):
         items += [NodeShape(**node_fields(node, host=host_by_node.get(node.node_id), now_ms=now_ms)) for node in some]
     return Page(items=items, next=page[-1].node_id if len(page) == limit else None)
 

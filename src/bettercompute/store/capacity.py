@@ -174,7 +174,7 @@ async def hosts(
     host are added up only if it is short of something; that is enough to place a booking, which looks at its own time.
     """
     found: list[Host] = []
-    async for some in slices(sorted(set(node_ids)), _HOSTS_PER_SLICE):
+    for some in slices(sorted(set(node_ids)), _HOSTS_PER_SLICE):
         found += await _hosts(queries, some, label_keys=label_keys, with_gpus=with_gpus, with_peaks=with_peaks)
     return found
 

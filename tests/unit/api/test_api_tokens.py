@@ -173,7 +173,7 @@ async def test_a_label_scope_bounds_events_and_specs(
     for node_id, status in (("n1", 200), ("n2", 403), ("nobody", 403)):
         assert (await scoped["viewer"].get(f"/v1/nodes/{node_id}/events")).status_code == status
     caller = Principal(name="rack-7-viewer", role=Role.VIEWER, labels={"rack": "7"})
-    stream = events.follow(context, after=0, wanted=partial(events._visible_events, context, caller, None))
+    stream = events.follow(context, after=0, wanted=partial(events._visible_events, context, caller, None, ()))
     told = [await asyncio.wait_for(anext(stream), 10) for _ in range(2)]
     await stream.aclose()
     assert "e-n1" in told[1]

@@ -10,14 +10,14 @@ from bettercompute.cli import client
 from bettercompute.services import node_groups as services
 from bettercompute.store import capacity as stored_capacity
 from bettercompute.store import nodes
-from bettercompute.store.slices import slices
+from bettercompute.store.slices import paced_slices
 from tests.instances.made_up_hosts import add_host
 from tests.unit.api.test_fleet_freshness import report
 
 
 async def test_other_tasks_run_between_slices():
     seen = []
-    async for some in slices(range(5), 2):
+    async for some in paced_slices(range(5), 2):
         seen.append(list(some))
         asyncio.get_running_loop().call_soon(seen.append, "other")
     assert seen == [[0, 1], "other", [2, 3], "other", [4]]
