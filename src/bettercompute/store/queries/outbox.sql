@@ -26,7 +26,9 @@ WITH waiting AS (
   SELECT id FROM outbox WHERE position IS NULL ORDER BY id LIMIT :batch_size FOR NO KEY UPDATE),
 numbered AS (
   SELECT id, :last_position::bigint + row_number() OVER (ORDER BY id) AS position FROM waiting)
-UPDATE outbox o SET position = numbered.position FROM numbered WHERE o.id = numbered.id
+UPDATE outbox o SET position = numbered.position FROM numbered
+ -- The array keeps the planner from reading the whole table for the join.
+ WHERE o.id = numbered.id AND o.id = ANY (ARRAY (SELECT id FROM waiting))
 RETURNING o.position;
 
 -- name: outbox.advance
