@@ -233,7 +233,7 @@ class GatewayIncarnation:
     async def stop(self) -> None:
         """Close every session gracefully, write their facts and disconnects, release the lease."""
         self.stopping = True
-        for session in self.registry:
+        async for session in in_turns(self.registry):
             session.handle(GatewayStopping())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(STOP_WAIT_S):
