@@ -248,10 +248,10 @@ async def read(context: ApiContext, rollout_id: str) -> RolloutShape:
     """Return the status of one rollout, with the fields that lists omit."""
     found = await services.find(context.database, rollout_id)
     counts = await rollouts.counts(context.database, rollout_ids=[rollout_id])
-    away = await rollouts.count_away(context.database, rollout_id=rollout_id)
+    may_be_away = counts[rollout_id].get("waiting") and found.state in OPEN
+    away = await rollouts.count_away(context.database, rollout_id=rollout_id) if may_be_away else 0
     shape = await _shape(context, found, {**counts[rollout_id], "away": away})
-    async with context.database.transaction() as transaction:
-        progress = await rollouts.progress(transaction, rollout_id=rollout_id)
+    progress = await rollouts.progress(context.database, rollout_id=rollout_id)
     shape.failures_left = found.failures_max - progress.failed
     shape.canaries_left = bool(
         progress.canaries_waiting + progress.canaries_running if found.canaries_chosen else found.canaries
@@ -264,7 +264,7 @@ async def read(context: ApiContext, rollout_id: str) -> RolloutShape:
 async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, int]) -> RolloutShape:
     total = sum(count for state, count in counts.items() if state != "away")
     if rollout.state == RolloutState.CANCELLED and counts.get("waiting"):  # the controller is still marking them
-        counts = counts | {"waiting": 0, "away": 0, "cancelled": counts.get("cancelled", 0) + counts["waiting"]}
+        counts = counts | {"waiting": 0, "cancelled": counts.get("cancelled", 0) + counts["waiting"]}
     return RolloutShape(
         rollout_id=rollout.rollout_id,
         type=rollout.type if rollout.follows is None else WorkflowType.SPEC,

@@ -341,6 +341,8 @@ def _print_differences(machines: Iterable[dict[str, Any]]) -> None:
 
 
 def _print_reasons(client: ApiClient, rollout: dict[str, Any], *, state: str, style: str) -> None:
+    if not rollout["nodes"][state]:
+        return
     nodes_by_reason: dict[str, list[str]] = {}
     for node in output.each(client.pages(f"{path_of('rollouts', rollout['rollout_id'])}/nodes", state=state)):
         nodes_by_reason.setdefault(_describe_reason(node), []).append(node["node_id"])

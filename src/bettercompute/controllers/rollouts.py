@@ -67,8 +67,9 @@ REPORTS_INTERVAL_MS: Final = 200
 _FIRST_REPORTS_INTERVAL_MS: Final = 25
 # At its deadline, a rollout fails only the nodes that have been offline for at least this long.
 RECONNECT_GRACE_MS: Final = 60_000
-# The most nodes that one step starts, and the most results that it reads. A spec or a report may be a megabyte in size.
+# The most nodes that one step starts, and the results on one page. A spec or a report may be a megabyte in size.
 _STEP_NODES_MAX: Final = 200
+_STEP_RESULT_PAGES_MAX: Final = 5
 # Looking for offline nodes reads all that wait, so a busy rollout does it only this often. Less than `INTERVAL_MS`.
 _OFFLINE_CHECK_MS: Final = 4_000
 # A rollout so large that this takes long waits this many times as long before it looks again.
@@ -133,9 +134,10 @@ class RolloutController:
             async with machine_failures.announced(self._context, transaction, rollout):
                 return await self._step_machines(transaction, rollout, clocks.pause), ""
         # No node starts before all results are read: the next page may hold one failure too many.
-        if last := await self._record_results(transaction, rollout, clocks, after=after):
-            return True, last
-        return await self._act(transaction, rollout, clocks.pause), ""
+        for _ in range(_STEP_RESULT_PAGES_MAX):
+            if not (after := await self._record_results(transaction, rollout, clocks, after=after)):
+                return await self._act(transaction, rollout, clocks.pause), ""
+        return True, after
 
     async def _step_machines(self, transaction: Transaction, rollout: StoredRollout, pause: Pause | None) -> bool:
         taken = await machine_steps.take(self._context, transaction, rollout, paused=pause is not None)
@@ -268,7 +270,7 @@ class RolloutController:
             await services.cancel_remaining(self._context, transaction, rollout, asked_by=ACTOR, message=message)
             return False
         progress = replace(await watched_progress(transaction, rollout), dispatch_paused=pause is not None)
-        free_slots = min(rollout.at_once - progress.places_taken, _STEP_NODES_MAX)
+        free_slots = min(rollout.at_once - progress.places_taken, _STEP_NODES_MAX) if progress.waiting else 0
         # The canaries are chosen from the nodes that are connected when the first one starts.
         ready_limit = max(free_slots, 0 if rollout.canaries_chosen else rollout.canaries) if free_slots > 0 else 0
         ready = (

@@ -26,7 +26,7 @@ log = structlog.get_logger(__name__)
 def notify_after_commit(transaction: Transaction, names: Mapping[str, Iterable[str]]) -> None:
     """Send these names to their channels after the transaction commits."""
     arguments = _notify_arguments(names)
-    if arguments["channels"]:
+    if arguments["channels"] and ("notifications.tell", arguments) not in transaction.deferred:
         transaction.after_commit("notifications.tell", **arguments)
 
 

@@ -326,8 +326,8 @@ async def halted(queries: Queries) -> list[HaltedRollout]:
     return [HaltedRollout(**dict(row)) for row in await queries.fetch("rollouts.halted")]
 
 
-async def progress(transaction: Transaction, *, rollout_id: str) -> RolloutProgress:
-    """Return the progress of a locked rollout. `ready` finds the nodes that can start now."""
+async def progress(transaction: Queries, *, rollout_id: str) -> RolloutProgress:
+    """Return the progress of a rollout. `ready` finds the nodes that can start now."""
     row = await transaction.fetch_one("rollouts.progress", rollout_id=rollout_id)
     assert row is not None, "an aggregate has one row"
     return RolloutProgress(**dict(row))

@@ -122,13 +122,11 @@ async def publish_many(
         why=why,
     )
     by_controller = issued_by == CONTROLLER
-    await transaction.execute(
-        "specs.forget_old",
-        node_ids=node_ids,
-        controller=CONTROLLER,
-        by_controller=by_controller,
-        kept=_KEPT_OF_CONTROLLER if by_controller else KEPT,
-    )
+    kept = _KEPT_OF_CONTROLLER if by_controller else KEPT
+    if with_history := [node_id for node_id, new in by_node.items() if new.generation > kept]:
+        await transaction.execute(
+            "specs.forget_old", node_ids=with_history, controller=CONTROLLER, by_controller=by_controller, kept=kept
+        )
     await notify_dispatch(transaction, node_ids=node_ids)
 
 

@@ -201,8 +201,10 @@ async def test_an_excluded_node_is_neither_started_nor_waited_for(context):
     assert (await asked(context), (await states(context, rollout_id))["n2"]) == (["n3"], "excluded")
 
 
-async def test_a_step_is_bounded_and_reads_every_result_before_it_starts_more(context, monkeypatch):
+@pytest.mark.parametrize("pages", [1, 5])
+async def test_a_step_is_bounded_and_reads_every_result_before_it_starts_more(context, monkeypatch, pages):
     monkeypatch.setattr(controller, "_STEP_NODES_MAX", 2)
+    monkeypatch.setattr(controller, "_STEP_RESULT_PAGES_MAX", pages)
     rollout_id = await begin(context, max_concurrency="4")
     assert await controller.RolloutController(context).reconcile()
     assert await asked(context) == FLEET[:2]
