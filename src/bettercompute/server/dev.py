@@ -308,7 +308,9 @@ async def _join(node: DevNode, running: RunningServer) -> None:
 async def _token_for(running: RunningServer, *, node_id: str, role: str) -> str:
     headers = {"authorization": f"Bearer {running.operator_token}"}
     async with httpx.AsyncClient(base_url=running.api_url or "", headers=headers, trust_env=False) as client:
-        answer = await client.post("/v1/tokens", json={"node_id": node_id, "role": role, "ttl_ms": TOKEN_TTL_MS})
+        body = {"node_id": node_id, "role": role, "ttl_ms": TOKEN_TTL_MS}
+        # Many nodes that join at once can keep a small machine busy for longer than httpx's default of 5 s.
+        answer = await client.post("/v1/tokens", json=body, timeout=JOIN_S)
     if not answer.is_success:
         raise Unavailable(f"{node_id} got no join token: {answer.text[:500]}")
     return str(answer.json()["token"])
