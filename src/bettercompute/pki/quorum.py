@@ -8,7 +8,7 @@ Neither a gateway nor the control plane can bypass this. See docs/approvals.md.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -198,8 +198,13 @@ def scope_root(leaves: Sequence[bytes]) -> bytes:
 
 def batch_proofs(leaves: Sequence[bytes]) -> list[messages.BatchProof]:
     """Return the Merkle proof of each leaf."""
+    return list(each_batch_proof(leaves))
+
+
+def each_batch_proof(leaves: Sequence[bytes]) -> Iterator[messages.BatchProof]:
+    """Yield the Merkle proof of each leaf."""
     levels = _levels(leaves)
-    return [
+    return (
         messages.BatchProof(
             leaf_index=index,
             path=[
@@ -209,7 +214,7 @@ def batch_proofs(leaves: Sequence[bytes]) -> list[messages.BatchProof]:
             ],
         )
         for index in range(len(leaves))
-    ]
+    )
 
 
 def _levels(leaves: Sequence[bytes]) -> list[list[bytes]]:

@@ -7,11 +7,11 @@ docs/approvals.md.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from bettercompute import telemetry
-from bettercompute.pki.quorum import ApproverSet, batch_leaf, batch_proofs, scope_root
+from bettercompute.pki.quorum import ApproverSet, batch_leaf, each_batch_proof, scope_root
 from bettercompute.protocol.kinds import KINDS, CommandKind
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
@@ -53,15 +53,21 @@ def hold_with_proofs(commands: Sequence[NewCommand]) -> tuple[list[NewCommand], 
     Each is held back by setting its `not_before_ms` to its expiry. They are sorted by id. The tree's leaves have this
     order, and approvers read the commands in it.
     """
+    waiting, root = hold_lazily(commands)
+    return list(waiting), root
+
+
+def hold_lazily(commands: Sequence[NewCommand]) -> tuple[Iterator[NewCommand], bytes]:
+    """Like `hold_with_proofs`, but make each proof only when its command is taken."""
     ordered = sorted(commands, key=lambda command: command.command_id)
     leaves = [
         batch_leaf(command_id=command.command_id, node_id=command.node_id, kind=command.kind, body=command.body)
         for command in ordered
     ]
-    waiting = [
+    waiting = (
         replace(command, batch_proof=proof.SerializeToString(deterministic=True), not_before_ms=command.not_after_ms)
-        for command, proof in zip(ordered, batch_proofs(leaves), strict=True)
-    ]
+        for command, proof in zip(ordered, each_batch_proof(leaves), strict=True)
+    )
     return waiting, scope_root(leaves)
 
 

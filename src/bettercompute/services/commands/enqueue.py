@@ -6,12 +6,12 @@ See docs/extending.md, "Commands from code".
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from typing import Any, TypeVar
 
 from bettercompute.delivery.limits import BATCH_NODES_MAX
@@ -38,17 +38,16 @@ from bettercompute.store.commands import NewCommand
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.nodes import SelectedNode
 from bettercompute.store.signing import signer_of
+from bettercompute.store.slices import slices
 from bettercompute.text.quantities import format_duration
 from bettercompute.text.quoting import shown
 
 # The limit for the payload's size times the number of nodes.
 BATCH_BYTES_MAX = 256 << 20
 CONNECTED = "connected"
-# Commands are signed and inserted in slices, between which the process serves others. A slice takes about 25 ms.
+# Commands are signed and inserted in slices, whose statements let other requests run. A slice takes about 25 ms.
 INSERT_ROWS = 250
 _SLICE_BYTES = 4 << 20
-# A request takes several turns of the event loop, so a single turn between two slices would not answer it.
-_PAUSE_S = 0.001
 
 _T = TypeVar("_T")
 
@@ -245,10 +244,30 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
     if plan.kind.name == UPGRADE_KIND and not request.replaces_approved:
         await downgrades.check_upgrade(transaction, plan.payload, node_ids=[node.node_id for node in plan.nodes])
     batch_id = request.batch_id or context.world.ids.uuid7()
-    slices = await _signed_slices(context, transaction, request, plan, batch_id=batch_id)
+    template = CommandTemplate(
+        kind=plan.kind,
+        payload=pack_payload(plan.payload),
+        request=request,
+        batch_id=batch_id,
+        trust_domain=context.trust_domain,
+        now_ms=await controller_runs.now_ms(transaction),
+        signer=await signer_of(context.signing, transaction),
+    )
     made: list[EnqueuedCommand] = []
-    if plan.approvers is not None or request.stepwise:
-        held, root = await _hold(slices, count=len(plan.nodes))
+    held: list[NewCommand] = []
+    for part in _slices(plan.nodes, item_bytes=len(template.payload.value)):
+        seqs = await commands.allocate_seqs(transaction, count=len(part))
+        signed = [
+            template.of_node(node.node_id).command(command_id=context.world.ids.uuid7(), node_id=node.node_id, seq=seq)
+            for node, seq in zip(part, seqs, strict=True)
+        ]
+        made += [EnqueuedCommand(command.command_id, command.node_id) for command in signed]
+        if plan.approvers is not None or request.stepwise:
+            held += signed  # the proof of each depends on all
+        else:
+            await insert_commands(transaction, signed)
+    if held:
+        with_proofs, root = quorum.hold_lazily(held)
         await quorum.open_batch(
             transaction,
             held,
@@ -259,10 +278,8 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
             needs_approval=plan.approvers is not None,
         )
         await quorum.announce_waiting(context, transaction, batch_id=batch_id)
-        slices = iter([held])
-    for signed in slices:
-        await insert_commands(transaction, signed)
-        made += [EnqueuedCommand(command.command_id, command.node_id) for command in signed]
+        while signed := list(islice(with_proofs, INSERT_ROWS)):
+            await insert_commands(transaction, signed)
     await context.record(
         transaction,
         actor=request.asked_by,
@@ -294,42 +311,7 @@ async def insert_commands(transaction: Transaction, new_commands: Sequence[NewCo
 
 
 def _slices(items: Sequence[_T], *, item_bytes: int) -> Iterator[Sequence[_T]]:
-    size = min(INSERT_ROWS, _SLICE_BYTES // max(1, item_bytes))
-    return (items[start : start + size] for start in range(0, len(items), size))
-
-
-async def _hold(slices: Iterator[list[NewCommand]], *, count: int) -> tuple[list[NewCommand], bytes]:
-    """Return the commands with their proofs, and the root. None can be inserted sooner: each proof depends on all."""
-    signed: list[NewCommand] = []
-    for part in slices:
-        if len(part) == count:
-            return quorum.hold_with_proofs(part)
-        signed += part
-        await asyncio.sleep(_PAUSE_S)
-    return await asyncio.to_thread(quorum.hold_with_proofs, signed)
-
-
-async def _signed_slices(
-    context: ServiceContext, transaction: Transaction, request: EnqueueRequest, plan: RunPlan, *, batch_id: str
-) -> Iterator[list[NewCommand]]:
-    """Return the commands in slices, in the order of their nodes. A slice is signed only when it is taken."""
-    template = CommandTemplate(
-        kind=plan.kind,
-        payload=pack_payload(plan.payload),
-        request=request,
-        batch_id=batch_id,
-        trust_domain=context.trust_domain,
-        now_ms=await controller_runs.now_ms(transaction),
-        signer=await signer_of(context.signing, transaction),
-    )
-    seqs = await commands.allocate_seqs(transaction, count=len(plan.nodes))
-    return (
-        [
-            template.of_node(node.node_id).command(command_id=context.world.ids.uuid7(), node_id=node.node_id, seq=seq)
-            for node, seq in part
-        ]
-        for part in _slices(list(zip(plan.nodes, seqs, strict=True)), item_bytes=len(template.payload.value))
-    )
+    return slices(items, min(INSERT_ROWS, _SLICE_BYTES // max(1, item_bytes)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
