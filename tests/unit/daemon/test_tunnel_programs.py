@@ -16,6 +16,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_requests import ExecRequest, TerminalSize
+from bettercompute.session.tunnels import DATA_BYTES_MAX
 from tests.unit.daemon.tunnel_bench import BOUND_S, bench_in
 
 SIZE = TerminalSize(rows=40, columns=120)
@@ -153,6 +154,15 @@ async def test_all_output_comes_however_fast_the_program_ends(bench, terminal):
     out, _, closed = await run(bench, "seq", "1", "200000", terminal=terminal)
     assert closed.exit_code == 0
     assert out.replace(b"\r", b"") == b"".join(b"%d\n" % number for number in range(1, 200_001))
+
+
+async def test_a_burst_of_output_arrives_in_frames_that_every_client_takes(bench):
+    tunnel = await bench.open(ExecRequest(argv=("dd", "if=/dev/zero", "bs=400000", "count=1", "status=none")))
+    sizes = []
+    while (frame := await tunnel.receive()).HasField("data"):
+        sizes.append(len(frame.data.data))
+    tunnel.call.finish(0)
+    assert (sum(sizes), max(sizes)) == (400_000, DATA_BYTES_MAX)
 
 
 async def test_a_paused_reader_holds_up_the_program(bench, tmp_path):

@@ -90,7 +90,8 @@ async def _send_output(stream: TunnelStream, running: RunningProgram) -> None:
     async def send(output: ProgramOutput, channel: int) -> None:
         while data := await output.read(read_bytes):
             pieces = (data[start : start + DATA_BYTES_MAX] for start in range(0, len(data), DATA_BYTES_MAX))
-            await stream.send(*(messages.TunnelFrame(data={"channel": channel, "data": piece}) for piece in pieces))
+            contents = (messages.TunnelData(channel=channel, data=piece) for piece in pieces)
+            await stream.send(*(messages.TunnelFrame(data=content) for content in contents))
 
     senders = [send(running.output, STDOUT)]
     if running.errors is not None:
