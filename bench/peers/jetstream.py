@@ -1,4 +1,4 @@
-"""NATS JetStream as a queue of commands: one stream in files, and for each node a connection and a durable consumer.
+"""NATS JetStream as a queue of commands: a work queue in files, and for each node a connection and a durable consumer.
 
 As with us, connections are mutual TLS, a command is published and confirmed, and it has ended when its node holds the
 confirmation of its ack. Unlike ours it is not signed, has no result, and is not synced to disk before it is confirmed.
@@ -107,7 +107,8 @@ class JetStream:
         for connection in (self._operator, *self._nodes):
             await connection.open(port, tls)
             connections.callback(connection.transport.abort)
-        stream = {"name": "commands", "subjects": ["commands.>"], "storage": "file"}
+        # A work queue forgets what is acked. With 500 consumers it is nearly twice as fast as the default retention.
+        stream = {"name": "commands", "subjects": ["commands.>"], "storage": "file", "retention": "workqueue"}
         await self._ask(b"$JS.API.STREAM.CREATE.commands", payload=json.dumps(stream).encode())
         for number, node in enumerate(self._nodes):
             consumer = {
