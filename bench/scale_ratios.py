@@ -158,14 +158,12 @@ class Run:
 
     def fleet(self, nodes: int) -> Fleet:
         """Measure connected nodes. Idleness comes first, so that no step's aftermath counts as idle."""
-        steps = {name: step for name, step in CONNECTED.items() if name not in ("idle", "fleet")}
+        steps = {name: step for name, step in CONNECTED.items() if name != "idle"}
         with installation(nodes) as whole:
             idle = self.turns(whole, {"idle": Step(lambda _: time.sleep(self.sizes.idle_s))})["idle"]
             costs = self.turns(whole, steps)
             delayed = self.turns(whole, {name: steps[name] for name in ("run", "spec")}, delay_ms=DELAY_MS)
-            # Last, because it restarts the API, which would make each turn a first one.
-            first_fleet = self.turns(whole, {"fleet": CONNECTED["fleet"]})
-        return Fleet(nodes, idle, {**costs, **first_fleet}, delayed)
+        return Fleet(nodes, idle, costs, delayed)
 
     def rows(self) -> Costs:
         """Measure nodes that are only rows. The rollouts come last, because their worker changes the nodes' states."""

@@ -96,7 +96,6 @@ _READING = {
     "list": command("nodes", "list"),
     "list-terminal": command("nodes", "list", terminal=True),
     "label": Step(_label),
-    "fleet": Step(lambda meter: {"bytes": len(meter.whole.request("/v1/fleet"))}, _with_new_api),
 }
 CONNECTED = {
     "idle": Step(lambda _: time.sleep(IDLE_S)),
@@ -107,4 +106,9 @@ CONNECTED = {
     "doctor": command("doctor"),
     **_READING,
 }
-ROWS = {**_READING, "console": Step(_console), "rollout": Step(_begin_rollout, _with_worker)}
+ROWS = {
+    **_READING,
+    "fleet": Step(lambda meter: {"bytes": len(meter.whole.request("/v1/fleet"))}, _with_new_api),
+    "console": Step(_console),
+    "rollout": Step(_begin_rollout, _with_worker),
+}
