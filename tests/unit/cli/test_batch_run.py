@@ -83,6 +83,8 @@ class Api:
         raise AssertionError(path)
 
     def get(self, path: str, **_: Any) -> dict[str, Any]:
+        if path == "/v1/commands":
+            return {"items": list(self.pages(path))}
         assert path in {"/v1/batches/b-1", "/v1/batches/b-1/output"}
         if path.endswith("output"):
             return {"items": []}
