@@ -41,8 +41,7 @@ def dispatch_demand(state: GatewaySession, *, paused_kinds: frozenset[str] = fro
     for key, lane in sorted(state.lanes.items()):
         free = lane.free
         if free > 0:
-            held = tuple(sendable[key][:free])
-            demands.append(LaneDemand(lane=key, free=free, held=held, pending=free - len(held)))
+            demands.append(_lane_demand(key, free, tuple(sendable[key][:free])))
     if not demands:
         return None
     return DispatchDemand(
@@ -54,6 +53,12 @@ def dispatch_demand(state: GatewaySession, *, paused_kinds: frozenset[str] = fro
         kinds=kinds,
         signed_only=state.signed_only,
     )
+
+
+@lru_cache(maxsize=64)
+def _lane_demand(lane: int, free: int, held: tuple[str, ...]) -> LaneDemand:
+    """Return a lane's demand. Nearly all hold nothing back, so the sessions share a few."""
+    return LaneDemand(lane=lane, free=free, held=held, pending=free - len(held))
 
 
 def kinds_allowed(state: GatewaySession) -> frozenset[str] | None:

@@ -88,6 +88,7 @@ def updates(state: GatewaySession, reported: Iterable[messages.CommandUpdate]) -
     effects: list[GatewayEffect] = []
     new_facts: list[facts.Fact] = []
     ended: set[str] = set()
+    going_on: set[str] = set()
     freed = False
     for update in reported:
         if facts.is_busy(update):
@@ -105,7 +106,9 @@ def updates(state: GatewaySession, reported: Iterable[messages.CommandUpdate]) -
             freed = freed or fact.command_id in state.sent
             ended.add(fact.command_id)
         else:
-            state = _answered(state, fact.command_id)
+            going_on.add(fact.command_id)
+    for command_id in going_on - ended:
+        state = _answered(state, command_id)
     if ended:
         state = fast_replace(
             without(state, ended), ending=state.ending | ended, cancels_told=state.cancels_told - ended
