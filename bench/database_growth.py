@@ -76,7 +76,7 @@ class Growth:
         """Wait until a query says true."""
         async with asyncio.timeout(WAIT_S):
             while True:
-                if (await self.database.query(condition))[0][0]:
+                if (await self.database.query(f"SELECT ({condition}) AS holds"))[0]["holds"]:
                     return
                 await asyncio.sleep(0.1)
 
