@@ -149,17 +149,27 @@ SELECT n.node_id, n.state,
 
 -- name: nodes.fleet
 -- other: read; a few columns of the next nodes, for the fleet view
-SELECT n.node_id, n.state, to_ms(n.state_changed_at) AS since_ms, n.site, n.role,
-       coalesce((SELECT s.peer_address FROM node_sessions s WHERE s.node_id = n.node_id), '') AS address,
-       (n.locked_at IS NOT NULL AND (n.locked_until IS NULL OR n.locked_until > compute_now()))::int
-         + 2 * (n.revoked_at IS NOT NULL)::int + 4 * (n.quarantined_at IS NOT NULL)::int AS flags,
-       coalesce((SELECT json_object_agg(l.key, l.value ORDER BY l.key)::text FROM node_labels l
-                  WHERE l.node_id = n.node_id), '{}') AS labels,
-       coalesce((SELECT json_agg(d.type ORDER BY d.type)::text FROM node_conditions d
-                  WHERE d.node_id = n.node_id AND d.status = 'true'), '') AS conditions,
-       coalesce((SELECT to_ms(max(i.received_at)) FROM inventory_sections i
-                  WHERE i.node_id = n.node_id AND i.section IN ('network', 'system')), 0) AS host_reported_ms
-  FROM nodes n
- WHERE n.node_id > :after AND (n.role <> 'ramdisk' OR n.state = 'connected')
- ORDER BY n.node_id
- LIMIT :page_size;
+-- Each other table is read once for the page's range of ids, which is cheaper than a lookup for each node.
+WITH n AS MATERIALIZED (
+  SELECT node_id, state, to_ms(state_changed_at) AS since_ms, site, role,
+         (locked_at IS NOT NULL AND (locked_until IS NULL OR locked_until > compute_now()))::int
+           + 2 * (revoked_at IS NOT NULL)::int + 4 * (quarantined_at IS NOT NULL)::int AS flags
+    FROM nodes
+   WHERE node_id > :after AND (role <> 'ramdisk' OR state = 'connected')
+   ORDER BY node_id
+   LIMIT :page_size)
+SELECT n.node_id, n.state, n.since_ms, n.site, n.role, coalesce(s.peer_address, '') AS address, n.flags,
+       coalesce(l.labels, '{}') AS labels, coalesce(d.types, '') AS conditions,
+       coalesce(to_ms(i.received_at), 0) AS host_reported_ms
+  FROM n
+  JOIN node_sessions s ON s.node_id = n.node_id AND s.node_id > :after AND s.node_id <= (SELECT max(node_id) FROM n)
+  LEFT JOIN (SELECT node_id, json_agg(type ORDER BY type)::text AS types FROM node_conditions
+              WHERE node_id > :after AND node_id <= (SELECT max(node_id) FROM n) AND status = 'true'
+              GROUP BY node_id) d ON d.node_id = n.node_id
+  LEFT JOIN (SELECT node_id, max(received_at) AS received_at FROM inventory_sections
+              WHERE node_id > :after AND node_id <= (SELECT max(node_id) FROM n) AND section IN ('network', 'system')
+              GROUP BY node_id) i ON i.node_id = n.node_id
+  LEFT JOIN (SELECT node_id, json_object_agg(key, value ORDER BY key)::text AS labels FROM node_labels
+              WHERE node_id > :after AND node_id <= (SELECT max(node_id) FROM n)
+              GROUP BY node_id) l ON l.node_id = n.node_id
+ ORDER BY n.node_id;
