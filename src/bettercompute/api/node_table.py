@@ -1,4 +1,4 @@
-"""`/v1/node-table`: a short row for each node, in large pages. A row costs a tenth of an item of `/v1/nodes`."""
+"""`/v1/node-table`: a short row for each node, in large pages. A row costs far less than an item of `/v1/nodes`."""
 
 from __future__ import annotations
 
