@@ -43,7 +43,7 @@ _COMMANDS_MAX: Final = 2 * BATCH_NODES_MAX
 POLL_MS_MIN: Final = 1_000
 POLL_ROWS_PER_MS: Final = 2
 # A long poll gathers results for this long per unfinished command. Otherwise a client of a large run would ask again
-# for every few results. Nodes need longer than this, so the last result is not delayed.
+# for every few results. The last result ends the gathering.
 _GATHER_MS_PER_COMMAND: Final = 0.15
 _GATHER_MS_MAX: Final = 250
 # The page size of the list. It is small because a request counts the commands of every batch that it lists.
@@ -83,10 +83,13 @@ class BatchWatch:
         """Whether all its commands have finished."""
         return not self._unfinished
 
-    @property
-    def gather_ms(self) -> int:
-        """How long a long poll waits for further results before it answers."""
-        return min(_GATHER_MS_MAX, int(len(self._unfinished) * _GATHER_MS_PER_COMMAND))
+    async def gather(self, *, wait_ms: int) -> None:
+        """Wait for further results, but not longer than `wait_ms` or than some command is surely unfinished."""
+        clock = self._context.world.clock
+        gather_ms = min(wait_ms, _GATHER_MS_MAX, int(len(self._unfinished) * _GATHER_MS_PER_COMMAND))
+        deadline_ms = clock.monotonic_ms() + gather_ms
+        while len(self._stale) < len(self._unfinished) and (left_ms := deadline_ms - clock.monotonic_ms()) > 0:
+            await self._context.finished.wait(timeout_s=left_ms / 1000)
 
     def doubt(self, command_ids: frozenset[str] | None) -> None:
         """Mark these commands as stale, because they may have finished. None: all unfinished commands."""
@@ -180,10 +183,10 @@ class BatchBoard:
         for watch in self._watches.values():
             watch.doubt(command_ids)
 
-    def gather_ms(self, batch_id: str) -> int:
-        """Return how long a long poll of this batch waits for further results. 0 if the batch is not cached."""
-        watch = self._watches.get(batch_id)
-        return 0 if watch is None else watch.gather_ms
+    async def gather(self, batch_id: str, *, wait_ms: int) -> None:
+        """Wait for further results of a batch, if it is cached."""
+        if (watch := self._watches.get(batch_id)) is not None:
+            await watch.gather(wait_ms=wait_ms)
 
     async def watch(self, batch_id: str, *, size: int) -> BatchWatch:
         """Return the refreshed batch. Refuses an unknown batch."""
@@ -254,8 +257,8 @@ async def get_batch(
     """Return the status of a run. With `since`, wait until more commands have finished and return those."""
     board: BatchBoard = request.app.state.batches
     deadline_ms = context.world.clock.monotonic_ms() + wait_ms
-    if since is not None and (gather_ms := min(wait_ms, board.gather_ms(batch_id))):
-        await asyncio.sleep(gather_ms / 1000)
+    if since is not None:
+        await board.gather(batch_id, wait_ms=wait_ms)
     while True:
         watch = await board.watch(batch_id, size=size)
         update = watch.news(since)

@@ -82,7 +82,7 @@ async def test_what_waiters_read_grows_with_what_ends(
     assert reads == [2, 1], "the batch once, then the one command that ended, for all five"
 
 
-async def test_a_long_poll_gathers_results_but_no_longer_than_it_may_wait(
+async def test_a_long_poll_gathers_results_until_its_timeout_or_the_last_one(
     clients: Clients, context: ApiContext, two_nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("_GATHER_MS_PER_COMMAND", "_GATHER_MS_MAX"):
@@ -95,7 +95,8 @@ async def test_a_long_poll_gathers_results_but_no_longer_than_it_may_wait(
     while not (await clients["viewer"].get(path, params={"wait_ms": 10, "since": cursor})).json()["items"]:
         pass
     assert not gathering.done()
-    gathering.cancel()
+    await end(context, made["commands"][1]["id"])
+    assert len((await asyncio.wait_for(gathering, 20)).json()["items"]) == 2
 
 
 async def test_a_batch_too_large_for_one_answer_is_refused(clients: Clients, two_nodes, monkeypatch) -> None:
