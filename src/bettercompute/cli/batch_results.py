@@ -16,7 +16,7 @@ from bettercompute.cli.batch_run import retry_unavailable
 from bettercompute.cli.client import PAGE_ROWS, ApiClient, path_of
 from bettercompute.cli.results import ROWS_MAX
 from bettercompute.errors import Refused
-from bettercompute.protocol.statuses import Status
+from bettercompute.protocol.statuses import Reason, Status
 
 __all__ = ["BatchResults"]
 
@@ -44,7 +44,14 @@ class BatchResults:
 
     def unsuccessful(self) -> Iterator[_Command]:
         """Yield the commands that have not succeeded."""
-        return self._listed(state=_NOT_SUCCEEDED) if len(self.succeeded) < len(self.node_by_command) else iter(())
+        if len(self.succeeded) == len(self.node_by_command):
+            return
+        try:
+            yield from self._listed(state=_NOT_SUCCEEDED)
+        except Refused as refusal:
+            if refusal.reason != Reason.BAD_REQUEST:  # an older control plane filters by only one state
+                raise
+            yield from (command for command in self.whole() if command["state"] != "succeeded")
 
     def for_table(self) -> Iterator[_Command]:
         """Yield the commands for `results.print_outcome`. Successes past its last row have no `result`."""

@@ -7,6 +7,7 @@ import pytest
 
 from bettercompute.api import commands as commands_api
 from bettercompute.api import run_groups
+from bettercompute.api.paging import command_state
 from bettercompute.cli import batch_results, confirmation, results
 from bettercompute.cli import run as cli_run
 from bettercompute.cli.batch_results import BatchResults
@@ -68,6 +69,23 @@ async def test_a_run_downloads_the_rows_of_its_table_and_its_failures(bettercomp
     ]
     assert "and 35 more nodes: --json prints every result" in result.stderr
     assert set(downloaded) == {"n01", "n02", "n03", "n04", "n05", "n06", "n30"}
+
+
+@pytest.mark.usefixtures("downloaded")
+async def test_failures_are_printed_if_the_api_filters_by_only_one_state(bettercompute, asked, database, monkeypatch):
+    get = ApiClient.get
+
+    def as_in_the_first_release(client, path, **query):
+        command_state(query.get("state") or "failed")
+        return get(client, path, **query)
+
+    monkeypatch.setattr(ApiClient, "get", as_in_the_first_release)
+    run = bettercompute("run", "inventory.refresh", "--all")
+    await asked()
+    await end_all(database, REFRESHED, own={"n30": b""}, failed=["n30"])
+    result = await asyncio.wait_for(run, 20)
+    assert result.exit_code == 1
+    assert result.stdout.splitlines()[-2:] == ["39 of 40 succeeded", "n30: failed (exit-code)"]
 
 
 async def test_json_has_every_result(bettercompute, asked, database, downloaded):
