@@ -34,6 +34,8 @@ log = structlog.get_logger("bettercompute.gateway.revocation")
 POLL_S = 5.0
 OVERLAP_MS = 60_000
 RELOAD_MS = 60_000
+# No transaction of the API lasts longer, so a change that is this much older than a read was seen by it.
+_SETTLED_MS = 120_000
 
 
 class RevocationFeed:
@@ -46,6 +48,7 @@ class RevocationFeed:
         self._serials: dict[str, RevokedCertificate] = {}
         self._nodes: dict[str, NodeStanding] = {}
         self._newest_ms = 0
+        self._server_read_at_ms = 0
         self._reloaded_at_ms: int | None = None
         self._read_at_ms: int | None = None
         self.first_read = asyncio.Event()
@@ -122,8 +125,11 @@ class RevocationFeed:
         now_ms = self._world.clock.monotonic_ms()
         full_reload = self._reloaded_at_ms is None or now_ms - self._reloaded_at_ms >= RELOAD_MS
         # A change may be dated in the future, if the database's clock was ahead. That must not hide later changes.
-        newest_ms = min(self._newest_ms, self._server_time.now_ms())
-        since_ms = 0 if full_reload else max(0, newest_ms - OVERLAP_MS)
+        server_now_ms = self._server_time.now_ms()
+        newest_ms = min(self._newest_ms, server_now_ms)
+        # Without this, each poll would read the newest change again for ever, and it may be that of a whole fleet.
+        settled_ms = min(self._server_read_at_ms, server_now_ms) - _SETTLED_MS
+        since_ms = 0 if full_reload else max(0, newest_ms - OVERLAP_MS, settled_ms)
         rows = await certificates.revoked_since(self._database, since_ms=since_ms)
         if full_reload:
             nodes = await node_locks.barred(self._database)
@@ -132,7 +138,7 @@ class RevocationFeed:
         else:
             nodes = await node_locks.changed_since(self._database, since_ms=since_ms)
         self._apply_changes(rows, nodes)
-        self._read_at_ms = now_ms
+        self._read_at_ms, self._server_read_at_ms = now_ms, server_now_ms
         self.first_read.set()
         if self._registry is not None:
             await self._end_sessions(self._registry, rows, nodes)
@@ -143,9 +149,10 @@ class RevocationFeed:
     ) -> None:
         # Looked up before the first turn ends: a node that joins again meanwhile must keep its new session.
         barred = [(node, found) for node in nodes if (found := registry.get(node.node_id)) is not None]
-        async for row in in_turns(rows):
-            for session in registry.with_serial(row.serial):
-                session.handle(NodeRevoked(_notice(row)))
+        # Only sessions take turns: a long list of revoked certificates must not delay the locks behind it.
+        revoked = [(row, session) for row in rows for session in registry.with_serial(row.serial)]
+        async for row, session in in_turns(revoked):
+            session.handle(NodeRevoked(_notice(row)))
         async for node, node_session in in_turns(barred):
             if node.revocation is not None:
                 notice = lock_rules.revoked_notice(node.node_id, node.revocation)

@@ -5,8 +5,11 @@ See docs/gateway.md, "Batches".
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from types import SimpleNamespace
 
+from bettercompute.gateway.registry import SessionRegistry
 from bettercompute.gateway.revocation import RevocationFeed
 from bettercompute.gateway.server_time import ServerTime
 from bettercompute.protocol.statuses import PUSHBACK_TRAILER, Status
@@ -166,6 +169,32 @@ async def test_a_revocation_is_seen_although_the_newest_one_lies_ahead(rig: Rig)
     assert await revoked("node-b", "bb")
     await move_clock(rig.database, offset_ms=0)
     assert await revoked("node-c", "cc")
+
+
+async def test_an_old_change_is_not_read_at_each_poll_and_a_slow_one_is_still_seen(rig: Rig, monkeypatch) -> None:
+    feed = RevocationFeed(rig.database, server_time=rig.gateway.server_time, world=rig.world)
+
+    async def locked_ago(node_id: str, seconds: int) -> None:
+        await seed.add_node(rig.database, node_id)
+        await lock(rig, node_id)
+        await rig.database.query(
+            "UPDATE nodes SET standing_changed_at = compute_now() - ms($2) WHERE node_id = $1", node_id, seconds * 1000
+        )
+
+    await locked_ago("node-a", 600)
+    await feed.read()
+    await locked_ago("node-b", 90)
+    read: list[str] = []
+    monkeypatch.setattr(feed, "_apply_changes", lambda _, changed: read.extend(node.node_id for node in changed))
+    await feed.read()
+    assert read == ["node-b"]
+
+
+async def test_revoked_certificates_without_a_session_take_no_turn(rig: Rig) -> None:
+    turns: list[None] = []
+    asyncio.get_running_loop().call_soon(turns.append, None)
+    await rig.gateway.revocations._end_sessions(SessionRegistry(), [SimpleNamespace(serial="aa")] * 1_000, [])
+    assert not turns
 
 
 async def test_a_rejoined_node_is_served_however_old_the_picture_of_the_gateway(rig: Rig) -> None:
