@@ -199,9 +199,13 @@ class BatchBoard:
         self._watches.move_to_end(batch_id)
         if len(self._watches) > WATCHES_MAX:
             self._watches.popitem(last=False)
-        await watch.refresh(size=size)
+        try:
+            await watch.refresh(size=size)
+        finally:
+            # A watch that knows no command would collect the id of every command that finishes.
+            if not watch.is_known and self._watches.get(batch_id) is watch:
+                del self._watches[batch_id]
         if not watch.is_known:
-            self._watches.pop(batch_id, None)
             raise no_batch(batch_id)
         return watch
 

@@ -112,6 +112,7 @@ class FleetCopy:
         self._read_at_ms = 0
         self._stale_at_ms = 0
         self._lock = asyncio.Lock()
+        self._scoped_lock = asyncio.Lock()
 
     @property
     def age_ms(self) -> int:
@@ -132,6 +133,11 @@ class FleetCopy:
 
     async def within(self, caller: Principal) -> bytes:
         """Return all nodes within the caller's label scope. A delta would reveal nodes that have left it."""
+        # One at a time. Side by side, each would hold its own text of the fleet, and add a slice to every turn.
+        async with self._scoped_lock:
+            return await self._encode_within(caller)
+
+    async def _encode_within(self, caller: Principal) -> bytes:
         async with self._lock:
             await self._refresh()
             fleet_nodes = list(self._nodes.values())

@@ -73,6 +73,8 @@ async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) ->
         if any(rollout.type in ON_MACHINES for rollout in found):
             raise refuse(Reason.ACCESS_DENIED, f"the token of {caller.name} is limited to labels, and sees no machines")
         node_ids = await rollouts.subjects(queries, rollout_id=rollout_id)
+        if found and not node_ids and caller.owner is None:  # retention deletes a rollout's nodes before the rollout
+            raise refuse(Reason.ACCESS_DENIED, f"rollout {rollout_id} ended long ago, and is being deleted")
         # The id may still be a plain batch's: a run begun by an older CLI becomes a rollout only when it is resumed.
         await check_nodes(queries, caller, node_ids or await commands.nodes_of_batch(queries, batch_id=rollout_id))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import heapq
 from collections import OrderedDict
@@ -9,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate, groupby
 from typing import Annotated, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from fastapi import APIRouter, Depends, Query, Request
 
@@ -117,6 +119,11 @@ class ResultDigests:
 
     def __init__(self) -> None:
         self._by_run: OrderedDict[str, dict[str, bytes]] = OrderedDict()
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def lock(self, batch_id: str) -> asyncio.Lock:
+        """Return the lock for reading a run's results. Each reader holds a row for each node, so they take turns."""
+        return self._locks.setdefault(batch_id, asyncio.Lock())
 
     async def read(self, queries: Queries, batch_id: str, results: Sequence[Result]) -> dict[str, bytes]:
         """Return the digests by command id. Some are missing while more than `HASHED_BYTES_MAX` are new."""
@@ -223,8 +230,9 @@ async def _by_output(
     """Return the groups, and how many results are in none yet."""
     if not scripts.is_script(KINDS.get(outline.kind)) or not scripts.is_shown(outline.kind, login=caller.login):
         return [], 0
-    results = await run_groups.results(queries, batch_id=batch_id)
-    digests = await cache.read(queries, batch_id, results)
+    async with cache.lock(batch_id):
+        results = await run_groups.results(queries, batch_id=batch_id)
+        digests = await cache.read(queries, batch_id, results)
     groups: dict[tuple[int, bytes], _Group] = {}
     for result in results:
         if (digest := digests.get(result.command_id)) is None:

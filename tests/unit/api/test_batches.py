@@ -105,6 +105,7 @@ async def test_a_batch_too_large_for_one_answer_is_refused(clients: Clients, two
     answer = await clients["viewer"].get(f"/v1/batches/{made['batch_id']}")
     assert answer.status_code == 400
     assert "more than 1 commands" in answer.text
+    assert not clients["viewer"]._transport.app.state.batches._watches
 
 
 async def test_a_run_proceeds_step_by_step_in_one_batch(clients: Clients, context: ApiContext, two_nodes) -> None:

@@ -9,7 +9,7 @@ from bettercompute.api import capacity, fleet, hosts, node_groups, node_table
 from bettercompute.cli import client
 from bettercompute.services import node_groups as services
 from bettercompute.store import capacity as stored_capacity
-from bettercompute.store import nodes
+from bettercompute.store import nodes, run_groups
 from bettercompute.store.slices import paced_slices
 from tests.instances.made_up_hosts import add_host
 from tests.unit.api.test_fleet_freshness import report
@@ -71,6 +71,50 @@ async def test_the_table_keeps_to_a_scope_and_to_its_limit(clients, varied):
     answer = await admin.get("/v1/node-table", headers={"authorization": f"Bearer {made.json()['token']}"})
     assert [row[0] for row in answer.json()["items"]] == ["n1", "n3", "n4"]
     assert (await admin.get("/v1/node-table", params={"limit": node_table._ROWS_MAX + 1})).status_code == 400
+
+
+async def test_a_rollout_whose_nodes_retention_has_deleted_is_in_no_scope(clients, database, varied):
+    admin = clients["admin"]
+    made = await admin.post("/v1/api-tokens", json={"name": "a", "labels": {"team": "a"}})
+    begun = await admin.post("/v1/rollouts", json={"kind": "inventory.refresh", "nodes": ["n2"]})
+    await database.query("DELETE FROM workflows")
+    headers = {"authorization": f"Bearer {made.json()['token']}"}
+    assert (await admin.get(f"/v1/rollouts/{begun.json()['rollout_id']}", headers=headers)).status_code == 403
+
+
+def most_at_once(monkeypatch, module, name):
+    """Return a list that gets the number of running calls of this function whenever one begins."""
+    work, running, counts = getattr(module, name), [], []
+
+    async def counted(*arguments, **options):
+        running.append(None)
+        counts.append(len(running))
+        try:
+            for _ in range(100):
+                await asyncio.sleep(0)
+            return await work(*arguments, **options)
+        finally:
+            running.pop()
+
+    monkeypatch.setattr(module, name, counted)
+    return counts
+
+
+async def test_scoped_answers_of_the_fleet_are_made_one_at_a_time(clients, varied, monkeypatch):
+    admin = clients["admin"]
+    made = await admin.post("/v1/api-tokens", json={"name": "a", "labels": {"team": "a"}})
+    headers = {"authorization": f"Bearer {made.json()['token']}"}
+    counts = most_at_once(monkeypatch, fleet, "_encoded")
+    answers = await asyncio.gather(*(admin.get("/v1/fleet", headers=headers) for _ in range(6)))
+    assert (counts, {len(answer.json()["nodes"]) for answer in answers}) == ([1] * 6, {3})
+
+
+async def test_the_results_of_a_run_are_read_by_one_request_at_a_time(clients, two_nodes, monkeypatch):
+    operator = clients["operator"]
+    made = await operator.post("/v1/commands", json={"kind": "script.run", "payload": {"script": "true"}, "all": True})
+    counts = most_at_once(monkeypatch, run_groups, "results")
+    await asyncio.gather(*(operator.get(f"/v1/batches/{made.json()['batch_id']}/groups") for _ in range(6)))
+    assert counts == [1] * 6
 
 
 async def test_a_read_of_the_fleet_that_fails_halfway_loses_no_change(clients, varied, monkeypatch):
