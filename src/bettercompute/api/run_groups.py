@@ -31,7 +31,7 @@ from bettercompute.rollouts.workflows import INSTALLS_RELEASE
 from bettercompute.services import rollouts, scripts
 from bettercompute.services.commands.unknown import no_batch
 from bettercompute.store import run_groups
-from bettercompute.store.database import Queries
+from bettercompute.store.database import Database, Queries
 from bettercompute.store.run_groups import Outline, Result
 from bettercompute.text.quoting import shown
 
@@ -225,14 +225,14 @@ async def _by_reason(queries: Queries, batch_id: str, outline: Outline) -> list[
 
 
 async def _by_output(
-    queries: Queries, cache: ResultDigests, batch_id: str, outline: Outline, caller: Principal
+    database: Database, cache: ResultDigests, batch_id: str, outline: Outline, caller: Principal
 ) -> tuple[list[_Group], int]:
     """Return the groups, and how many results are in none yet."""
     if not scripts.is_script(KINDS.get(outline.kind)) or not scripts.is_shown(outline.kind, login=caller.login):
         return [], 0
     async with cache.lock(batch_id):
-        results = await run_groups.results(queries, batch_id=batch_id)
-        digests = await cache.read(queries, batch_id, results)
+        results = await run_groups.results(database, batch_id=batch_id)
+        digests = await cache.read(database, batch_id, results)
     groups: dict[tuple[int, bytes], _Group] = {}
     for result in results:
         if (digest := digests.get(result.command_id)) is None:

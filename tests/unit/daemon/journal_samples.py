@@ -6,6 +6,7 @@ import io
 import os
 import signal
 import sys
+import tomllib
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import replace
 from multiprocessing.connection import Connection
@@ -182,7 +183,8 @@ def node_as(user_id: int, config_file: Path, told: Connection) -> None:
 
 
 def _become(user_id: int) -> None:
-    assert maintenance.__name__ in sys.modules, "imported before: that user may not reach Python's own files"
+    for module in (maintenance, tomllib):
+        assert module.__name__ in sys.modules, "imported before: that user may not reach Python's own files"
     os.setgroups([])
     os.setgid(user_id)
     os.setuid(user_id)
