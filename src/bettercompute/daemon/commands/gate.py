@@ -1,6 +1,6 @@
 """The gate: a wrapper that starts each program of a command or tunnel once the journal has recorded it.
 
-`programs.py` starts this file with `python -I -S`. The gate waits on a socket for its launch order, which bcd sends
+`programs.py` runs this module in `python -I -S`. The gate waits on a socket for its launch order, which bcd sends
 once the journal has the gate's process id. Then the gate sets the limits, switches to the user, enters the directory
 and executes the program. If that works, the socket closes without an answer; otherwise the answer is the step that
 failed, its errno and its path.
@@ -118,6 +118,6 @@ def _execute(argv: list[bytes], login: bool, environment: dict[bytes, bytes]) ->
     raise last_error
 
 
-if __name__ == "__main__":
+if __name__ == "__main__":  # how an older bcd starts it, whose files were upgraded while it runs
     main(int(sys.argv[1]))
     sys.exit(127)  # reached only if nothing was executed

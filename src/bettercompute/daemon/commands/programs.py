@@ -47,7 +47,7 @@ from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.access import HostUser
-from bettercompute.daemon.commands import deadline
+from bettercompute.daemon.commands import deadline, gate
 from bettercompute.daemon.commands.process_groups import (
     TERM_GRACE_S,
     end_session,
@@ -63,7 +63,9 @@ from bettercompute.protocol.tunnel_requests import TerminalSize
 from bettercompute.session.tunnels import HANGUP_GRACE_S
 from bettercompute.text.secret_mask import SecretMask
 
-_GATE: Final = str(Path(__file__).with_name("gate.py"))
+# The gate is imported, because Python would compile a script at each start. bcd's own import has cached its bytecode.
+_GATE_CODE: Final = "import sys; sys.path.append(sys.argv[1]); import gate; gate.main(int(sys.argv[2])); sys.exit(127)"
+_GATE: Final = ("-I", "-S", "-B", "-c", _GATE_CODE, str(Path(gate.__file__).parent))
 
 # The size of one read, which equals a pipe's capacity.
 _READ_BYTES: Final = 64 * 1024
@@ -411,7 +413,7 @@ async def _spawn(program: Program, control: int, ending: StopPolicy) -> RunningP
                 os.fchown(end, program.user.uid, -1)
         transport, child = await asyncio.get_running_loop().subprocess_exec(
             _Child,
-            *(sys.executable, "-I", "-S", _GATE, str(control)),
+            *(sys.executable, *_GATE, str(control)),
             stdin=stdin,
             stdout=stdout,
             stderr=stderr,
