@@ -30,6 +30,7 @@ class LazyCommand(NamedTuple):
 
 
 ABOUT = "The control plane of a fleet: run it, join nodes, run commands on them."
+API_HELP: Final = "The API's address. Default: BETTER_COMPUTE_API, or the profile."
 
 _CLI = "bettercompute.cli"
 

@@ -10,7 +10,7 @@ from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from functools import wraps
 from importlib import import_module
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import typer
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
@@ -19,9 +19,11 @@ from typer.main import get_group
 from bettercompute.cli import output, usage_errors
 from bettercompute.cli.ca_file import add_ca_file_option
 from bettercompute.cli.command_list import LazyCommand
-from bettercompute.cli.light_command import LightCommand
 from bettercompute.cli.program_words import ProgramCommand
 from bettercompute.errors import BetterComputeError, Bug
+
+if TYPE_CHECKING:
+    from bettercompute.cli.light_command import LightCommand
 
 SUMMARY_CHARACTERS_MAX = 1_000  # large enough that no summary is truncated
 
@@ -148,7 +150,7 @@ class _LightCommandAdapter(TyperCommand):
 
 
 def _command(name: str, target: Any, *, takes_program: bool) -> Any:
-    if isinstance(target, LightCommand):
+    if not callable(target):  # a `LightCommand`: its module loads argparse, which no other command needs
         return _LightCommandAdapter(target)
     # Help without rich's frames: drawing them costs more than everything else that `--help` does.
     wrapper_app = typer.Typer(add_completion=False, rich_markup_mode=None)

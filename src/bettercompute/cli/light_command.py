@@ -17,6 +17,7 @@ from typing import Final, NoReturn
 
 from bettercompute.cli.ca_file import HELP as CA_FILE_HELP
 from bettercompute.cli.ca_file import choose_ca_file
+from bettercompute.cli.command_list import API_HELP
 from bettercompute.cli.exit_codes import EXIT_USAGE, exit_code_of
 from bettercompute.cli.plain_parser import PlainParser
 from bettercompute.cli.tables import one_line
@@ -26,7 +27,6 @@ from bettercompute.text.terminal import replace_unencodable_characters
 
 PROGRAM: Final = "better-compute"
 STANDARD_ERROR: Final = 2
-API_HELP: Final = "The API's address. Default: BETTER_COMPUTE_API, or the profile."
 
 
 class TrailingArguments(Enum):

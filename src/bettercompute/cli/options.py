@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from bettercompute.cli.light_command import API_HELP
+from bettercompute.cli.command_list import API_HELP
 
 Api = Annotated[
     str | None,

@@ -4,8 +4,7 @@ Unlike `run`, it behaves like ssh: Ctrl-C stops the program, offline nodes are n
 node the output and exit code are the program's own.
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed here: typer would compile and evaluate those of `script` six times at each start.
 import base64
 import re
 import sys

@@ -108,7 +108,7 @@ def test_script_into_a_pipe_loads_neither_rich_nor_asyncio(tmp_path):
             modules = loaded("better-compute", "script", "web-7", "--", "true", env=env, prints="hi\n")
         finally:
             server.shutdown()
-    assert modules & {*HEAVY, "asyncio", "importlib.metadata", "websockets"} == set()
+    assert modules & {*HEAVY, "argparse", "asyncio", "importlib.metadata", "websockets"} == set()
 
 
 def test_exec_starts_fast():
