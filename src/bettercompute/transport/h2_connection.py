@@ -86,6 +86,7 @@ class H2Core:
         self.limits = limits
         self.events: list[Event] = []
         self.ended: ConnectionEnded | None = None
+        self.pings_received = 0
         self._h2 = FastPathH2(client_side=self._client_side, limits=limits, now_ms=now_ms)
         self._calls: dict[int, CallRecord] = {}
         self._sendable: dict[int, CallRecord] = {}
@@ -257,6 +258,8 @@ class H2Core:
             case h2.events.StreamReset():
                 if (call := self._calls.get(event.stream_id)) is not None:
                     self._on_reset(call, event)
+            case h2.events.PingReceived():
+                self.pings_received += 1
             case h2.events.PingAckReceived():
                 self.events.append(PingAnswered())
             case h2.events.RemoteSettingsChanged():

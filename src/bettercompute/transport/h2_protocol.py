@@ -256,12 +256,15 @@ class H2Protocol(asyncio.BufferedProtocol):
         if self._pings_unanswered >= self._limits.pings_unanswered_max:
             self.lose(EndKind.PING_TIMEOUT, f"the peer answered none of {self._pings_unanswered} PINGs")
             return
-        self._pings_unanswered += 1
-        self.core.ping(PING_PAYLOAD)
+        self._ping()
         self._schedule_tick()
         if self.on_tick is not None:
             self.on_tick()
         self.flush()
+
+    def _ping(self) -> None:
+        self._pings_unanswered += 1
+        self.core.ping(PING_PAYLOAD)
 
 
 def unexpected(event: Event) -> Bug:

@@ -75,7 +75,8 @@ class TransportLimits:
     # A reset costs a token if it comes this soon after opening a call, and before any response.
     early_reset_ms: int = 1_000
 
-    # Both ends send PINGs. The interval is random, interval x (1 +- jitter), so that 5,000 timers do not fire together.
+    # A client sends PINGs, and so does a server while it receives none. The interval is random,
+    # interval x (1 +- jitter), so that 5,000 timers do not fire together.
     # 0: no PINGs, and no idle timeout.
     ping_interval_ms: int = 20_000
     ping_jitter: float = 0.2

@@ -65,6 +65,7 @@ class ServerProtocol(H2Protocol):
         self._other_protocol = other_protocol
         self._calls: dict[int, SocketServerCall] = {}
         self._idle_since_ms = now_ms
+        self._pings_received_before = 0
         self._first_call_handle: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -137,6 +138,14 @@ class ServerProtocol(H2Protocol):
         self._calls.pop(stream_id).set_ended(end)
         if not self._calls:
             self._idle_since_ms = self._world.clock.monotonic_ms()
+
+    def _ping(self) -> None:
+        """Ping only a client that has not pinged since the last tick: its PING and our answer serve both ends."""
+        if self.core.pings_received == self._pings_received_before:
+            super()._ping()
+        else:
+            self._pings_received_before = self.core.pings_received
+            self._pings_unanswered = 0
 
     def _first_call_missing(self) -> None:
         self.close(EndKind.IDLE, f"no request within {self._limits.first_call_ms} ms")

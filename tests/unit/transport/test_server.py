@@ -19,6 +19,7 @@ from hyperframe.frame import HeadersFrame, PingFrame, RstStreamFrame, SettingsFr
 from bettercompute.system import system_world
 from bettercompute.transport import tls
 from bettercompute.transport.client import SocketConnection
+from bettercompute.transport.server_protocol import ServerProtocol
 from bettercompute.transport.streams import (
     CallEnded,
     Connection,
@@ -360,6 +361,29 @@ async def test_a_peer_that_answers_no_ping_is_given_up(start: Start, raw: Raw):
     await until(lambda: server.call_count == 1)
     assert await client.goaway() is None
     await until(lambda: server.connection_count == 0 and server.call_count == 0)
+
+
+async def test_a_client_that_pings_is_not_pinged_until_it_stops(start: Start, raw: Raw, monkeypatch):
+    ticks = []
+    monkeypatch.setattr(ServerProtocol, "_schedule_tick", lambda link: ticks.append(link._tick))
+    client = await raw(await start())
+    client.open_call()
+
+    async def pings_until_answer() -> int:
+        client.h2.ping(b"12345678")
+        client.flush()
+        kinds = []
+        while h2.events.PingAckReceived not in kinds:
+            kinds += map(type, client.h2.receive_data(await client.reader.read(1 << 16)))
+        client.h2.clear_outbound_data_buffer()
+        return kinds.count(h2.events.PingReceived)
+
+    async with asyncio.timeout(30):
+        for _ in range(5):
+            assert await pings_until_answer() == 0
+            ticks.pop()()
+        ticks.pop()()
+        assert await pings_until_answer() == 1
 
 
 def rapid_resets() -> bytes:
