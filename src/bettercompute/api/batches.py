@@ -31,6 +31,7 @@ from bettercompute.services.commands.unknown import no_batch
 from bettercompute.store import commands, run_groups
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.commands import CommandStatus
+from bettercompute.store.slices import paced_slices, slices
 
 # The longest long poll. Proxies may drop a request that is idle for longer.
 WAIT_MS_MAX: Final = 30_000
@@ -39,6 +40,8 @@ WAIT_MS_MAX: Final = 30_000
 WATCHES_MAX: Final = 32
 # Twice the largest run. The batch of a rollout may be far larger.
 _COMMANDS_MAX: Final = 2 * BATCH_NODES_MAX
+# States are read and answered in slices of about 5 ms, between which other requests run.
+_SLICE_ROWS: Final = 1_000
 # The fallback poll of unfinished commands: its shortest interval, and the most rows that it reads per millisecond.
 POLL_MS_MIN: Final = 1_000
 POLL_ROWS_PER_MS: Final = 2
@@ -117,12 +120,19 @@ class BatchWatch:
             if self._stale:
                 stale_ids = sorted(self._stale)
                 self._stale.clear()
-                self._record_states(await commands.states(self._context.database, command_ids=stale_ids))
+                for part in slices(stale_ids, _SLICE_ROWS):
+                    self._record_states(await commands.states(self._context.database, command_ids=part))
 
     async def _read_new(self, after: str) -> None:
-        states = await commands.states_of_batch(
-            self._context.database, batch_id=self._batch_id, after=after, page_size=_COMMANDS_MAX + 1
-        )
+        states: list[CommandStatus] = []
+        while len(states) <= _COMMANDS_MAX:
+            page = await commands.states_of_batch(
+                self._context.database, batch_id=self._batch_id, after=after, page_size=_SLICE_ROWS
+            )
+            states += page
+            if len(page) < _SLICE_ROWS:
+                break
+            after = page[-1].command_id
         if len(states) > _COMMANDS_MAX:
             raise refuse(
                 Reason.BAD_REQUEST,
@@ -143,32 +153,43 @@ class BatchWatch:
 
     def news(self, since: str | None) -> Batch | None:
         """Return the commands that finished after the cursor, or None. Without a valid cursor, return all."""
-        parsed = _CURSOR.fullmatch(since or "")
-        if parsed is None or parsed[1] != self._cursor_prefix:
-            command_ids = list(self._states)
-        else:
-            command_ids = self._ended[int(parsed[2]) :]
-            if not command_ids:
-                return None
-        return self._batch(command_ids)
+        states = self._states_after(since)
+        return None if states is None else self._batch(states)
+
+    async def paced_news(self, since: str | None) -> Batch | None:
+        """Return what `news` returns at this moment, and let other requests run while the items are built."""
+        states = self._states_after(since)
+        if states is None:
+            return None
+        batch = self._batch([])
+        async for part in paced_slices(states, _SLICE_ROWS):
+            batch.items.extend(map(_batch_item, part))
+        return batch
 
     def nothing_new(self) -> Batch:
         """Return the response without items, for a wait in which no command finished."""
         return self._batch([])
 
-    def _batch(self, command_ids: list[str]) -> Batch:
-        items = [
-            BatchItem(
-                id=state.command_id,
-                node_id=state.node_id,
-                state=state.state.name.lower(),
-                reason=state.reason,
-                message=state.message,
-            )
-            for state in (self._states[command_id] for command_id in command_ids)
-        ]
+    def _states_after(self, since: str | None) -> list[CommandStatus] | None:
+        parsed = _CURSOR.fullmatch(since or "")
+        if parsed is None or parsed[1] != self._cursor_prefix:
+            return list(self._states.values())
+        return [self._states[command_id] for command_id in self._ended[int(parsed[2]) :]] or None
+
+    def _batch(self, states: list[CommandStatus]) -> Batch:
+        items = list(map(_batch_item, states))
         cursor = f"{self._cursor_prefix}.{len(self._ended)}"
         return Batch(batch_id=self._batch_id, open=len(self._unfinished), items=items, cursor=cursor)
+
+
+def _batch_item(state: CommandStatus) -> BatchItem:
+    return BatchItem(
+        id=state.command_id,
+        node_id=state.node_id,
+        state=state.state.name.lower(),
+        reason=state.reason,
+        message=state.message,
+    )
 
 
 class BatchBoard:
@@ -265,7 +286,7 @@ async def get_batch(
         await board.gather(batch_id, wait_ms=wait_ms)
     while True:
         watch = await board.watch(batch_id, size=size)
-        update = watch.news(since)
+        update = await watch.paced_news(since)
         if update is not None:
             return update
         left_ms = deadline_ms - context.world.clock.monotonic_ms()

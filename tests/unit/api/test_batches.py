@@ -99,6 +99,18 @@ async def test_a_long_poll_gathers_results_until_its_timeout_or_the_last_one(
     assert len((await asyncio.wait_for(gathering, 20)).json()["items"]) == 2
 
 
+async def test_a_large_batch_is_read_in_slices_and_answered_whole(
+    clients: Clients, two_nodes, reads: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "_SLICE_ROWS", 1)
+    monkeypatch.setattr(batches, "POLL_MS_MIN", 0)
+    monkeypatch.setattr(batches, "POLL_ROWS_PER_MS", 1_000)
+    made = (await clients["operator"].post("/v1/commands", json=RUN)).json()
+    whole = (await clients["viewer"].get(f"/v1/batches/{made['batch_id']}")).json()
+    assert (whole["open"], [item["node_id"] for item in whole["items"]]) == (2, ["n1", "n2"])
+    assert reads == [1, 1, 0, 1, 1], "the pages of the batch, then the poll of its unfinished commands"
+
+
 async def test_a_batch_too_large_for_one_answer_is_refused(clients: Clients, two_nodes, monkeypatch) -> None:
     monkeypatch.setattr(batches, "_COMMANDS_MAX", 1)
     made = (await clients["operator"].post("/v1/commands", json=RUN)).json()
