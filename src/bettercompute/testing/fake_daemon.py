@@ -361,13 +361,17 @@ class FakeDaemon:
             self.commands.deliver(frame.command)
         elif self.live and case == "cancel":
             self.commands.cancel(frame.cancel)
+        elif case == "ack":
+            ack = frame.ack
+            self.commands.acked(ack.command_ids)
+            self.on_ack(ack)
+            # The session's rules know only the events, and the commands that were held at Welcome.
+            if ack.acked_event_seq or self.state.entries or not self.live:
+                self._step(ServerFrameReceived(frame, self._world.clock.now_ms()))
         else:
             if case == "welcome":  # also report the commands that have ended since Hello
                 self.protocol_version = frame.welcome.protocol_version
                 self.state = fast_replace(self.state, entries=self.commands.entries())
-            if case == "ack":
-                self.commands.acked(frame.ack.command_ids)
-                self.on_ack(frame.ack)
             self._step(ServerFrameReceived(frame, self._world.clock.now_ms()))
         if case == "drain":
             self._schedule()  # leave at the requested time, not at the next regular tick

@@ -5,8 +5,6 @@ Ticks may come early or late: no rule depends on their timing. See docs/sessions
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from bettercompute.delivery import events, journal_rules
 from bettercompute.protocol import messages
 from bettercompute.session import liveness
@@ -80,7 +78,7 @@ def _send_heartbeat(state: DaemonSession, tick: DaemonTick, *, now_ms: int) -> O
     )
     old_clock = state.clock
     new_clock = clock.on_tick(old_clock, wall_ms=tick.wall_ms, now_ms=now_ms)
-    state = replace(
+    state = fast_replace(
         state,
         clock=new_clock,
         heartbeats_sent=state.heartbeats_sent + 1,
