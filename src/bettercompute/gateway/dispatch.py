@@ -10,10 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
 from collections.abc import Coroutine, Iterable, Sequence
 from itertools import chain, islice
-from operator import attrgetter
 from typing import Any, TypeVar
 
 import structlog
@@ -256,7 +254,7 @@ class Dispatcher:
                 self._note_unknown_outcome([live[demand.node_id] for demand in demands])
             raise
         self._metrics.dispatched.inc(sum(map(len, marked.values())))
-        for demand in demands:
+        async for demand in in_turns(demands):
             self._send(live[demand.node_id], demand, marked.get(demand.node_id, []))
 
     async def _paused_kinds(self, node_ids: Iterable[str]) -> frozenset[str]:
@@ -270,10 +268,10 @@ class Dispatcher:
     def _send(self, session: LiveSession, demand: DispatchDemand, marked: Sequence[OutgoingCommand]) -> None:
         """Hand a session the commands marked as dispatched. If the session has ended, the next Hello replays them."""
         answer = state_machine.dispatch_outcome(demand, marked)
-        count_by_lane = Counter(map(attrgetter("lane"), marked))
+        marked_lanes = [command.lane for command in marked]
         # More may be pending in a lane that used all its credits, or that had none and was not queried.
         session.nothing_pending = len(demand.lanes) == len(session.state.lanes) and all(
-            count_by_lane[lane.lane] < lane.pending for lane in demand.lanes
+            marked_lanes.count(lane.lane) < lane.pending for lane in demand.lanes
         )
         if answer.commands or answer.settled:
             session.handle(answer)

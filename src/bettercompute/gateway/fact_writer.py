@@ -241,17 +241,16 @@ class FactWriter:
             await self._commit_or_bisect(batch[:middle])
             await self._commit_or_bisect(batch[middle:])
             return
-        ended: list[str] = []
-        async for entry in in_turns(batch):
-            committed = _committed(entry, acks)
-            ended += committed.command_ids
+        outcomes = [(entry, _committed(entry, acks)) for entry in batch]
+        # Somebody waits for the notification, and nobody for the acks.
+        if ended := [command_id for _, committed in outcomes for command_id in committed.command_ids]:
+            self._notifier.commands_ended(ended)
+        async for entry, committed in in_turns(outcomes):
             entry.session.handle(committed)
             if acks and _has_event_gap(entry, acks):
                 # The database has lost writes since this session began: the next Hello shows what is missing.
                 self._failed.add(entry.session)
                 entry.session.handle(FactsFailed("earlier events are missing from the database"))
-        if ended:
-            self._notifier.commands_ended(ended)
 
     async def _commit(self, batch: Sequence[QueuedFacts]) -> dict[tuple[str, str], int]:
         """Write a batch. Retry for a bounded time after a conflict or during a database outage."""

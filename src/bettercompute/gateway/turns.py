@@ -7,13 +7,14 @@ turn must not grow with the number of sessions. See docs/gateway.md, "Turns".
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Iterable
 from typing import Final, TypeVar
 
 __all__ = ["SESSIONS_PER_TURN", "TurnGate", "in_turns"]
 
-SESSIONS_PER_TURN: Final = 100
-"""A frame costs 0.1 to 0.2 ms, sent or received."""
+SESSIONS_PER_TURN: Final = 32
+"""A frame costs 0.1 to 0.2 ms, sent or received. Several sweeps share a turn, and a new connection needs four turns."""
 
 _Item = TypeVar("_Item")
 
@@ -27,12 +28,33 @@ async def in_turns(items: Iterable[_Item]) -> AsyncIterator[_Item]:
 
 
 class TurnGate:
-    """Lets at most `SESSIONS_PER_TURN` tasks pass in one turn. The others wait, and pass in the order of arrival."""
+    """Admits `SESSIONS_PER_TURN` tasks in each turn. The others wait, and pass in the order of arrival.
+
+    A semaphore would be dearer, and would take two turns to hand a place on.
+    """
 
     def __init__(self) -> None:
-        self._places = asyncio.Semaphore(SESSIONS_PER_TURN)
+        self._admitted = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def enter(self) -> None:
         """Return at once if this turn has room, else in a later turn."""
-        await self._places.acquire()
-        asyncio.get_running_loop().call_soon(self._places.release)
+        if self._admitted < SESSIONS_PER_TURN:
+            self._admit()
+            return
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiting.append(waiter)
+        await waiter
+
+    def _admit(self) -> None:
+        if not self._admitted:
+            asyncio.get_running_loop().call_soon(self._begin_turn)
+        self._admitted += 1
+
+    def _begin_turn(self) -> None:
+        self._admitted = 0
+        while self._waiting and self._admitted < SESSIONS_PER_TURN:
+            waiter = self._waiting.popleft()
+            if not waiter.cancelled():
+                waiter.set_result(None)
+                self._admit()

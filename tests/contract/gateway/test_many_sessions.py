@@ -6,8 +6,10 @@ import pytest
 
 from bettercompute.gateway import dispatch, turns
 from bettercompute.protocol.capabilities import GATEWAY_LIST
+from bettercompute.session.gateway.inputs import StreamEndedByNode
 from bettercompute.store import sessions
 from bettercompute.store.errors import Conflict
+from tests.contract.gateway import seed
 from tests.contract.gateway.test_gateway_list import SECOND
 
 PUBLISH = (
@@ -39,6 +41,30 @@ async def test_specs_are_read_in_batches_and_a_failed_batch_is_read_again(rig, d
     for daemon in daemons:
         assert (await daemon.receive("desired")).desired.body == b"body"
     assert max(sizes) == 2
+
+
+async def test_a_session_that_ends_between_two_turns_of_a_dispatch_gets_its_command_after_hello(rig, monkeypatch):
+    monkeypatch.setattr(turns, "SESSIONS_PER_TURN", 1)
+    nodes = [await rig.add_node(name) for name in ("n0", "n1")]
+    first, second = [await rig.connect(node) for node in nodes]
+    dispatcher, registry = rig.gateway.incarnation.dispatcher, rig.gateway.incarnation.registry
+    await rig.until(lambda: all(session.nothing_pending for session in registry))
+    send, ending = dispatcher._send, registry.get("n1")
+
+    def end_the_other_in_the_next_turn(session, demand, marked):
+        send(session, demand, marked)
+        if marked:
+            asyncio.get_running_loop().call_soon(ending.handle, StreamEndedByNode("gone"))
+
+    monkeypatch.setattr(dispatcher, "_send", end_the_other_in_the_next_turn)
+    async with rig.database.transaction() as transaction:
+        for name in ("n0", "n1"):
+            await seed.add_command(transaction, name, f"for-{name}")
+    dispatcher.enqueued(["n0", "n1"])
+    assert (await first.command()).command_id == "for-n0"
+    await second.end()
+    assert not any(frame.HasField("command") for frame in second.frames)
+    assert (await (await rig.connect(nodes[1])).command()).command_id == "for-n1"
 
 
 async def test_the_poll_finds_unannounced_specs_and_leaves_offered_ones_alone(rig, daemons, monkeypatch):
