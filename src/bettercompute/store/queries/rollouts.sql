@@ -114,14 +114,15 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
   FROM relevant w;
 
 -- name: rollouts.ready
--- other: read under the rollout's lock; waiting nodes that can start now, in starting order
+-- other: read under the rollout's lock; waiting nodes that can start now, in starting order. Statistics usually say
+-- that no workflow runs, so with NOT EXISTS the planner would read all that do for each node
 SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities, w.superseded_parts,
        coalesce(octet_length(n.spec_body), 0) AS spec_bytes
   FROM workflows w
   JOIN nodes n ON n.node_id = coalesce(w.agent_id, w.subject) AND n.state = 'connected'
   JOIN node_sessions s ON s.node_id = n.node_id AND (NOT s.upgrade_only OR w.type = ANY (:installs_release::text[]))
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting'
-   AND NOT EXISTS (SELECT FROM workflows other WHERE other.subject = w.subject AND other.state = 'running')
+   AND (SELECT true FROM workflows other WHERE other.subject = w.subject AND other.state = 'running') IS NULL
    AND (w.type <> ALL (:installs_release::text[]) OR s.connected_at < compute_now() - ms(:inventory_ms)
         OR (SELECT true FROM inventory_sections i WHERE i.node_id = w.subject AND i.section = 'cpu'))
  ORDER BY w.canary DESC, w.tries, w.subject LIMIT :at_most;
