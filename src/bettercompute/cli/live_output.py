@@ -136,12 +136,21 @@ class RunProgress:
         if self._bar is not None:
             self._bar.stop()
 
+    @property
+    def names_nodes(self) -> bool:
+        """Return whether each node gets a line. Otherwise `advance` shows all there is to show."""
+        return self._lines and self._bar is None
+
     def __call__(self, node_id: str, state: str) -> None:
         """Count one finished command."""
-        if self._bar is not None:
-            self._bar.advance(self._bar.task_ids[0])
-        elif self._lines:
+        self.advance(1)
+        if self.names_nodes:
             output.note(f"{node_id}: {state}")
+
+    def advance(self, count: int) -> None:
+        """Count finished commands without their names."""
+        if self._bar is not None:
+            self._bar.advance(self._bar.task_ids[0], count)
 
 
 def _progress_bar(total: int, *, kind: str) -> Progress:

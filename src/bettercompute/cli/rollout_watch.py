@@ -60,7 +60,8 @@ class RolloutWatch:
 
         `until` is the time on the monotonic clock at which to stop waiting for running nodes.
         """
-        self._show_updates(self._nodes(state="running"), progress)
+        if self._live is not None:
+            self._show_updates(self._nodes(state="running"), progress)
         self._report_changes(self.rollout)
         while not self._has_stopped() and time.monotonic() < until:
             before, interval_ms = self.rollout, LIVE_WAIT_MS if self._live and self._running else WAIT_MS
@@ -70,7 +71,10 @@ class RolloutWatch:
             left_ms = min(interval_ms, max(0, int(1000 * min(until - time.monotonic(), WAIT_MS))))
             self.rollout = self._get(path_of("rollouts", self._id), since=before["revision"], wait_ms=left_ms)
             changed = self.rollout["revision"] != before["revision"]
-            self._show_updates(self._nodes(since=before["revision"]) if changed else [], progress)
+            if self._live is None and isinstance(progress, RunProgress) and not progress.names_nodes:
+                progress.advance(_ended_count(self.rollout) - _ended_count(before))
+            else:
+                self._show_updates(self._changed_nodes(before) if changed else [], progress)
             self._report_changes(before)
             if changed and not self._has_stopped():
                 time.sleep(max(0, min(self.rollout["nodes"]["total"] / POLLED_NODES_PER_S, until - time.monotonic())))
@@ -86,6 +90,13 @@ class RolloutWatch:
     def _nodes(self, **query: Any) -> list[dict[str, Any]]:
         path = f"{path_of('rollouts', self._id)}/nodes"
         return retry_unavailable(lambda: list(self._client.pages(path, **query)), until=time.monotonic() + RESTART_S)
+
+    def _changed_nodes(self, before: dict[str, Any]) -> list[dict[str, Any]]:
+        """Return the nodes that have changed. Those that have only started matter to live output, or after a retry."""
+        only_successes = all(one["nodes"]["succeeded"] == _ended_count(one) for one in (before, self.rollout))
+        if self._live is not None or not only_successes:
+            return self._nodes(since=before["revision"])
+        return self._nodes(since=before["revision"], state="succeeded") if self.rollout["nodes"]["succeeded"] else []
 
     def _show_updates(self, nodes: Sequence[dict[str, Any]], progress: Callable[[str, str], None]) -> None:
         """Show updates for these nodes and for those still running. A node may appear twice."""
@@ -177,6 +188,10 @@ class RolloutOutcome:
             output.note(f"the rollout has halted: {resume_hint(self.rollout)}")
         elif self.rollout["state"] == "cancelled":
             output.note(f"the rollout was cancelled: {self.rollout['message']}")
+
+
+def _ended_count(rollout: dict[str, Any]) -> int:
+    return int(rollout["nodes"]["total"] - rollout["nodes"]["waiting"] - rollout["nodes"]["running"])
 
 
 def has_caught_up(rollout: dict[str, Any]) -> bool:
