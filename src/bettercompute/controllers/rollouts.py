@@ -67,8 +67,10 @@ REPORTS_INTERVAL_MS: Final = 200
 _FIRST_REPORTS_INTERVAL_MS: Final = 25
 # At its deadline, a rollout fails only the nodes that have been offline for at least this long.
 RECONNECT_GRACE_MS: Final = 60_000
-# The most nodes that one step starts, and the results on one page. A spec or a report may be a megabyte in size.
+# The most nodes that one step starts, and the results on one page. A report may be a megabyte in size.
 _STEP_NODES_MAX: Final = 200
+# A step takes some twenty round trips however many specs it publishes, and `SpecWork` bounds their bytes.
+_STEP_SPECS_MAX: Final = 500
 _STEP_RESULT_PAGES_MAX: Final = 5
 # Looking for offline nodes reads all that wait, so a busy rollout does it only this often. Less than `INTERVAL_MS`.
 _OFFLINE_CHECK_MS: Final = 4_000
@@ -270,7 +272,7 @@ class RolloutController:
             await services.cancel_remaining(self._context, transaction, rollout, asked_by=ACTOR, message=message)
             return False
         progress = replace(await watched_progress(transaction, rollout), dispatch_paused=pause is not None)
-        free_slots = min(rollout.at_once - progress.places_taken, _STEP_NODES_MAX) if progress.waiting else 0
+        free_slots = min(rollout.at_once - progress.places_taken, _starts_max(rollout)) if progress.waiting else 0
         # The canaries are chosen from the nodes that are connected when the first one starts.
         ready_limit = max(free_slots, 0 if rollout.canaries_chosen else rollout.canaries) if free_slots > 0 else 0
         ready = (
@@ -286,7 +288,7 @@ class RolloutController:
                 if canaries_only and not rollout.canaries_chosen:
                     canary_ids = [node.workflow_id for node in ready[: rollout.canaries]]
                     await rollouts.choose_canaries(transaction, rollout_id=rollout.rollout_id, workflow_ids=canary_ids)
-                nodes = ready[: min(count, _STEP_NODES_MAX)]
+                nodes = ready[: min(count, _starts_max(rollout))]
                 if canaries_only:
                     await remember_faults(transaction, rollout, nodes)
                 return await self._start_nodes(transaction, rollout, nodes)
@@ -342,7 +344,7 @@ class RolloutController:
         if started:
             await rollouts.start(transaction, rollout, started)
         await self._set_state(transaction, rollout, RolloutState.RUNNING, begun=bool(started))
-        more_ready = len(started) < len(nodes) or len(nodes) == _STEP_NODES_MAX
+        more_ready = len(started) < len(nodes) or len(nodes) == _starts_max(rollout)
         return more_ready or all(node.data.get("unchanged") for node in started)
 
     async def _halt(self, transaction: Transaction, rollout: StoredRollout, *, reason: str, message: str) -> None:
@@ -378,6 +380,10 @@ class RolloutController:
         )
         if ended:
             await WORK[rollout.type].clean_up(self._context, transaction, rollout)
+
+
+def _starts_max(rollout: StoredRollout) -> int:
+    return _STEP_SPECS_MAX if rollout.type in READS_REPORT else _STEP_NODES_MAX
 
 
 def _is_supported(rollout: StoredRollout) -> bool:

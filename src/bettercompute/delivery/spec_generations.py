@@ -78,16 +78,18 @@ def compose(
     before: messages.DesiredStateBody | None,
     of: SpecContext,
     signer: IntentSigner | None = None,
+    patch_from_bytes: int = 0,
 ) -> NewGeneration:
     """Return the bytes of a generation, signed if there is a signer. `before` is the previous generation.
 
+    A body of less than `patch_from_bytes` gets no patch.
     Raises `ProtocolError` FRAME_TOO_LARGE for a spec over its bound.
     """
     changed = changed_sections(messages.NodeSpec() if before is None else before.full, spec)
     full_body = _body(spec, of)
     full_body.full.CopyFrom(spec)
     body = encode_message(full_body, limit=MAX_SPEC_BODY_BYTES)
-    if before is None or len(changed) != 1 or changed[0] not in SECTIONS:
+    if before is None or len(body) < patch_from_bytes or len(changed) != 1 or changed[0] not in SECTIONS:
         return NewGeneration(
             generation=of.generation,
             body=body,

@@ -50,7 +50,7 @@ NODES_MAX = 500
 POLL_S = 5.0
 # A command that is due within two polls gets its own timer, so that one failed poll does not delay it.
 AHEAD_MS = 10_000
-# Cancels and specs can wait a moment, so that one statement reads them for many nodes.
+# The time between two reads of cancels and specs, so that one statement reads them for many nodes.
 CHECK_DELAY_S = 0.05
 # How far back a poll looks for newly published specs.
 SPEC_WINDOW_MS = 60_000
@@ -303,13 +303,13 @@ class Dispatcher:
     async def _check_loop(self) -> None:
         while True:
             await self._check_woken.wait()
-            await asyncio.sleep(CHECK_DELAY_S)
             self._check_woken.clear()
             # Nodes that are named meanwhile wait for the next delay, so that they too share statements.
             for _ in range(0, max(len(self._to_check), len(self._requested_specs)), NODES_MAX):
                 check = self._check(_take_batch(self._to_check), _take_batch(self._requested_specs))
                 if not await self._run_guarded(check):
                     await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
+            await asyncio.sleep(CHECK_DELAY_S)
 
     async def _check(self, node_ids: dict[str, None], requested: dict[str, LiveSession]) -> None:
         """Read the cancels, the due times and the newer specs of these nodes."""

@@ -23,6 +23,8 @@ from bettercompute.store.signing import Signing, signer_of
 from bettercompute.store.specs import LockedSpec
 
 CONTROLLER: Final = specs.CONTROLLER
+# A patch costs a second signature. For many nodes at once, that is worth it only if their specs are this large.
+_BULK_PATCH_FROM_BYTES: Final = 4_096
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,7 +130,9 @@ async def set_specs_in(
                 raise _site_refused()
             if not dry_run:
                 signer = signer or await signer_of(context.signing, transaction)
-                new = _compose(locked, spec, node_id=node_id, trust_domain=context.trust_domain, signer=signer)
+                new = _compose(
+                    locked, spec, node_id=node_id, trust_domain=context.trust_domain, signer=signer, bulk=len(edits) > 1
+                )
                 generations[node_id], generation = new, new.generation
                 hashes = (spec_sha256(current), new.spec_sha256)
                 if hashes not in values_by_hashes:
@@ -179,7 +183,13 @@ async def publish(
 
 
 def _compose(
-    locked: LockedSpec, spec: messages.NodeSpec, *, node_id: str, trust_domain: str, signer: IntentSigner | None
+    locked: LockedSpec,
+    spec: messages.NodeSpec,
+    *,
+    node_id: str,
+    trust_domain: str,
+    signer: IntentSigner | None,
+    bulk: bool = False,
 ) -> NewGeneration:
     spec_context = SpecContext(
         node_id=node_id,
@@ -187,8 +197,9 @@ def _compose(
         generation=next_generation(locked.generations),
         issued_at_ms=locked.now_ms,
     )
+    patch_from_bytes = _BULK_PATCH_FROM_BYTES if bulk else 0
     try:
-        return compose(spec, before=locked.body, of=spec_context, signer=signer)
+        return compose(spec, before=locked.body, of=spec_context, signer=signer, patch_from_bytes=patch_from_bytes)
     except Refused as refused:
         message = f"the spec of node {node_id}: {refused.message}"
         raise Refused(message, status=refused.status, reason=refused.reason) from None

@@ -1,5 +1,7 @@
 """Rollouts with more nodes than a batch, a page or a step holds. The tests lower these limits to fit five nodes."""
 
+import re
+
 import pytest
 
 from bettercompute.controllers.rollouts import RolloutController
@@ -7,9 +9,11 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.services import rollouts as services
 from bettercompute.services.commands.targets import Targets
+from bettercompute.services.specs import set_specs_in
 from bettercompute.services.workflow_types import spec
-from bettercompute.store import rollouts
+from bettercompute.store import rollouts, specs
 from bettercompute.store.database import Queries
+from bettercompute.store.statements import statements
 from tests.unit.controllers.test_rollouts import FLEET, asked, begin, leave, read, states, step
 from tests.unit.controllers.test_rollouts import context as context  # noqa: PLC0414 - a fixture
 
@@ -48,6 +52,32 @@ async def test_a_step_publishes_fewer_specs_if_they_are_large(context, monkeypat
     assert (await counts(context, rollout_id))["running"] == started
     await step(context)
     assert await counts(context, rollout_id) == {"running": 5}
+
+
+@pytest.mark.parametrize(
+    ("node_ids", "version", "patch_base"), [(FLEET, "1", None), (FLEET, "1" * 4_096, 1), (FLEET[:1], "1", 1)]
+)
+async def test_many_small_specs_get_no_patches(context, node_ids, version, patch_base):
+    for level in ("debug", "warning"):
+        change = messages.NodeSpec(daemon={"log_level": level, "pinned_version": version})
+        async with context.database.transaction() as transaction:
+            edits = dict.fromkeys(node_ids, lambda _, change=change: change)
+            await set_specs_in(context, transaction, edits, issued_by="anna")
+    newest, _ = await specs.generation(context.database, node_id=FLEET[0], number=2)
+    assert newest.patch_base_generation == patch_base
+
+
+async def test_ready_nodes_are_not_compared_with_every_running_one(context):
+    """Statistics are mostly made while no workflow runs."""
+    await context.database.query(
+        "INSERT INTO workflows (workflow_id, type, subject, state) "
+        "SELECT 'w' || i, 'spec', 'n' || i, 'succeeded' FROM generate_series(1, 2000) i"
+    )
+    await context.database.query("ANALYZE workflows")
+    ready = statements()["rollouts.ready"]
+    arguments = {"rollout_id": await begin_spec(context), "at_most": 200, "inventory_ms": 0, "installs_release": []}
+    plan = "\n".join(row[0] for row in await context.database.query(f"EXPLAIN {ready.sql}", *ready.bind(arguments)))
+    assert re.search(r"workflows_one_at_a_time .*\n *Index Cond", plan), plan
 
 
 async def test_a_cancel_holds_at_once_and_any_worker_marks_the_other_nodes(context):
