@@ -202,6 +202,22 @@ def whole_reads(plan: dict[str, Any], *, partial: set[str]) -> set[str]:
     return found.union(*(whole_reads(child, partial=partial) for child in plan.get("Plans", ())))
 
 
+def rereads(plan: dict[str, Any]) -> bool:
+    """Whether a plan reads a list of rows again for each row of another."""
+    children = plan.get("Plans", ())
+    inner = [child["Node Type"] for child in children if child["Parent Relationship"] == "Inner"]
+    return ("Join Filter" in plan and inner in (["CTE Scan"], ["Function Scan"])) or any(map(rereads, children))
+
+
+async def generic_plan(fleet: DedicatedConnection, statement: Statement) -> dict[str, Any]:
+    """The plan for any values, which is what a prepared statement gets in the long run."""
+    await fleet.script(f"SET plan_cache_mode = force_generic_plan; PREPARE explained AS {statement.sql}")
+    values = ", ".join("NULL" for _ in statement.arguments)
+    [row] = await fleet.query(f"EXPLAIN (FORMAT JSON) EXECUTE explained{f'({values})' if values else ''}")
+    [explained] = json.loads(row["QUERY PLAN"])
+    return explained["Plan"]
+
+
 async def test_every_large_table_is_filled(fleet: DedicatedConnection) -> None:
     rows = await fleet.query(
         "SELECT c.relname AS name, c.reltuples AS rows FROM pg_class c"
@@ -216,10 +232,24 @@ async def test_no_large_table_is_read_whole(
 ) -> None:
     if statement.sql.partition("*/")[2].strip().startswith("LOCK"):
         return
-    # As the server plans for any values, which is what a prepared statement gets in the long run.
-    await fleet.script(f"SET plan_cache_mode = force_generic_plan; PREPARE explained AS {statement.sql}")
-    values = ", ".join("NULL" for _ in statement.arguments)
-    [row] = await fleet.query(f"EXPLAIN (FORMAT JSON) EXECUTE explained{f'({values})' if values else ''}")
-    [explained] = json.loads(row["QUERY PLAN"])
-    read = whole_reads(explained["Plan"], partial=partial)
-    assert (read != set()) == (statement.name in WHOLE), f"{read}\n{json.dumps(explained['Plan'], indent=1)[:4000]}"
+    plan = await generic_plan(fleet, statement)
+    read = whole_reads(plan, partial=partial)
+    assert (read != set()) == (statement.name in WHOLE), f"{read}\n{json.dumps(plan, indent=1)[:4000]}"
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "attestation.record_reports",
+        "attestation.record_updates",
+        "audit.assign",
+        "delivery.dispatch",
+        "delivery.store_command_facts",
+        "inventory.mark_labelled",
+        "outbox.assign",
+        "specs.publish",
+    ],
+)
+async def test_a_batch_is_not_compared_with_itself_row_by_row(name: str, fleet: DedicatedConnection) -> None:
+    plan = await generic_plan(fleet, statements()[name])
+    assert not rereads(plan), json.dumps(plan, indent=1)[:4000]

@@ -1,7 +1,7 @@
 """Dispatch pending commands to sessions with free credits: mark the commands as dispatched, commit, then send them.
 
 A node's commands are dispatched when a notification names the node or its session asks. Polls cover lost notifications.
-Commands refused as BUSY are requeued first. Cancels, newer specs and scheduled commands have their own notification.
+Commands refused as BUSY are requeued first. Cancels, scheduled commands and newer specs have other notifications.
 A separate loop reads those for many nodes at once, so dispatching a plain command takes only one statement. See
 docs/delivery.md, "Commands"; docs/gateway.md, "Batches".
 """
@@ -84,7 +84,9 @@ class Dispatcher:
         self._metrics = metrics
         self._to_dispatch: dict[str, None] = {}
         self._to_check: dict[str, None] = {}
-        """The nodes whose cancels, scheduled commands and specs must be read (a dict used as an ordered set)."""
+        """The nodes whose cancels and scheduled commands must be read (a dict used as an ordered set)."""
+        self._new_specs: dict[str, None] = {}
+        """The nodes that may have a newer spec."""
         self._requested_specs: dict[str, LiveSession] = {}
         self._to_requeue: list[tuple[LiveSession, BusyCommand]] = []
         self._unconfirmed_until_ms: dict[LiveSession, int] = {}
@@ -124,7 +126,17 @@ class Dispatcher:
             if self._registry.get(node_id) is not None:
                 self._to_dispatch[node_id] = None
                 self._woken.set()
-                self._to_check[node_id] = None
+                self._to_check[node_id] = self._new_specs[node_id] = None
+                self._check_woken.set()
+
+    def published(self, node_ids: Iterable[str] | None) -> None:
+        """Handle a notification that these nodes have a newer spec. None: any node may have one."""
+        if node_ids is None:
+            self._poll_now.set()
+            return
+        for node_id in node_ids:
+            if self._registry.get(node_id) is not None:
+                self._new_specs[node_id] = None
                 self._check_woken.set()
 
     def request_spec(self, session: LiveSession) -> None:
@@ -305,21 +317,23 @@ class Dispatcher:
             await self._check_woken.wait()
             self._check_woken.clear()
             # Nodes that are named meanwhile wait for the next delay, so that they too share statements.
-            for _ in range(0, max(len(self._to_check), len(self._requested_specs)), NODES_MAX):
-                check = self._check(_take_batch(self._to_check), _take_batch(self._requested_specs))
-                if not await self._run_guarded(check):
+            for _ in range(0, max(len(self._to_check), len(self._new_specs), len(self._requested_specs)), NODES_MAX):
+                if not await self._run_guarded(self._check()):
                     await asyncio.sleep(self._world.dice.uniform(RETRY_S / 2, RETRY_S))
             await asyncio.sleep(CHECK_DELAY_S)
 
-    async def _check(self, node_ids: dict[str, None], requested: dict[str, LiveSession]) -> None:
-        """Read the cancels, the due times and the newer specs of these nodes."""
+    async def _check(self) -> None:
+        """Read the cancels, the due times and the newer specs of the nodes that have waited longest."""
+        node_ids, new_specs = _take_batch(self._to_check), _take_batch(self._new_specs)
+        requested = _take_batch(self._requested_specs)
         try:
             if node_ids:
                 await self._check_commands(list(node_ids))
-            await self._check_specs(node_ids, requested)
+            await self._check_specs(new_specs, requested)
         except BaseException:
             # Retry after any error, even a conflict: a daemon asks for a spec only once.
             self._to_check = {**node_ids, **self._to_check}
+            self._new_specs = {**new_specs, **self._new_specs}
             self._requested_specs = {**requested, **self._requested_specs}
             self._check_woken.set()
             raise
@@ -377,14 +391,15 @@ class Dispatcher:
             await self._send_unconfirmed()
         gateway_id = self._lease.gateway_id
         node_ids = await delivery.nodes_with_work(self._database, gateway_id=gateway_id, ahead_ms=AHEAD_MS)
-        published = await sessions.recently_published_specs(
+        generations = await sessions.recently_published_specs(
             self._database, gateway_id=gateway_id, window_ms=SPEC_WINDOW_MS
         )
-        node_ids += [
+        behind = [
             node_id
-            for node_id, generation in published.items()
+            for node_id, generation in generations.items()
             if (session := self._registry.get(node_id)) is not None and session.state.offered_generation < generation
         ]
+        self.published(behind)
         paused, self._paused = self._paused, {}
         self.notified([*node_ids, *paused])
 

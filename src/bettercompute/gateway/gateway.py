@@ -203,6 +203,7 @@ class Gateway:
             channels={
                 channels.COMMANDS: self._on_commands,
                 channels.DISPATCH: self._on_dispatch,
+                channels.SPECS: self._on_specs,
                 channels.REVOCATIONS: lambda _: self.revocations.poke(),
                 channels.TRUST: lambda _: self.trust.poke(),
                 channels.GATEWAYS: self._on_gateways,
@@ -342,6 +343,10 @@ class Gateway:
     def _on_dispatch(self, payload: str) -> None:
         if self.incarnation is not None:
             self.incarnation.dispatcher.notified(channels.names(payload))
+
+    def _on_specs(self, payload: str) -> None:
+        if self.incarnation is not None:
+            self.incarnation.dispatcher.published(channels.names(payload))
 
     def _on_gateways(self, payload: str) -> None:
         gateway_ids = channels.names(payload)

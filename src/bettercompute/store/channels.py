@@ -6,8 +6,10 @@ from collections.abc import Iterable
 
 # Nodes with a new command that can be sent now. Payload: node ids, separated by commas, or `*` for any node.
 COMMANDS = "bc_commands"
-# Nodes with other work for their gateway: a scheduled command, a cancellation, a newer spec. Payload: node ids, or `*`.
+# Nodes with any work for their gateway, such as a scheduled command or a cancellation. Payload: node ids, or `*`.
 DISPATCH = "bc_dispatch"
+# Nodes with a newer spec. Payload: node ids, or `*`.
+SPECS = "bc_specs"
 # A certificate was revoked, or a node was locked, unlocked or revoked. Payload: node ids, or `*`.
 REVOCATIONS = "bc_revocations"
 # Outbox rows were committed and need a position. No payload.

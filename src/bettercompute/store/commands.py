@@ -185,7 +185,7 @@ async def enqueue(transaction: Transaction, commands: Sequence[NewCommand]) -> N
 
 
 async def notify_dispatch(queries: Queries, *, node_ids: Sequence[str]) -> None:
-    """Notify the gateways that a command, a cancellation or a newer spec is waiting for these nodes."""
+    """Notify the gateways that a command or a cancellation is waiting for these nodes."""
     payloads = channels.payloads(node_ids)
     if payloads:
         await queries.execute("commands.notify", channel=channels.DISPATCH, payloads=payloads)

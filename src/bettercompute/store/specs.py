@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from bettercompute.delivery.desired_state import NodeGenerations
 from bettercompute.delivery.spec_generations import NewGeneration
 from bettercompute.protocol import messages
-from bettercompute.store.commands import notify_dispatch
+from bettercompute.store import channels, notifications
 from bettercompute.store.database import Queries, Row, Transaction
 
 # Generations kept for each node: some weeks of manual changes, and at most 200 MiB.
@@ -127,7 +127,7 @@ async def publish_many(
         await transaction.execute(
             "specs.forget_old", node_ids=with_history, controller=CONTROLLER, by_controller=by_controller, kept=kept
         )
-    await notify_dispatch(transaction, node_ids=node_ids)
+    notifications.notify_after_commit(transaction, {channels.SPECS: node_ids})
 
 
 async def newest(queries: Queries, *, node_id: str) -> NewestSpec | None:

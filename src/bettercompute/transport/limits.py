@@ -80,7 +80,7 @@ class TransportLimits:
     # 0: no PINGs, and no idle timeout.
     ping_interval_ms: int = 20_000
     ping_jitter: float = 0.2
-    # Number of unanswered PINGs that ends the connection: one minute, like three missed heartbeats of a session.
+    # Number of unanswered PINGs that ends the connection, after 60 to 100 s of silence.
     pings_unanswered_max: int = 3
     # Timeout of a connection without calls. Longer than the 30 s that a daemon keeps its connection after a refusal.
     idle_ms: int = 60_000

@@ -7,7 +7,7 @@ import pytest
 from bettercompute.gateway import dispatch, turns
 from bettercompute.protocol.capabilities import GATEWAY_LIST
 from bettercompute.session.gateway.inputs import StreamEndedByNode
-from bettercompute.store import sessions
+from bettercompute.store import channels, sessions
 from bettercompute.store.errors import Conflict
 from tests.contract.gateway import seed
 from tests.contract.gateway.test_gateway_list import SECOND
@@ -25,7 +25,9 @@ async def daemons(rig, monkeypatch):
     return [await rig.connect(await rig.add_node(f"n{number}"), capabilities=[GATEWAY_LIST]) for number in range(5)]
 
 
-async def test_specs_are_read_in_batches_and_a_failed_batch_is_read_again(rig, daemons, monkeypatch):
+# Workers of earlier releases announce specs on the first channel.
+@pytest.mark.parametrize("channel", [channels.DISPATCH, channels.SPECS])
+async def test_specs_are_read_in_batches_and_a_failed_batch_is_read_again(rig, daemons, monkeypatch, channel):
     newer_specs, sizes = sessions.newer_specs, []
 
     async def second_fails(queries, *, generations):
@@ -37,7 +39,7 @@ async def test_specs_are_read_in_batches_and_a_failed_batch_is_read_again(rig, d
     monkeypatch.setattr(sessions, "newer_specs", second_fails)
     monkeypatch.setattr(dispatch, "SPEC_WINDOW_MS", 0)  # the poll must not repair a loss
     await rig.database.query(PUBLISH)
-    await rig.database.query("SELECT pg_notify('bc_dispatch', 'n0,n1,n2,n3,n4')")
+    await rig.database.query("SELECT pg_notify($1, 'n0,n1,n2,n3,n4')", channel)
     for daemon in daemons:
         assert (await daemon.receive("desired")).desired.body == b"body"
     assert max(sizes) == 2
@@ -74,7 +76,7 @@ async def test_the_poll_finds_unannounced_specs_and_leaves_offered_ones_alone(ri
     for daemon in daemons:
         await daemon.receive("desired")
     await rig.database.query("UPDATE nodes SET spec_generation = 2 WHERE node_id = 'n3'")
-    monkeypatch.setattr(dispatcher, "notified", named.append)
+    monkeypatch.setattr(dispatcher, "published", named.append)
     dispatcher.enqueued(None)
     await rig.until(lambda: any(named))
     assert named[-1] == ["n3"]

@@ -212,7 +212,7 @@ async def asked(dsn: str) -> AsyncIterator[Callable[[], object]]:
     """Waits until somebody was asked something: a notification for the gateways."""
     heard: asyncio.Queue[str] = asyncio.Queue()
     connection = await DedicatedConnection.open(dsn, application_name="tests")
-    for channel in (channels.COMMANDS, channels.DISPATCH):
+    for channel in (channels.COMMANDS, channels.DISPATCH, channels.SPECS):
         await connection.listen(channel, heard.put_nowait)
 
     async def wait() -> list[str]:

@@ -14,19 +14,18 @@ SELECT c.id AS command_id, c.node_id, c.kind, c.state::int AS state, c.result, c
  LIMIT (SELECT :page_size::bigint);
 
 -- name: attestation.record_updates
--- other: written once; a row that already has a verdict is not changed
+-- other: written once; a row that already has a verdict is not changed. The locked rows carry their verdicts: in a
+-- second join with the arguments, the planner would expect one row and compare each with each
 WITH judged AS MATERIALIZED (
-  SELECT u.* FROM unnest(:command_ids::text[], :attestations::text[], :reasons::text[])
-    AS u (id, attestation, reason)
-), held AS MATERIALIZED (
-  SELECT c.id FROM commands c JOIN judged USING (id)
+  SELECT u.* FROM commands c
+  JOIN unnest(:command_ids::text[], :attestations::text[], :reasons::text[]) AS u (id, attestation, reason) USING (id)
    WHERE c.attestation = 'expected'
    ORDER BY c.id
    FOR NO KEY UPDATE OF c
 )
 UPDATE commands c SET attestation = judged.attestation, attestation_reason = judged.reason
-  FROM held JOIN judged USING (id)
- WHERE c.id = held.id
+  FROM judged
+ WHERE c.id = judged.id
 RETURNING c.id;
 
 -- name: attestation.due_reports
@@ -45,10 +44,9 @@ SELECT t.node_id, t.report, to_ms(compute_now()) AS now_ms, t.received_at::text 
 -- name: attestation.record_reports
 -- other: written only for the report that was read; a newer report gets its verdict in the next run
 WITH judged AS MATERIALIZED (
-  SELECT u.* FROM unnest(:node_ids::text[], :received_ats::text[], :attestations::text[], :reasons::text[],
-    :bodies::bytea[], :attested_at_ms::bigint[]) AS u (node_id, received_at, attestation, reason, body, at_ms)
-), held AS MATERIALIZED (
-  SELECT t.node_id FROM node_status t JOIN judged USING (node_id)
+  SELECT u.* FROM node_status t
+  JOIN unnest(:node_ids::text[], :received_ats::text[], :attestations::text[], :reasons::text[], :bodies::bytea[],
+    :attested_at_ms::bigint[]) AS u (node_id, received_at, attestation, reason, body, at_ms) USING (node_id)
    ORDER BY t.node_id
    FOR NO KEY UPDATE OF t
 )
@@ -56,8 +54,8 @@ UPDATE node_status t
    SET judged_at = judged.received_at::timestamptz, attestation = judged.attestation,
        attestation_reason = judged.reason, attested_body = coalesce(judged.body, t.attested_body),
        attested_at = coalesce(at_ms(judged.at_ms), t.attested_at)
-  FROM held JOIN judged USING (node_id)
- WHERE t.node_id = held.node_id AND t.received_at = judged.received_at::timestamptz
+  FROM judged
+ WHERE t.node_id = judged.node_id AND t.received_at = judged.received_at::timestamptz
 RETURNING t.node_id;
 
 -- name: attestation.of_node

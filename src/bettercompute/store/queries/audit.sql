@@ -47,13 +47,11 @@ SELECT min(id) IS NOT NULL AS found FROM audit_log WHERE position IS NULL;
 -- name: audit.assign
 -- other: the publisher, holding outbox.lock_publisher; no entry is ever deleted, so the highest position is the counter
 WITH waiting AS (
-  SELECT id FROM audit_log WHERE position IS NULL ORDER BY id LIMIT :batch_size FOR NO KEY UPDATE),
-numbered AS (
-  SELECT id, (SELECT coalesce(max(position), 0) FROM audit_log) + row_number() OVER (ORDER BY id) AS position
-    FROM waiting)
-UPDATE audit_log a SET position = numbered.position FROM numbered
- -- The array keeps the planner from reading the whole log for the join.
- WHERE a.id = numbered.id AND a.id = ANY (ARRAY (SELECT id FROM waiting))
+  SELECT id FROM audit_log WHERE position IS NULL ORDER BY id LIMIT :batch_size FOR NO KEY UPDATE)
+UPDATE audit_log a SET position = (SELECT coalesce(max(position), 0) FROM audit_log) + numbered.number
+  -- For the array, see outbox.assign.
+  FROM unnest(ARRAY (SELECT id FROM waiting ORDER BY id)) WITH ORDINALITY AS numbered (id, number)
+ WHERE a.id = numbered.id
 RETURNING a.position;
 
 -- name: audit.position_of

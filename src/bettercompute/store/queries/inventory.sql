@@ -80,12 +80,12 @@ ON CONFLICT (node_id, source, key) DO UPDATE SET value = excluded.value WHERE no
 -- name: inventory.mark_labelled
 -- other: written only for the section that was read; a newer section gets its labels in the next run
 WITH done AS MATERIALIZED (
-  SELECT u.* FROM unnest(:node_ids::text[], :sections::text[], :received_ats::text[]) AS u (node_id, section, received_at)
-), held AS MATERIALIZED (
-  SELECT s.node_id, s.section FROM inventory_sections s JOIN done USING (node_id, section)
+  SELECT u.* FROM inventory_sections s
+  JOIN unnest(:node_ids::text[], :sections::text[], :received_ats::text[]) AS u (node_id, section, received_at)
+    USING (node_id, section)
    ORDER BY s.node_id, s.section
    FOR NO KEY UPDATE OF s
 )
 UPDATE inventory_sections s SET labelled_at = done.received_at::timestamptz
-  FROM held JOIN done USING (node_id, section)
- WHERE s.node_id = held.node_id AND s.section = held.section AND s.received_at = done.received_at::timestamptz;
+  FROM done
+ WHERE s.node_id = done.node_id AND s.section = done.section AND s.received_at = done.received_at::timestamptz;

@@ -23,12 +23,11 @@ SELECT last_position FROM outbox_publisher FOR NO KEY UPDATE;
 -- name: outbox.assign
 -- other: the publisher, holding outbox.lock_publisher
 WITH waiting AS (
-  SELECT id FROM outbox WHERE position IS NULL ORDER BY id LIMIT :batch_size FOR NO KEY UPDATE),
-numbered AS (
-  SELECT id, :last_position::bigint + row_number() OVER (ORDER BY id) AS position FROM waiting)
-UPDATE outbox o SET position = numbered.position FROM numbered
- -- The array keeps the planner from reading the whole table for the join.
- WHERE o.id = numbered.id AND o.id = ANY (ARRAY (SELECT id FROM waiting))
+  SELECT id FROM outbox WHERE position IS NULL ORDER BY id LIMIT :batch_size FOR NO KEY UPDATE)
+UPDATE outbox o SET position = :last_position::bigint + numbered.number
+  -- The planner takes an array for short, so it looks up each row by its key, whatever the statistics say.
+  FROM unnest(ARRAY (SELECT id FROM waiting ORDER BY id)) WITH ORDINALITY AS numbered (id, number)
+ WHERE o.id = numbered.id
 RETURNING o.position;
 
 -- name: outbox.advance

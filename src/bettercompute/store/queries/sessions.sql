@@ -268,7 +268,8 @@ WHERE n.spec_generation > u.generation;
 -- other: polls for newer specs in case a notification was lost
 SELECT n.node_id, n.spec_generation
 FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
-WHERE n.spec_updated_at > compute_now() - ms(:window_ms) AND s.gateway_id = :gateway_id;
+WHERE n.spec_updated_at > compute_now() - ms(:window_ms) AND n.spec_generation > n.applied_generation
+  AND s.gateway_id = :gateway_id;
 
 -- name: sessions.server_time
 -- other: read; the database's time, which is authoritative

@@ -53,6 +53,7 @@ from bettercompute.testing.sim.virtual_loop import VirtualLoop
 CHANNELS = (
     channels.COMMANDS,
     channels.DISPATCH,
+    channels.SPECS,
     channels.REVOCATIONS,
     channels.OUTBOX,
     channels.STREAM,
