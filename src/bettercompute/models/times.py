@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import overload
 
 __all__ = ["rfc3339"]
@@ -14,7 +15,10 @@ def rfc3339(moment_ms: int) -> str: ...
 def rfc3339(moment_ms: int | None) -> str | None: ...
 def rfc3339(moment_ms: int | None) -> str | None:
     """Return Unix milliseconds as RFC 3339 in UTC."""
-    if moment_ms is None:
-        return None
+    return None if moment_ms is None else _formatted(moment_ms)
+
+
+@lru_cache(maxsize=256)  # the rows of a run or a rollout share a few times
+def _formatted(moment_ms: int) -> str:
     moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=moment_ms)  # exact, even in the year 9999
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
