@@ -230,7 +230,7 @@ async def test_every_large_table_is_filled(fleet: DedicatedConnection) -> None:
 async def test_no_large_table_is_read_whole(
     statement: Statement, fleet: DedicatedConnection, partial: set[str]
 ) -> None:
-    if statement.sql.partition("*/")[2].strip().startswith("LOCK"):
+    if statement.sql.partition("*/")[2].strip().startswith(("LOCK", "ANALYZE")):
         return
     plan = await generic_plan(fleet, statement)
     read = whole_reads(plan, partial=partial)

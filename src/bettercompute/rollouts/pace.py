@@ -86,7 +86,7 @@ class RolloutProgress:
     running: int = 0
     failed: int = 0
     ever_failed: int = 0
-    """Includes forgiven failures, and nodes that never started."""
+    """Includes forgiven failures, and nodes that never started. This is not an exact count."""
     canaries_ready: int = 0
     canaries_waiting: int = 0
     """Includes offline canaries. Until the canaries are chosen, this equals `waiting`."""

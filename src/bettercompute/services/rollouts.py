@@ -360,6 +360,8 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     for page in pages:
         await rollouts.insert_workflows(transaction, rollout, page)
         await _skip_unchanged(transaction, rollout, page, plan)
+    if total > rollouts.PAGE_NODES:
+        await rollouts.update_statistics(transaction)
     if rollout.held:
         await approved_pace.start_approval_wait(transaction, await find(transaction, rollout_id))
     details = {"type": request.type.value, "kind": plan.kind, "sections": list(rollout.sections), "nodes": total}

@@ -257,6 +257,11 @@ async def insert_workflows(transaction: Transaction, rollout: RolloutInsert, wor
         )
 
 
+async def update_statistics(transaction: Transaction) -> None:
+    """Tell PostgreSQL's planner of a large new rollout. It would take it for empty, and read all of it at each step."""
+    await transaction.execute("rollouts.analyze")
+
+
 async def count_running(queries: Queries) -> int:
     """Return the number of running rollouts, without followers."""
     [row] = await queries.fetch("rollouts.count_running")

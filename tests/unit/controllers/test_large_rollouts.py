@@ -1,6 +1,7 @@
 """Rollouts with more nodes than a batch, a page or a step holds. The tests lower these limits to fit five nodes."""
 
 import re
+from functools import partial
 
 import pytest
 
@@ -11,7 +12,7 @@ from bettercompute.services import rollouts as services
 from bettercompute.services.commands.targets import Targets
 from bettercompute.services.specs import set_specs_in
 from bettercompute.services.workflow_types import spec
-from bettercompute.store import rollouts, specs
+from bettercompute.store import commands, rollouts, specs
 from bettercompute.store.database import Queries
 from bettercompute.store.statements import statements
 from tests.unit.controllers.test_rollouts import FLEET, asked, begin, leave, read, states, step
@@ -30,6 +31,16 @@ async def begin_spec(context, level="debug", **changes):
 
 async def counts(context, rollout_id):
     return (await rollouts.counts(context.database, rollout_ids=[rollout_id]))[rollout_id]
+
+
+async def rows_read(context, table, read):
+    """Return what `read` returns, and how many rows of the table PostgreSQL has read for it."""
+    counter = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = $1"
+    async with context.database.transaction() as transaction:
+        [before] = await transaction.query(counter, table)
+        result = await read(transaction)
+        [after] = await transaction.query(counter, table)
+    return result, after[0] - before[0]
 
 
 async def test_a_step_takes_as_many_statements_for_four_specs_as_for_one(context, monkeypatch):
@@ -78,6 +89,41 @@ async def test_ready_nodes_are_not_compared_with_every_running_one(context):
     arguments = {"rollout_id": await begin_spec(context), "at_most": 200, "inventory_ms": 0, "installs_release": []}
     plan = "\n".join(row[0] for row in await context.database.query(f"EXPLAIN {ready.sql}", *ready.bind(arguments)))
     assert re.search(r"workflows_one_at_a_time .*\n *Index Cond", plan), plan
+
+
+async def test_the_planner_learns_of_a_large_rollout_when_it_begins(context):
+    rollout_id = await begin(context)
+    [column] = await context.database.query(
+        "SELECT most_common_vals::text FROM pg_stats WHERE tablename = 'workflows' AND attname = 'rollout_id'"
+    )
+    assert rollout_id in column[0]
+
+
+async def test_progress_does_not_read_the_nodes_that_wait_or_were_cancelled(context):
+    rollout_id = await begin(context)
+    await context.database.query(
+        "INSERT INTO workflows (workflow_id, type, subject, rollout_id, state) SELECT 'w' || i, 'spec', 'm' || i, $1,"
+        " (ARRAY['waiting', 'cancelled'])[1 + i % 2] FROM generate_series(1, 2000) i",
+        rollout_id,
+    )
+    await context.database.query("ANALYZE workflows")
+    progress, count = await rows_read(context, "workflows", partial(rollouts.progress, rollout_id=rollout_id))
+    assert progress.waiting
+    assert progress.ever_failed
+    assert count < 10
+
+
+async def test_a_page_of_a_large_batch_does_not_read_older_commands(context):
+    await context.database.query(
+        "INSERT INTO commands (id, node_id, kind, lane, seq, batch_id, body, created_by, not_after, timeout_ms)"
+        " SELECT 'c' || i, $1, 'inventory.refresh', 1, i, 'b' || i / 1000, '', 'anna', compute_now(), 1"
+        " FROM generate_series(1000, 2999) i",
+        FLEET[0],
+    )
+    await context.database.query("ANALYZE commands")
+    [first], count = await rows_read(context, "commands", partial(commands.list_batch, batch_id="b2", page_size=1))
+    assert first.command_id == "c2000"
+    assert count < 10
 
 
 async def test_a_cancel_holds_at_once_and_any_worker_marks_the_other_nodes(context):

@@ -93,14 +93,16 @@ SELECT id AS command_id, node_id, kind, lane, seq, batch_id, payload::text AS pa
        unauthenticated, attestation, attestation_reason,
        state IN (2, 3, 4) AND not_after < compute_now() AS overdue
   FROM (
-    SELECT *, sum(octet_length(result)) OVER (ORDER BY id ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS before_bytes
+    SELECT *, sum(octet_length(result))
+              OVER (ORDER BY batch_id, id ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS before_bytes
       FROM commands
-     WHERE batch_id = :batch_id AND id > :after
+     -- With `=`, the primary key gives the order too, and for a large batch the planner reads all older commands by it.
+     WHERE batch_id = ANY (ARRAY[:batch_id::text]) AND id > :after
        AND (:node_id::text IS NULL OR node_id = :node_id)
        AND (:kind::text IS NULL OR kind = :kind)
        AND (:states::smallint[] IS NULL OR state = ANY (:states))
      -- A planner that knows the limit, and takes a new batch for smaller, reads and sorts all of it for each page.
-     ORDER BY id LIMIT (SELECT :page_size::bigint)) c
+     ORDER BY batch_id, id LIMIT (SELECT :page_size::bigint)) c
  WHERE coalesce(before_bytes, 0) < :page_bytes
  ORDER BY id;
 
@@ -185,9 +187,9 @@ SELECT pg_notify(:channel, payload) FROM unnest(:payloads::text[]) AS payload;
 SELECT DISTINCT node_id FROM commands WHERE batch_id = :batch_id;
 
 -- name: commands.states_of_batch
--- other: read by clients that wait for the end of a batch; only small columns
-SELECT id AS command_id, node_id, state, reason, message FROM commands WHERE batch_id = :batch_id AND id > :after
- ORDER BY id LIMIT :page_size;
+-- other: read by clients that wait for the end of a batch; only small columns; paged like commands.list_of_batch
+SELECT id AS command_id, node_id, state, reason, message FROM commands
+ WHERE batch_id = ANY (ARRAY[:batch_id::text]) AND id > :after ORDER BY batch_id, id LIMIT (SELECT :page_size::bigint);
 
 -- name: commands.newest_batches
 -- other: read; skips along the index from batch to batch, so it reads only the commands of the returned batches
@@ -201,7 +203,7 @@ SELECT newest.batch_id, one.kind, one.created_by, to_ms(one.created_at) AS creat
   FROM newest
  CROSS JOIN LATERAL (
    SELECT c.kind, c.created_by, c.created_at FROM commands c
-    WHERE c.batch_id = newest.batch_id ORDER BY c.id LIMIT 1) one
+    WHERE c.batch_id = ANY (ARRAY[newest.batch_id]) ORDER BY c.batch_id, c.id LIMIT 1) one -- see commands.list_of_batch
  CROSS JOIN LATERAL (
    SELECT json_object_agg(state, commands)::text AS counts
      FROM (SELECT c.state, count(*) AS commands FROM commands c

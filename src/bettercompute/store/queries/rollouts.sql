@@ -17,6 +17,10 @@ SELECT input.workflow_id, :type, input.subject, :rollout_id, input.canary, input
   FROM unnest(:workflow_ids::text[], :subjects::text[], :canaries::boolean[], :command_ids::text[], :agent_ids::text[],
               :datas::text[]) AS input (workflow_id, subject, canary, command_id, agent_id, data);
 
+-- name: rollouts.analyze
+-- other: in the transaction that inserts many workflows; does nothing while the server vacuums or analyzes the table
+ANALYZE (SKIP_LOCKED) workflows (rollout_id, state, canary);
+
 -- name: rollouts.count_running
 -- other: read; at most 100
 SELECT count(*) AS rollouts FROM rollouts WHERE ended_at IS NULL AND state = 'running' AND type <> 'follow';
@@ -83,16 +87,15 @@ SELECT count(*) AS nodes FROM workflows w LEFT JOIN nodes n ON n.node_id = coale
 SELECT rollout_id, message FROM rollouts WHERE ended_at IS NULL AND state = 'halted' ORDER BY rollout_id DESC;
 
 -- name: rollouts.progress
--- other: read at each step under the rollout's lock; besides canaries, reads only one waiting, one succeeded and one
--- skipped node, not thousands
+-- other: read at each step under the rollout's lock; reads the canaries, the running and the failed nodes, and only
+-- one node in each other state. The order and the unknown limit make the planner use the index, even for many rows
 WITH relevant AS (
-  SELECT * FROM workflows WHERE rollout_id = :rollout_id AND state IN ('running', 'failed', 'cancelled')
-  UNION ALL
-  SELECT * FROM workflows WHERE rollout_id = :rollout_id AND state IN ('waiting', 'succeeded', 'skipped') AND canary
-  UNION ALL
-  SELECT one.* FROM unnest(ARRAY['waiting', 'succeeded', 'skipped']) AS many (state) CROSS JOIN LATERAL (
-    SELECT * FROM workflows WHERE rollout_id = :rollout_id AND state = many.state AND NOT canary
-     ORDER BY tries DESC LIMIT 1) one)
+  SELECT part.*
+    FROM unnest(ARRAY['waiting', 'running', 'succeeded', 'failed', 'skipped', 'cancelled']) AS s (state)
+   CROSS JOIN unnest(ARRAY[true, false]) AS c (canary)
+   CROSS JOIN LATERAL (
+     SELECT * FROM workflows WHERE rollout_id = :rollout_id AND state = s.state AND canary = c.canary
+      ORDER BY tries DESC LIMIT CASE WHEN NOT c.canary AND s.state NOT IN ('running', 'failed') THEN 1 END) part)
 SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
        count(*) FILTER (WHERE w.state = 'running') AS running,
        count(*) FILTER (WHERE w.state = 'failed' AND NOT w.forgiven AND w.reason <> 'away') AS failed,
@@ -115,14 +118,15 @@ SELECT count(*) FILTER (WHERE w.state = 'waiting') AS waiting,
 
 -- name: rollouts.ready
 -- other: read under the rollout's lock; waiting nodes that can start now, in starting order. Statistics usually say
--- that no workflow runs, so with NOT EXISTS the planner would read all that do for each node
+-- that no workflow runs, so with NOT EXISTS the planner would read all that do for each node. With IS NULL it would
+-- expect few nodes to pass, and sort all that wait
 SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities, w.superseded_parts,
        coalesce(octet_length(n.spec_body), 0) AS spec_bytes
   FROM workflows w
   JOIN nodes n ON n.node_id = coalesce(w.agent_id, w.subject) AND n.state = 'connected'
   JOIN node_sessions s ON s.node_id = n.node_id AND (NOT s.upgrade_only OR w.type = ANY (:installs_release::text[]))
  WHERE w.rollout_id = :rollout_id AND w.state = 'waiting'
-   AND (SELECT true FROM workflows other WHERE other.subject = w.subject AND other.state = 'running') IS NULL
+   AND (SELECT true FROM workflows other WHERE other.subject = w.subject AND other.state = 'running') IS NOT TRUE
    AND (w.type <> ALL (:installs_release::text[]) OR s.connected_at < compute_now() - ms(:inventory_ms)
         OR (SELECT true FROM inventory_sections i WHERE i.node_id = w.subject AND i.section = 'cpu'))
  ORDER BY w.canary DESC, w.tries, w.subject LIMIT :at_most;

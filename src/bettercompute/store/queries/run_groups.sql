@@ -7,11 +7,13 @@ SELECT wanted.id, coalesce(r.kind, c.kind) AS kind, r.rollout_id IS NOT NULL AS 
        jsonb_path_query_array(coalesce(r.payload, c.payload), '$.argv[0 to 19]')::text AS argv,
        CASE WHEN r.rollout_id IS NOT NULL
             THEN ARRAY (SELECT subject FROM workflows WHERE rollout_id = wanted.id ORDER BY subject LIMIT :nodes_max)
-            ELSE ARRAY (SELECT node_id FROM commands WHERE batch_id = wanted.id ORDER BY id LIMIT :nodes_max)
+            ELSE ARRAY (SELECT node_id FROM commands WHERE batch_id = ANY (ARRAY[wanted.id])
+                         ORDER BY batch_id, id LIMIT :nodes_max)
        END AS first_nodes
   FROM unnest(:run_ids::text[]) AS wanted (id)
   LEFT JOIN rollouts r ON r.rollout_id = wanted.id
-  LEFT JOIN LATERAL (SELECT kind, payload FROM commands WHERE batch_id = wanted.id ORDER BY id LIMIT 1) c ON true
+  LEFT JOIN LATERAL ( -- for the array, see commands.list_of_batch
+    SELECT kind, payload FROM commands WHERE batch_id = ANY (ARRAY[wanted.id]) ORDER BY batch_id, id LIMIT 1) c ON true
  WHERE r.rollout_id IS NOT NULL OR c.kind IS NOT NULL;
 
 -- name: run_groups.of_rollout
@@ -34,9 +36,9 @@ SELECT state, reason, message, array_agg(node_id) AS node_ids FROM commands WHER
  GROUP BY state, reason, message;
 
 -- name: run_groups.results
--- other: read; a page of the commands, oldest first; the length of a result is known without reading it; for the LIMIT, see commands.list_of_batch
+-- other: read; a page of the commands, oldest first; the length of a result is known without reading it; paged like commands.list_of_batch
 SELECT id AS command_id, node_id, state, octet_length(result) AS result_bytes FROM commands
- WHERE batch_id = :batch_id AND id > :after ORDER BY id LIMIT (SELECT :page_size::bigint);
+ WHERE batch_id = ANY (ARRAY[:batch_id::text]) AND id > :after ORDER BY batch_id, id LIMIT (SELECT :page_size::bigint);
 
 -- name: run_groups.result_digests
 -- other: read; the caller limits the bytes
