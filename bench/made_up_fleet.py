@@ -18,7 +18,7 @@ ROLES = ("gateway", "api")
 # Four sites with racks of 32. One rack is dark, and a few other nodes are away.
 _FLEET = """
 WITH placed AS (
-  SELECT i, (ARRAY['ams1', 'fra2', 'hel1', 'nyc3'])[1 + i % 4] AS site, 'r' || to_char(1 + i / 128, 'FM900') AS rack,
+  SELECT i, (ARRAY['ams1', 'fra2', 'hel1', 'nyc3'])[1 + i % 4] AS site, 'r' || to_char(1 + i / 128, 'FM99900') AS rack,
          (ARRAY['h100', 'h100', 'a100', 'l40s'])[1 + i / 7 % 4] AS gpu
     FROM generate_series(0, $1::int - 1) AS i
 ), made AS (

@@ -26,7 +26,7 @@ from bench.measure import Figures, Meter, TreeMeter
 from bench.scale_installation import Installation, Server, operator_environment
 
 CLI = (sys.executable, "-m", "bettercompute.cli.better_compute")
-COMMAND_S = 170.0
+COMMAND_S = 300.0
 PROBE_EVERY_S = 0.05
 TERMINAL_SIZE = struct.pack("HHHH", 50, 160, 0, 0)
 

@@ -135,10 +135,13 @@ def healthz_against_idle(fleet: Fleet) -> Iterator[Target]:
 
 
 def rollout_over_rows(rows: Costs) -> Iterator[Target]:
-    """Give the time until a rollout has started its first node, and the memory of the largest process."""
+    """Give the time until a rollout has started its first node, and the largest process until then and to its end."""
     if "rollout" in rows:
         yield Target("rows_rollout_begins_s", [cost.wall_s for cost in rows["rollout"]], 30, "begins_s")
         yield Target("rows_rollout_peak_mb", [max(cost.peak_mb.values()) for cost in rows["rollout"]], 500, "peak_mb")
+    if "rollout-whole" in rows:
+        peaks_mb = [max(cost.peak_mb.values()) for cost in rows["rollout-whole"]]
+        yield Target("rows_whole_rollout_peak_mb", peaks_mb, 500, "peak_mb")
 
 
 class Run:
@@ -169,7 +172,9 @@ class Run:
         """Measure nodes that are only rows. The rollouts come last, because their worker changes the nodes' states."""
         with installation(self.sizes.rows, rows=True) as whole:
             read = self.turns(whole, {name: ROWS[name] for name in ("fleet", "list-terminal")})
-            return {**read, **self.turns(whole, {"rollout": ROWS["rollout"]})}
+            # A rollout that has only begun keeps its first node, for which a whole one would wait.
+            whole_rollouts = self.turns(whole, {"rollout-whole": ROWS["rollout-whole"]})
+            return {**read, **whole_rollouts, **self.turns(whole, {"rollout": ROWS["rollout"]})}
 
     async def unsigned_per_s(self, running: BenchStack) -> list[float]:
         """Return each turn's rate of `commands.py` at saturation."""

@@ -16,6 +16,7 @@ from bench.made_up_fleet import chromium
 from bench.measure import Figures
 from bench.scale_installation import Installation
 from bench.scale_meter import COMMAND_S, StepFailed, StepMeter
+from bench.scale_reports import reporting
 
 IDLE_S = 10.0
 """One round of heartbeats."""
@@ -39,8 +40,8 @@ def command(*words: str, terminal: bool = False) -> Step:
     return Step(lambda meter: {"lines": meter.cli(*words, terminal=terminal).count("\n")})
 
 
-def _spec_words() -> tuple[str, ...]:
-    return "rollouts", "spec", "--section", "daemon", json.dumps({"log_level": next(_log_levels)}), "--all"
+def _spec_words(nodes: str = "--all") -> tuple[str, ...]:
+    return "rollouts", "spec", "--section", "daemon", json.dumps({"log_level": next(_log_levels)}), nodes
 
 
 def _spec(meter: StepMeter) -> None:
@@ -72,6 +73,11 @@ def _begin_rollout(meter: StepMeter) -> Figures:
     return {"accepted_s": accepted_s}
 
 
+def _whole_rollout(meter: StepMeter) -> None:
+    with reporting(meter.whole.running.dsn):
+        meter.cli(*_spec_words("--selector=state=connected"), "--max-concurrency", "10%")
+
+
 @contextlib.contextmanager
 def _with_worker(whole: Installation) -> Iterator[None]:
     """Run a worker only for one rollout: it notices that no daemon is behind the rows."""
@@ -81,7 +87,8 @@ def _with_worker(whole: Installation) -> Iterator[None]:
         yield
     finally:
         for rollout in json.loads(whole.request("/v1/rollouts?limit=1"))["items"]:
-            whole.request(f"/v1/rollouts/{rollout['rollout_id']}/cancel", body={})
+            if rollout["state"] != "succeeded":
+                whole.request(f"/v1/rollouts/{rollout['rollout_id']}/cancel", body={})
         whole.end("worker")
 
 
@@ -110,5 +117,6 @@ ROWS = {
     **_READING,
     "fleet": Step(lambda meter: {"bytes": len(meter.whole.request("/v1/fleet"))}, _with_new_api),
     "console": Step(_console),
+    "rollout-whole": Step(_whole_rollout, _with_worker),
     "rollout": Step(_begin_rollout, _with_worker),
 }

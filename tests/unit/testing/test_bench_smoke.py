@@ -211,6 +211,7 @@ def test_scale_ratios(capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("spec_to_run_10_delayed", "cpu_large_to_small_script", "healthz_to_idle_api"):
         assert rows[f"scale_{name}"]["ratio"] > 0
     assert rows["scale_rows_rollout_peak_mb"]["peak_mb"] > 0
+    assert rows["scale_rows_whole_rollout_peak_mb"]["peak_mb"] > 0
 
 
 @pytest.mark.long
