@@ -97,7 +97,7 @@ class SessionOpener:
     ) -> LiveSession:
         spec = None
         if plan.send_spec:
-            # A database failure must not hold up Welcome. The dispatcher's poll then delivers the spec later.
+            # A database failure must not hold up Welcome. The dispatcher then delivers the spec later.
             with contextlib.suppress(BetterComputeError):
                 found = await sessions.newer_specs(self._database, generations={plan.node_id: 0})
                 spec = found.get(plan.node_id)

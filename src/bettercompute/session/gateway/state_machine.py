@@ -71,7 +71,7 @@ def open_session(
     offered_generation = plan.applied_generation
     if plan.send_spec:
         offered = spec_to_offer(plan, spec)
-        # 0 if the spec could not be read or must not be sent unsigned, so that the poll for specs tries again.
+        # 0 if the spec could not be read or must not be sent unsigned, so that the dispatcher tries again.
         offered_generation = spec.generation if spec is not None and offered is not None else 0
     frames = opening_frames(
         plan, offered=offered, trust=trust, server_time_ms=server_time_ms, gateway_urls=gateway_urls

@@ -265,10 +265,10 @@ LEFT JOIN node_specs p ON p.node_id = n.node_id AND p.generation = n.spec_genera
 WHERE n.spec_generation > u.generation;
 
 -- name: sessions.recently_published_specs
--- other: polls for newer specs in case a notification was lost
+-- other: polls for newer specs in case a notification was lost; a faulty daemon may have reported a far higher one
 SELECT n.node_id, n.spec_generation
 FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
-WHERE n.spec_updated_at > compute_now() - ms(:window_ms) AND n.spec_generation > n.applied_generation
+WHERE n.spec_updated_at > compute_now() - ms(:window_ms) AND n.spec_generation <> n.applied_generation
   AND s.gateway_id = :gateway_id;
 
 -- name: sessions.server_time
