@@ -2,7 +2,9 @@
 
 API, worker and gateways are processes of their own, on an embedded PostgreSQL with fsync. The nodes are FakeDaemons
 over TLS on loopback; with `--rows` they are only rows. Each step prints one row, with the processor time, the peak
-memory and the slowest `/healthz` of each role.
+memory and the slowest `/healthz` of each role. `postgres_all_mb` is the memory of all of PostgreSQL, and `lost` counts
+the sessions that ended. Steps are named after their commands, except these: `fleet` is the console's first request,
+`rollout` waits for the first node of a spec rollout (`accepted_s`: for the API's answer), `rollout-whole` for the last.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ def report_steps(costs: Mapping[str, Sequence[Cost]], *, nodes: int, delay_ms: f
 def main() -> None:
     """Print the rows."""
     parser = options(__doc__)
-    parser.add_argument("--nodes", type=int, default=1_000)
+    parser.add_argument("--nodes", type=int, default=1_000, help="the size of the fleet; default: %(default)s")
     parser.add_argument("--rows", action="store_true", help="the nodes are rows without sessions")
     parser.add_argument("--steps", help=f"of {','.join(CONNECTED)}; with --rows of {','.join(ROWS)}".replace("%", "%%"))
     parser.add_argument("--cli", action="append", default=[], help="a command line as one more step; may be repeated")
