@@ -24,6 +24,8 @@ SCRIPT = ("script", "--all", "--yes")
 UNAME = ("--", "uname", "-r")
 # Each differs from the one before: a node that has the value already is skipped.
 _log_levels = itertools.cycle(("debug", "warning"))
+# Nodes report these, so a later rollout of the same value would have nothing to start.
+_reported_log_levels = itertools.cycle(("error", "info"))
 _pools = itertools.count()
 
 
@@ -40,8 +42,8 @@ def command(*words: str, terminal: bool = False) -> Step:
     return Step(lambda meter: {"lines": meter.cli(*words, terminal=terminal).count("\n")})
 
 
-def _spec_words(nodes: str = "--all") -> tuple[str, ...]:
-    return "rollouts", "spec", "--section", "daemon", json.dumps({"log_level": next(_log_levels)}), nodes
+def _spec_words(nodes: str = "--all", levels: Iterator[str] = _log_levels) -> tuple[str, ...]:
+    return "rollouts", "spec", "--section", "daemon", json.dumps({"log_level": next(levels)}), nodes
 
 
 def _spec(meter: StepMeter) -> None:
@@ -75,7 +77,7 @@ def _begin_rollout(meter: StepMeter) -> Figures:
 
 def _whole_rollout(meter: StepMeter) -> None:
     with reporting(meter.whole.running.dsn):
-        meter.cli(*_spec_words("--selector=state=connected"), "--max-concurrency", "10%")
+        meter.cli(*_spec_words("--selector=state=connected", _reported_log_levels), "--max-concurrency", "10%")
 
 
 @contextlib.contextmanager
