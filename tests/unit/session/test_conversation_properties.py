@@ -89,7 +89,7 @@ def check(pair, *, exact, most_by_lane=None):
 def bring_to_an_end(pair):
     """After the faults: connect, let everything end, and look at what is left."""
     pair.disk.full = False
-    for _ in range(40):
+    for _ in range(40 + len(pair.rows)):  # with one credit, a round ends only one command
         if pair.daemon.phase is not StreamPhase.LIVE or pair.gateway is None:
             pair.cut()
             pair.connect()
