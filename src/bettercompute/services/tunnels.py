@@ -591,11 +591,16 @@ def _refusal_of(end_request: EndRequest, tunnel: _Tunnel) -> Refused:
                 f"{tunnel.caller.name} may no longer access node {tunnel.node_id}: the session has ended, the user was "
                 "revoked, or the node lost a label that the user's role needs. Sign in again",
             )
+        case TunnelReason.ACCESS_REVOKED if isinstance(tunnel.caller, SessionCaller):
+            return refuse_tunnel(
+                end_request.reason,
+                f"the token {tunnel.caller.name} may no longer access node {tunnel.node_id}: the session has ended, "
+                "the token was revoked or has expired, or the node lost a label that the token needs. Sign in again",
+            )
         case TunnelReason.ACCESS_REVOKED:
             return refuse_tunnel(
                 end_request.reason,
-                f"the token {tunnel.caller.name} may no longer access node {tunnel.node_id}: its console session "
-                "has ended, or it was revoked, has "
+                f"the token {tunnel.caller.name} may no longer access node {tunnel.node_id}: it was revoked, has "
                 "expired, or the node lost a label that the token needs. An administrator can create another token "
                 "with `better-compute api-token create`",
             )

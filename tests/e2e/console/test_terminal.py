@@ -191,4 +191,6 @@ def test_silence_is_shown_and_signing_out_ends_it(stack: Stack, shell: Page) -> 
     fleet = shell.context.new_page()
     fleet.goto(f"{stack.ready['api']}/console/")
     fleet.get_by_role("button", name="Sign out").click()
-    expect(shell.get_by_role("alert")).to_contain_text("not signed in")
+    # The API and the page both notice it, and either may be first.
+    expect(shell.get_by_role("alert")).to_contain_text("session has ended")
+    expect(shell.get_by_role("alert")).not_to_contain_text("api-token create")
