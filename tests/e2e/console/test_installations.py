@@ -10,13 +10,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from unittest import mock
 
 import pytest
 from playwright.sync_api import Page, expect
 
 from bettercompute.console.app import WEB
-from tests.e2e import conftest
+from tests.e2e.conftest import dev_stack
 from tests.e2e.console.conftest import sign_in
 from tests.e2e.installing import BOUND_S, ROOT, install, make_environment
 
@@ -43,8 +42,8 @@ def terminal_of(source: str, page: Page, folder: Path) -> Iterator[str]:
     """Install beside the runtime lock, open the fleet and then the terminal of a node, and give the node's id."""
     python = make_environment(folder / "environment", python=sys.executable)
     install(python, "--no-deps", "--no-build-isolation", source)
-    program = (python.with_name("better-compute"),)
-    with mock.patch.object(conftest, "BETTER_COMPUTE", program), conftest.dev_stack("--nodes", "1") as stack:
+    program = (str(python.with_name("better-compute")),)
+    with dev_stack("--nodes", "1", program=program) as stack:
         sign_in(page, stack)
         expect(page.get_by_role("heading", level=1)).to_have_text("1 node is connected")
         [node] = stack.client.pages("/v1/nodes")
