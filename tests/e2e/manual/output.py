@@ -22,6 +22,7 @@ MASKS = {
     r"[\d.]+-\d+-amd64": r"\S+",
     r"/dev/vda1 .*%": r".+%",
     r"(?:bc\.dev/\S+, )+": r"(?:bc\.dev/\S+, )+",
+    r"\d+(?= migrations are applied)": r"\d+",
     r"changed: software": r"(?:changed: .+|nothing changed)",
     # `nodes list` fills the room that the host's facts leave with more columns.
     r"SITE ROLE$": r"SITE ROLE.*",
