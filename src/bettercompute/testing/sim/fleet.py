@@ -73,6 +73,7 @@ class Registrar:
         self._world = world
         self._token_ids: dict[str, str] = {}
         """The id of the newest join token of each node."""
+        self._admins = 0
         self._key_folder = KeyFolder(folder / "control-plane")
         pki_setup.initialise(self._key_folder, world=world)
         self._keys = load_service_keys(self._key_folder)
@@ -119,9 +120,11 @@ class Registrar:
     async def new_token(self, queries: Queries, node_id: str, *, lifetime_ms: int = 86_400_000) -> str:
         """Create a join token for a node that must join again, and return its text."""
         # The node may be locked, or its clone connected. Only an administrator's join token replaces it then.
-        name = "operator"
+        # An earlier administrator would seem younger than the join token after the database's clock has stepped back.
+        self._admins += 1
+        name = f"operator-{self._admins}"
         await api_tokens.create(
-            queries, token_id=name, name=name, sha256=bytes(32), role="admin", created_by="simulator"
+            queries, token_id=name, name=name, sha256=self._admins.to_bytes(32), role="admin", created_by="simulator"
         )
         secret = self._world.ids.random_bytes(join_token.SECRET_BYTES)
         token = NewToken(
