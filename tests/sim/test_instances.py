@@ -8,14 +8,8 @@ from bettercompute.testing.memory_host import MemoryHost
 from bettercompute.testing.sim import scenario as scenarios
 from tests.sim.conftest import explain, until_noticed
 
-NEEDS_A_PERSON = pytest.mark.xfail(reason="after a restore two hosts have one instance, and moves wait for a choice")
 
-
-def marks_of(seed):
-    return [pytest.mark.long, NEEDS_A_PERSON] if seed in {203, 256} else [pytest.mark.long]
-
-
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=marks_of(seed)) for seed in range(2, 301))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 301))])
 def test_no_host_is_oversold_no_guest_made_twice_and_no_wanted_disk_destroyed(simulate, seed):
     outcome = simulate("instances", seed)
     assert not outcome.violations, explain(outcome)

@@ -7,15 +7,17 @@ from functools import partial
 
 from bettercompute.services.capacity import hosts
 from bettercompute.services.instances import backups, drains, lookup, losses, moves, repairs
+from bettercompute.services.instances.hosts import OUT_OF_STEP
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.store.database import Transaction
 from bettercompute.testing.sim import booking_work
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
 from bettercompute.testing.sim.network import Direction
 
-__all__ = ["relocate_for_ever"]
+__all__ = ["cancel_stuck_moves", "relocate_for_ever"]
 
 _VERBS = (*["move"] * 7, "backup", "backup", "cancel", "drain", "outage", "outage")
+_PATIENCE_S = 300
 
 
 async def relocate_for_ever(context: SimulationContext) -> None:
@@ -29,6 +31,19 @@ async def relocate_for_ever(context: SimulationContext) -> None:
             context.operator_process.spawn((_drain if verb == "drain" else _outage)(context, node_id))
         elif subjects := _moving(context) if verb == "cancel" else _smallest(context, node_id):
             await _ask(context, verb, rng.choice(subjects))
+
+
+async def cancel_stuck_moves(context: SimulationContext) -> None:
+    """Cancel the moves that wait because two hosts have one instance after a restore: docs/instance-states.md."""
+    await asyncio.sleep(_PATIENCE_S)
+    stuck = context.server.query(
+        "SELECT DISTINCT w.subject FROM workflows w JOIN node_conditions c ON w.data -> 'node_ids' ? c.node_id"
+        " WHERE w.type = 'move' AND w.state = 'running' AND c.type = $1 AND c.status = 'true'"
+        " AND c.message LIKE '%is another allocation%' ORDER BY 1",
+        OUT_OF_STEP,
+    )
+    for row in stuck:
+        await _ask(context, "cancel", row["subject"].removeprefix("instance/"))
 
 
 def _smallest(context: SimulationContext, node_id: str) -> list[str]:

@@ -305,6 +305,8 @@ async def _settle(context: SimulationContext) -> float | None:
     await operator_faults.undo_drains(context)
     for node in context.nodes:
         await context.restore_identity(node)
+    if context.scenario.work.relocation_every_s:
+        context.operator_process.spawn(relocation_work.cancel_stuck_moves(context))
     return await convergence.settle(context, after="the last fault")
 
 
