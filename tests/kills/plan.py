@@ -16,7 +16,7 @@ KIND_NAMES = tuple(
 """Every kind that an operator can send to these daemons, which cannot replace themselves, have no DCGM and are no
 site agents. One without a handler is rejected."""
 
-JOURNAL_BOUNDARIES = 75
+JOURNAL_BOUNDARIES = 90
 """More than a life of one command has: the sweep's last seeds find the process alive at its end."""
 
 SWEEP = len(KIND_NAMES) * JOURNAL_BOUNDARIES
