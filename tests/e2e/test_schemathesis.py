@@ -24,7 +24,7 @@ response_schema_conformance.enabled = true
 
 # Their rows are tuples. Schemathesis 4.32 rewrites `prefixItems` into a form that its own validator refuses.
 [[operations]]
-include-path-regex = "^/v1/(booking|instance)-table$"
+include-path-regex = "^/v1/(booking|instance|node)-table$"
 checks.response_schema_conformance.enabled = false
 """
 # Other values keep a request open.
