@@ -1,5 +1,6 @@
 """A backup goes on after kill -9 of the whole development stack."""
 
+import psutil
 import pytest
 
 from tests.e2e.conftest import dev_stack, until
@@ -21,7 +22,12 @@ def test_a_backup_outlives_kills_of_the_control_plane_and_its_host(tmp_path):
         stack.run("instances", "create", "web", "--image", "demo", *["--volume", "1GiB"] * VOLUMES, "--wait", "2m")
         stack.run("instances", "backup", "web", "--name", "saved")
         until(lambda: copied(stack) > 0, what="the first disk")
-        stack.process.kill()
+        # The stack is also the backup store. A host that outlived it would report a failed upload, which is final.
+        control_plane = psutil.Process(stack.process.pid)
+        control_plane.suspend()
+        [host] = [child for child in control_plane.children() if "bettercompute.cli.bcd" in child.cmdline()]
+        host.kill()
+        control_plane.kill()
     with dev_stack(*arguments) as stack:
         until(lambda: copied(stack) > VOLUMES, what="the other disks")
         stack.run("instances", "create", "clone", "--image", "saved", "--wait", "2m")
