@@ -67,7 +67,8 @@ def test_prometheus_finds_everything_that_dashboard_rules_and_manual_name(watche
 
     until(lambda: query("sum(better_compute_worker_leading) == 1"), what="a leader")
     stack.run("run", "inventory.refresh", "--all")
-    until(lambda: query('better_compute_commands_finished_total{outcome="succeeded"} == 1'), what="the command")
+    # The stack's own first command counts too, if the worker led by then.
+    until(lambda: query('better_compute_commands_finished_total{outcome="succeeded"} >= 1'), what="the command")
     assert query('better_compute_nodes{state="connected"} == 1')
     until(lambda: query("better_compute_gpus"), what="the slow metrics")
     rules = [rule for group in prometheus.get("/rules").json()["data"]["groups"] for rule in group["rules"]]
