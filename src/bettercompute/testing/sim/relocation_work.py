@@ -9,6 +9,7 @@ from bettercompute.services.capacity import hosts
 from bettercompute.services.instances import backups, drains, lookup, losses, moves, repairs
 from bettercompute.services.instances.hosts import OUT_OF_STEP
 from bettercompute.services.instances.relocation import Destination
+from bettercompute.store import doctor
 from bettercompute.store.database import Transaction
 from bettercompute.testing.sim import booking_work
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
@@ -34,16 +35,12 @@ async def relocate_for_ever(context: SimulationContext) -> None:
 
 
 async def cancel_stuck_moves(context: SimulationContext) -> None:
-    """Cancel the moves that wait because two hosts have one instance after a restore: docs/instance-states.md."""
+    """Cancel the moves that wait while a host's report is refused after a restore, as docs/instance-states.md says."""
     await asyncio.sleep(_PATIENCE_S)
-    stuck = context.server.query(
-        "SELECT DISTINCT w.subject FROM workflows w JOIN node_conditions c ON w.data -> 'node_ids' ? c.node_id"
-        " WHERE w.type = 'move' AND w.state = 'running' AND c.type = $1 AND c.status = 'true'"
-        " AND c.message LIKE '%is another allocation%' ORDER BY 1",
-        OUT_OF_STEP,
-    )
-    for row in stuck:
-        await _ask(context, "cancel", row["subject"].removeprefix("instance/"))
+    apart = await doctor.conditions(context.operator, types=(OUT_OF_STEP,))
+    if any("entry-refused" in host.about for host in apart):
+        for instance_id in _moving(context):
+            await _ask(context, "cancel", instance_id)
 
 
 def _smallest(context: SimulationContext, node_id: str) -> list[str]:
