@@ -18,7 +18,7 @@ from typing import IO, TypeVar
 
 from bettercompute.errors import Unavailable
 from bettercompute.protocol.statuses import Reason
-from bettercompute.store import client_programs, migrations, roles, trust, webhooks
+from bettercompute.store import client_programs, machines, migrations, roles, trust, webhooks
 from bettercompute.store.client_programs import ClientPrograms
 from bettercompute.store.database import DedicatedConnection
 from bettercompute.store.dsn import ServerInfo
@@ -234,6 +234,8 @@ async def finish_restore(dsn: str, *, restored: ServerInfo) -> None:
         await connection.script(_RETIRE_LEASES)
         # The copy may be a drill's, or have a webhook that was removed since. Neither may post unasked.
         await webhooks.pause_all(connection, paused_reason="the database was restored")
+        # A rented machine has no node that could report a tenant whom the backup does not know.
+        await machines.mark_unconfirmed(connection)
     finally:
         await connection.close()
 

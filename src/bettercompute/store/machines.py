@@ -32,6 +32,7 @@ __all__ = [
     "half_written",
     "hosting",
     "lock",
+    "mark_unconfirmed",
     "named",
     "occupants",
     "open_rollouts",
@@ -41,6 +42,7 @@ __all__ = [
     "set_state",
     "set_tenant",
     "summaries",
+    "unconfirmed",
     "with_addresses",
     "without_agent",
 ]
@@ -96,6 +98,8 @@ class MachineSummary(NewMachine):
     power_at_ms: int | None = None
     tenant: str = ""
     """The customer whose data its disks may hold."""
+    unconfirmed: bool = False
+    """The database was restored, so `tenant` and `state` may be out of date. An admin has to confirm them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -276,6 +280,17 @@ async def without_agent(queries: Queries, *, limit: int) -> dict[str, str]:
 async def half_written(queries: Queries, *, limit: int) -> list[str]:
     """Return the names of the first machines that have failed, and that no workflow runs on."""
     return [row["name"] for row in await queries.fetch("machines.half_written", page_size=limit)]
+
+
+async def mark_unconfirmed(queries: Queries) -> None:
+    """Note that every machine may have changed hands since its row was written."""
+    await queries.execute("machines.mark_unconfirmed")
+
+
+async def unconfirmed(queries: Queries, *, limit: int) -> list[MachineSummary]:
+    """Return the first machines that no admin has confirmed since a restore, by name."""
+    rows = await queries.fetch("machines.unconfirmed", page_size=limit)
+    return await summaries(queries, names=[row["name"] for row in rows])
 
 
 def _machine(row: Row) -> Machine:

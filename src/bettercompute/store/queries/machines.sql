@@ -6,7 +6,7 @@ SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc
        variables::text AS variables, state, image, hardware, to_ms(inspected_at) AS inspected_at_ms,
        to_ms(created_at) AS created_at_ms, created_by, image_disks::text AS image_disks,
        bmc_certificate_sha256, bmc_next_password_ref, bmc_next_password_refused, power,
-       to_ms(power_at) AS power_at_ms, tenant
+       to_ms(power_at) AS power_at_ms, tenant, unconfirmed
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.set_state
@@ -31,7 +31,7 @@ SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc
        variables::text AS variables, state, image, to_ms(inspected_at) AS inspected_at_ms,
        to_ms(created_at) AS created_at_ms, created_by,
        bmc_certificate_sha256, bmc_next_password_ref, bmc_next_password_refused, power,
-       to_ms(power_at) AS power_at_ms, tenant
+       to_ms(power_at) AS power_at_ms, tenant, unconfirmed
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.choose
@@ -140,3 +140,11 @@ SELECT m.name, m.site FROM machines m
 SELECT m.name FROM machines m
  WHERE m.state = 'failed' AND NOT EXISTS (SELECT FROM workflows w WHERE w.subject = m.name AND w.state = 'running')
  ORDER BY m.name LIMIT :page_size;
+
+-- name: machines.mark_unconfirmed
+-- other: by a restore, while no process runs
+UPDATE machines SET unconfirmed = true;
+
+-- name: machines.unconfirmed
+-- other: read
+SELECT name FROM machines WHERE unconfirmed ORDER BY name LIMIT :page_size;
