@@ -139,7 +139,7 @@ def test_the_command_ends_with_the_code_of_the_worst(
 
 
 async def test_the_report_names_release_schema_postgresql_and_processes(ask: Any, context: ApiContext) -> None:
-    worker = await context.database.dedicated(application_name="worker-1a controllers 0.3.0")
+    worker = await context.database.dedicated(application_name="worker-1a controllers 99.0.0")
     old_api = await context.database.dedicated(application_name="better-compute api listen")
     try:
         found = (await ask(Doctor([]))).json()
@@ -148,4 +148,4 @@ async def test_the_report_names_release_schema_postgresql_and_processes(ask: Any
         await old_api.close()
     assert (found["release"], found["schema"]) == (bettercompute.__version__, migrations.read()[-1].version)
     assert int(found["postgresql"].partition(".")[0]) >= 15
-    assert {(one["role"], one["release"]) for one in found["processes"]} >= {("worker", "0.3.0"), ("api", None)}
+    assert {(one["role"], one["release"]) for one in found["processes"]} >= {("worker", "99.0.0"), ("api", None)}
