@@ -6,6 +6,7 @@ from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends
 
+from bettercompute.delivery.interruptions import Cancel, Wait
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
 from bettercompute.api.context import ApiContext, Context
@@ -157,9 +158,12 @@ async def _drain_shape(
         for one in found
     ]
     booked = await bookings.search(database, bookings.Filter(node_id=node_id), page_size=_BOOKINGS_MAX)
+    drain = await stored_drains.get(database, node_id)
+    verdict = await drains.ask(database, node_id, None if since_ms is None else drain)
     return DrainShape(
         node_id=node_id,
-        draining=await stored_drains.get(database, node_id) is not None,
+        draining=drain is not None and not isinstance(verdict, Cancel),
+        waits_for=verdict.message if isinstance(verdict, Wait) else "",
         moving=was_moving or await stored_drains.count_moves(database, node_id) > 0,
         disk_bytes=sum(one.disk_bytes for one in leaving if one.node_id is not None),
         instances=leaving,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -105,10 +105,10 @@ def revoke(
     name: str,
     api: Api = None,
     keep_work: Annotated[
-        bool, typer.Option("--keep-work", help="Keep its unsent commands, join tokens and webhooks, as in a rotation.")
+        bool, typer.Option("--keep-work", help="Keep its queued work, join tokens and webhooks, as in a rotation.")
     ] = False,
 ) -> None:
-    """Revoke an API token, with its unsent commands and unused join tokens. Its tunnels end and its rollouts pause."""
+    """Revoke an API token, with its queued work and unused join tokens. Its tunnels end and its rollouts pause."""
     query = {"report": "true", "keep_work": str(keep_work).lower()}
     revoked = output.run(lambda: ApiClient.from_environment(api).delete(path_of("api-tokens", name), **query))
     output.console.print(f"{name}: revoked", markup=False)
@@ -119,10 +119,19 @@ def revoke(
         f"unsent commands cancelled: {revoked['commands_cancelled']}; unused join tokens revoked: "
         f"{revoked['join_tokens_revoked']}. Specs that it has set stay: see `better-compute audit --actor {actor}`"
     )
+    note_instance_work(revoked)
     if paused := revoked.get("webhooks_paused"):
         output.note(f"webhooks that it has added or changed are paused: {', '.join(paused)}. See `webhooks show NAME`")
     if revoked["api_tokens_left"]:
         output.note(f"API tokens that it has created are not revoked: {', '.join(revoked['api_tokens_left'])}")
+
+
+def note_instance_work(revoked: dict[str, Any]) -> None:
+    """Say which backups, moves and drains a revocation has ended."""
+    if count := revoked.get("workflows_cancelled"):
+        output.note(f"backups and moves cancelled: {count}")
+    if hosts := revoked.get("drains_ended"):
+        output.note(f"drains ended: {', '.join(hosts)}. `better-compute capacity drain NODE` begins one again")
 
 
 def _login(token: dict[str, object]) -> str:

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from bettercompute.cli.api_tokens import note_instance_work
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.options import Api, Json, Wide
@@ -57,7 +58,7 @@ def revoke(
     name: _Name,
     api: Api = None,
     keep_work: Annotated[
-        bool, typer.Option("--keep-work", help="Keep the person's unsent commands, unused join tokens and webhooks.")
+        bool, typer.Option("--keep-work", help="Keep the person's queued work, unused join tokens and webhooks.")
     ] = False,
 ) -> None:
     """Cut a person off at once: sessions and tunnels end, rollouts pause, and signing in is refused."""
@@ -67,6 +68,7 @@ def revoke(
         f"unsent commands cancelled: {revoked['commands_cancelled']}; unused join tokens revoked: "
         f"{revoked['join_tokens_revoked']}"
     )
+    note_instance_work(revoked)
     if paused := revoked.get("webhooks_paused"):
         output.note(
             f"webhooks that this person added or changed are paused: {', '.join(paused)}. See `webhooks show NAME`"

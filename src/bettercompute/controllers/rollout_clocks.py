@@ -1,4 +1,4 @@
-"""Stop a rollout's clocks while dispatch is paused, so that no node fails for the wait. See docs/kill-switch.md."""
+"""Stop a rollout's clocks while it must wait, so that no node fails for that. See docs/kill-switch.md."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
+from bettercompute.rollouts.pace import RolloutState
+from bettercompute.delivery.interruptions import Verdict
+from bettercompute.store.interruptions import may_continue
 from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.pauses import Pause, holding
 from bettercompute.protocol import kinds
@@ -45,6 +48,8 @@ class Clocks:
     """The last moment at which one did. 0: none ever has."""
     moved: bool = False
     """A pause has just ended, and the stored times have changed. The next step reads them."""
+    verdict: Verdict = None
+    """Whether the rollout may take its step."""
 
     def excusing(self, status: WorkflowSnapshot) -> WorkflowSnapshot:
         """Return the state of a node's work without the delay that a pause may have caused."""
@@ -57,17 +62,18 @@ class Clocks:
 
 
 async def keep_clocks(context: ServiceContext, transaction: Transaction, rollout: StoredRollout) -> Clocks:
-    """Stop or start the clocks of a locked rollout, as the pauses in force require."""
-    rollout_id = rollout.rollout_id
-    pauses = holding(await dispatch_pauses.in_force(transaction), _KINDS_SENT.get(rollout.type, (rollout.kind,)))
+    """Ask whether a locked rollout may go on, and stop or start its clocks accordingly."""
+    rollout_id, sent = rollout.rollout_id, _KINDS_SENT.get(rollout.type, (rollout.kind,))
+    verdict = await may_continue(transaction, actor=rollout.leader, kinds=sent, restored=rollout.restored)
+    pauses = () if verdict is None else holding(await dispatch_pauses.in_force(transaction), sent)
     stopped_at_ms, started_at_ms = await dispatch_pauses.rollout_clocks(transaction, rollout_id=rollout_id)
-    if pauses:
+    if pauses or (rollout.restored and rollout.state != RolloutState.CANCELLED):
         if stopped_at_ms is None:
-            since_ms = min(pause.paused_at_ms for pause in pauses)
+            since_ms = min((pause.paused_at_ms for pause in pauses), default=rollout.now_ms)
             await dispatch_pauses.stop_clocks(transaction, rollout_id=rollout_id, since_ms=since_ms)
-        return Clocks(pause=pauses[0], paused_until_ms=rollout.now_ms)
+        return Clocks(pause=next(iter(pauses), None), paused_until_ms=rollout.now_ms, verdict=verdict)
     if stopped_at_ms is None:
-        return Clocks(pause=None, paused_until_ms=started_at_ms)
+        return Clocks(pause=None, paused_until_ms=started_at_ms, verdict=verdict)
     await dispatch_pauses.start_clocks(transaction, rollout_id=rollout_id)
     if rollout.type in ON_MACHINES:
         await machine_steps.postpone(context, transaction, rollout, stopped_at_ms=stopped_at_ms)

@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from bettercompute.delivery.interruptions import Cancel
 from bettercompute import telemetry
 from bettercompute.controllers.follower_sweep import FollowerSweep
 from bettercompute.controllers.rollout_clocks import Clocks, keep_clocks
@@ -134,24 +135,24 @@ class RolloutController:
             return True, ""
         if rollout.type in ON_MACHINES:
             async with machine_failures.announced(self._context, transaction, rollout):
-                return await self._step_machines(transaction, rollout, clocks.pause), ""
+                return await self._step_machines(transaction, rollout, clocks), ""
         # No node starts before all results are read: the next page may hold one failure too many.
         for _ in range(_STEP_RESULT_PAGES_MAX):
             if not (after := await self._record_results(transaction, rollout, clocks, after=after)):
-                return await self._act(transaction, rollout, clocks.pause), ""
+                return await self._act(transaction, rollout, clocks), ""
         return True, after
 
-    async def _step_machines(self, transaction: Transaction, rollout: StoredRollout, pause: Pause | None) -> bool:
-        taken = await machine_steps.take(self._context, transaction, rollout, paused=pause is not None)
+    async def _step_machines(self, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
+        taken = await machine_steps.take(self._context, transaction, rollout, paused=clocks.pause is not None, verdict=clocks.verdict)
         if taken.changed or taken.due:
             self._expect_reports()
         # No machine starts while others have a step to take: it may be one failure too many.
-        return taken.changed or await self._act(transaction, rollout, pause)
+        return taken.changed or await self._act(transaction, rollout, clocks)
 
     def _expect_reports(self) -> None:
         self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS
 
-    async def _act(self, transaction: Transaction, rollout: StoredRollout, pause: Pause | None) -> bool:
+    async def _act(self, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
         if rollout.state == RolloutState.PAUSED and rollout.type in ON_MACHINES:
             # With no machine left there is nothing to resume, and ending deletes the user data.
             progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
@@ -161,7 +162,7 @@ class RolloutController:
                 return False
         if rollout.state != RolloutState.RUNNING:
             return await self._end_stopped(transaction, rollout)
-        if rollout.operator_token_revoked:
+        if isinstance(clocks.verdict, Cancel):  # it only pauses, so that a colleague can take it over
             message = f"the API token of {rollout.leader}, who last started or resumed it, was revoked or has expired"
             await self._set_state(transaction, rollout, RolloutState.PAUSED, reason="token-revoked", message=message)
             await services.publish_end(
@@ -173,10 +174,10 @@ class RolloutController:
                 message=message,
             )
             return False
-        is_overdue = pause is None and rollout.follows is None and rollout.now_ms >= rollout.not_after_ms
+        is_overdue = clocks.pause is None and rollout.follows is None and rollout.now_ms >= rollout.not_after_ms
         if is_overdue and await self._give_up_on_offline(transaction, rollout):
             return True
-        return await self._advance(transaction, rollout, pause)
+        return await self._advance(transaction, rollout, clocks.pause)
 
     # Results of the nodes that were started
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 
+from bettercompute.delivery.interruptions import RESTORED_SENTENCE
 from bettercompute.delivery.commands import IN_FLIGHT, TERMINAL, CommandState
 from bettercompute.delivery.lanes import DEFAULT_CREDITS, Lane
 from bettercompute.delivery.pauses import Pause, holding
@@ -42,6 +43,7 @@ class WaitingFor(StrEnum):
     CANCEL = "cancel-requested"
     NODE = "node"
     DISPATCH_PAUSED = "dispatch-paused"
+    RESTORED = "restored"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,6 +116,8 @@ class WaitingFacts:
     """The node's last Hello named an earlier state of its journal."""
     pauses: tuple[Pause, ...] = ()
     """The pauses of dispatch that are in force, of any kind."""
+    restored: bool = False
+    """It was open in a restored backup, and nobody has decided about it since."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +159,10 @@ def _expired(facts: WaitingFacts) -> str | None:
     return (
         "its deadline has passed: it will be marked expired within 10 s" if facts.not_after_ms <= facts.now_ms else None
     )
+
+
+def _restored(facts: WaitingFacts) -> str | None:
+    return RESTORED_SENTENCE if facts.restored else None
 
 
 def _paused(facts: WaitingFacts) -> str | None:
@@ -315,6 +323,7 @@ _SESSION_RULES: tuple[tuple[WaitingFor, Rule], ...] = (
 )
 _PENDING: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.EXPIRY, _expired),
+    (WaitingFor.RESTORED, _restored),
     (WaitingFor.DISPATCH_PAUSED, _paused),
     (WaitingFor.APPROVALS, _approvals),
     (WaitingFor.NODE_REVOKED, _node_revoked),
@@ -331,6 +340,7 @@ _IN_FLIGHT: tuple[tuple[WaitingFor, Rule], ...] = (
     (WaitingFor.JOURNAL_ROLLED_BACK, _journal_rolled_back),
     (WaitingFor.NO_SESSION, _no_session),
     (WaitingFor.CANCEL, _cancel),
+    (WaitingFor.RESTORED, _while_held_back(_restored)),
     (WaitingFor.DISPATCH_PAUSED, _while_held_back(_paused)),
     (WaitingFor.HELD_BACK, _with_session(_held_back)),
     *((wait, _while_held_back(rule)) for wait, rule in _SESSION_RULES),

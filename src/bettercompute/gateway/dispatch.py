@@ -244,12 +244,12 @@ class Dispatcher:
         live = {node_id: session for node_id in node_ids if (session := self._registry.get(node_id)) is not None}
         # The statement leaves out paused pending commands itself. A held one that it left out would count as settled.
         holding = [node_id for node_id, session in live.items() if session.state.held]
-        paused_kinds = await self._paused_kinds(live) if holding else frozenset[str]()
-        if paused_kinds:
+        paused_kinds, restored_ids = await self._what_waits(live) if holding else (frozenset[str](), frozenset[str]())
+        if paused_kinds or restored_ids:
             self._paused |= dict.fromkeys(holding)
         demands = []
         for session in live.values():
-            demand = state_machine.dispatch_demand(session.state, paused_kinds=paused_kinds)
+            demand = state_machine.dispatch_demand(session.state, paused_kinds=paused_kinds, restored_ids=restored_ids)
             if demand is not None:
                 demands.append(demand)
             else:  # not queried, so commands may be pending
@@ -269,12 +269,14 @@ class Dispatcher:
         async for demand in in_turns(demands):
             self._send(live[demand.node_id], demand, marked.get(demand.node_id, []))
 
-    async def _paused_kinds(self, node_ids: Iterable[str]) -> frozenset[str]:
-        """Read the paused kinds for a dispatch to these nodes, which is tried again if the database is away."""
+    async def _what_waits(self, live: dict[str, LiveSession]) -> tuple[frozenset[str], frozenset[str]]:
+        """Read the paused kinds and the restored commands. If the database is away, the dispatch is tried again."""
+        held = [command.command_id for session in live.values() for command in session.state.held]
         try:
-            return await dispatch_pauses.kinds(self._database)
+            kinds = await dispatch_pauses.kinds(self._database)
+            return kinds, await dispatch_pauses.restored_among(self._database, held)
         except Unavailable:
-            self._to_dispatch = {**dict.fromkeys(node_ids), **self._to_dispatch}
+            self._to_dispatch = {**dict.fromkeys(live), **self._to_dispatch}
             raise
 
     def _send(self, session: LiveSession, demand: DispatchDemand, marked: Sequence[OutgoingCommand]) -> None:

@@ -99,3 +99,7 @@ class RevokedToken(Model):
     """The name that its entries in the audit log have."""
     webhooks_paused: list[str] = Field(default_factory=list)
     """The webhooks that it has added or changed. Their events wait until an admin resumes them."""
+    workflows_cancelled: int = 0
+    """How many of its backups and moves are cancelled."""
+    drains_ended: list[str] = Field(default_factory=list)
+    """The hosts that it was emptying. They stay disabled."""

@@ -132,3 +132,5 @@ class DrainShape(Model):
     """Those that are still on the host."""
     bookings: list[StayingBookingShape]
     """Those that count on the host, the earliest first. At most 1,000."""
+    waits_for: str = ""
+    """Why no further move begins for now, such as a pause of dispatch. Empty: nothing holds the drain."""

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from bettercompute.store import channels, drains, instance_workflows
+from bettercompute.store.notifications import notify_after_commit
+from bettercompute.workflows.move import BEFORE_SWITCH
 from bettercompute import telemetry
 from bettercompute.capacity.entries import check_owner
 from bettercompute.delivery.selectors import OWNER_LABEL, SYSTEM_PREFIX, check_label
@@ -111,12 +114,15 @@ class RevokedToken:
     """The name that its audit entries have."""
     webhooks_paused: list[str] = field(default_factory=list)
     """The names of the webhooks that it has added or changed."""
+    workflows_cancelled: int = 0
+    """Its backups and moves that end at their next step."""
+    drains_ended: list[str] = field(default_factory=list)
 
 
 async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_work: bool = False) -> RevokedToken:
-    """Refuse this token from now on, cancel its unsent commands and unused join tokens, and pause its webhooks.
+    """Refuse this token from now on, cancel its queued work and unused join tokens, and pause its webhooks.
 
-    `keep_work` leaves those as they are. Its tunnels end and its rollouts pause in either case.
+    `keep_work` leaves those as they are. Its tunnels and drains end and its rollouts pause in either case.
     """
     async with context.database.transaction() as transaction:
         token = await api_tokens.newest_named(transaction, name=name)
@@ -132,9 +138,12 @@ async def finish_revocation(
 ) -> RevokedToken:
     """Cancel the work of an API token or a user that this transaction revokes, and write the audit entry."""
     is_user = name.startswith(users.PREFIX)
-    cancelled = join_tokens = 0
+    cancelled = join_tokens = workflows = 0
     paused: list[str] = []
+    drained = await drains.end_of_caller(transaction, name)
+    await instance_workflows.set_kept(transaction, name, kept=keep_work)
     if not keep_work:
+        workflows = await _interrupt_workflows(transaction, name)
         why = f"{name} was revoked" if is_user else f"the API token {name} was revoked"
         cancelled = await _cancel_unsent(context, transaction, name=name, revoked_by=revoked_by, why=why)
         join_tokens = await api_tokens.revoke_join_tokens(transaction, name=name, revoked_by=revoked_by)
@@ -145,7 +154,9 @@ async def finish_revocation(
         action="user.revoke" if is_user else "api-token.revoke",
         target=name if is_user else f"api-token/{name}",
         details={"keep_work": keep_work, "commands_cancelled": cancelled, "join_tokens_revoked": join_tokens}
-        | ({"webhooks_paused": paused} if paused else {}),
+        | ({"webhooks_paused": paused} if paused else {})
+        | ({"workflows_cancelled": workflows} if workflows else {})
+        | ({"drains_ended": drained} if drained else {}),
     )
     tokens = await api_tokens.list_all(transaction)
     left = [token.name for token in tokens if token.created_by == name and token.revoked_at_ms is None]
@@ -155,7 +166,16 @@ async def finish_revocation(
         api_tokens_left=left,
         actor=name,
         webhooks_paused=paused,
+        workflows_cancelled=workflows,
+        drains_ended=drained,
     )
+
+
+async def _interrupt_workflows(transaction: Transaction, name: str) -> int:
+    """Wake the controller, which ends a revoked caller's backups and moves. Return how many that will be."""
+    notify_after_commit(transaction, {channels.OUTBOX: [""]})
+    running = await instance_workflows.of_caller(transaction, name)
+    return sum(not one.restored and (one.type != "move" or one.step in BEFORE_SWITCH) for one in running)
 
 
 async def _cancel_unsent(

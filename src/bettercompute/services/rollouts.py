@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from bettercompute.store import recovery
 from bettercompute import telemetry
 from bettercompute.delivery import selectors
 from bettercompute.delivery.commands import TERMINAL, CommandState
@@ -139,6 +140,8 @@ async def resume(
             await rollouts.retry_failed(transaction, rollout)
         if not binding and (adopted or rollout.state != RolloutState.RUNNING):
             await rollouts.forgive(transaction, rollout_id=rollout_id)
+        if rollout.restored:
+            await recovery.release_rollout(transaction, rollout_id)
         await rollouts.set_state(transaction, rollout_id=rollout_id, state=RolloutState.RUNNING, changed_by=asked_by)
         details = {"retry_failed": retry_failed, **limits}
         await _audit(context, transaction, "rollout.resume", rollout_id, asked_by, details)
@@ -234,6 +237,9 @@ async def cancel_remaining(
     """
     await cancelling.withdraw_approval(transaction, batch_id=rollout.rollout_id, cancelled_by=asked_by, why=message)
     await cancel_waiting(context, transaction, rollout, asked_by=asked_by, message=message)
+    if rollout.restored:
+        command_ids = await recovery.commands_of(transaction, rollout.rollout_id)
+        await cancel_commands(context, transaction, command_ids, asked_by=asked_by, why=message)
     await rollouts.set_state(
         transaction,
         rollout_id=rollout.rollout_id,

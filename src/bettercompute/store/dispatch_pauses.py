@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from bettercompute.delivery.pauses import Pause
@@ -15,6 +16,7 @@ __all__ = [
     "kinds",
     "lift",
     "put",
+    "restored_among",
     "rollout_clocks",
     "start_clocks",
     "stop_clocks",
@@ -54,6 +56,12 @@ async def in_force(queries: Queries) -> list[Pause]:
 async def kinds(queries: Queries) -> frozenset[str]:
     """Return the kinds of the pauses in force. A gateway may read no more than that."""
     return frozenset(row["kind"] for row in await queries.fetch("dispatch_pauses.kinds"))
+
+
+async def restored_among(queries: Queries, command_ids: Sequence[str]) -> frozenset[str]:
+    """Return those of the commands that wait for a person after a restore."""
+    rows = await queries.fetch("dispatch_pauses.restored_among", command_ids=list(command_ids))
+    return frozenset(row["id"] for row in rows)
 
 
 async def heedless_gateways(queries: Queries) -> list[str]:

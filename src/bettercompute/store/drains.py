@@ -8,7 +8,7 @@ from bettercompute.store import channels
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.notifications import notify_after_commit
 
-__all__ = ["Drain", "begin", "count_moves", "due", "get", "postpone"]
+__all__ = ["Drain", "begin", "count_moves", "due", "end", "end_of_caller", "get", "postpone"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,6 +19,8 @@ class Drain:
     asked_by: str
     selector: str
     """The hosts that its instances may go to, with the label scope of the caller's token."""
+    restored: bool = False
+    """It was open in a restored backup, and nobody has resumed it since."""
 
 
 async def begin(transaction: Transaction, node_id: str, *, asked_by: str, selector: str) -> None:
@@ -28,7 +30,7 @@ async def begin(transaction: Transaction, node_id: str, *, asked_by: str, select
 
 
 async def get(queries: Queries, node_id: str) -> Drain | None:
-    """Return a host's drain. None: it has none, or the token that began it has ended."""
+    """Return a host's drain. None: it has none."""
     row = await queries.fetch_one("drains.get", node_id=node_id)
     return None if row is None else Drain(**{name: row[name] for name in Drain.__dataclass_fields__})
 
@@ -36,6 +38,16 @@ async def get(queries: Queries, node_id: str) -> Drain | None:
 async def due(queries: Queries) -> list[str]:
     """Return the hosts whose drains the controller must look at."""
     return [row["node_id"] for row in await queries.fetch("drains.due")]
+
+
+async def end(queries: Queries, node_id: str, drain: Drain) -> None:
+    """End a drain. Its host stays disabled."""
+    await queries.execute("drains.end", node_id=node_id, since_ms=drain.since_ms)
+
+
+async def end_of_caller(transaction: Transaction, name: str) -> list[str]:
+    """End the drains that a token or user has begun. Return the hosts that they had not emptied yet."""
+    return sorted(row["node_id"] for row in await transaction.fetch("drains.end_of_caller", name=name) if row["was_open"])
 
 
 async def postpone(queries: Queries, node_id: str, drain: Drain, *, after_ms: int | None) -> None:

@@ -13,7 +13,7 @@ from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Row, Transaction
 
-__all__ = ["Workflow", "begin", "delete_ended", "get", "latest", "list_page", "lock", "open_ids", "running", "update"]
+__all__ = ["Workflow", "begin", "delete_ended", "get", "latest", "list_page", "lock", "of_caller", "open_ids", "running", "set_kept", "update"]
 
 _SUBJECT: Final = "instance/"
 # The fields that have no column, and are kept in `data` beside those of the type.
@@ -43,6 +43,10 @@ class Workflow:
     message: str = ""
     started_at_ms: int | None = None
     ended_at_ms: int | None = None
+    restored: bool = False
+    """It was running in a restored backup, and nobody has resumed it since."""
+    kept: bool = False
+    """It goes on although `asked_by` was revoked."""
 
 
 async def begin(transaction: Transaction, workflow: Workflow) -> Workflow | None:
@@ -99,6 +103,16 @@ async def open_ids(queries: Queries, *, types: Sequence[str]) -> list[str]:
     return [row["workflow_id"] for row in await queries.fetch("instance_workflows.open", types=list(types))]
 
 
+async def of_caller(queries: Queries, name: str) -> list[Workflow]:
+    """Return the running workflows that a token or user has asked for."""
+    return [_workflow(row) for row in await queries.fetch("instance_workflows.of_caller", name=name)]
+
+
+async def set_kept(transaction: Transaction, name: str, *, kept: bool) -> None:
+    """Say whether the running workflows of a token or user outlive its revocation."""
+    await transaction.execute("instance_workflows.set_kept", name=name, kept=kept)
+
+
 async def delete_ended(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
     """Delete workflows that ended long ago. Return their number."""
     rows = await queries.fetch("instance_workflows.delete_ended", older_than_ms=older_than_ms, batch_size=batch_size)
@@ -123,4 +137,6 @@ def _workflow(row: Row) -> Workflow:
         instance_id=row["subject"].removeprefix(_SUBJECT),
         state=WorkflowState(row["state"]),
         data=data,
+        restored=row["restored"],
+        kept=row["kept"],
     )

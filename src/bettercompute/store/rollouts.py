@@ -106,6 +106,8 @@ class StoredRollout(RolloutTerms):
     """The name of the image that it deploys."""
     follows: str | None = None
     """The selector of a follower, which is empty for all nodes. None: it is no follower."""
+    restored: bool = False
+    """It was open in a restored backup, and nobody has resumed it since."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -137,6 +137,7 @@ async def read_hello(
         commands=tuple(map(_command_in_flight, row["commands"])),
         inventory_hashes=dict(row["sections"]),
         paused_kinds=frozenset(row["paused_kinds"]),
+        restored_ids=frozenset(row["restored_ids"]),
     )
 
 

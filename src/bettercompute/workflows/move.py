@@ -11,9 +11,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, TypeAlias
 
+from bettercompute.delivery.interruptions import RESTORED, Cancel, Verdict, Wait
 from bettercompute.capacity.states import State
 
 __all__ = [
+    "BEFORE_SWITCH",
     "CANCELLED",
     "Abandon",
     "Clean",
@@ -52,6 +54,10 @@ class Phase(StrEnum):
     """The move has failed or was cancelled, and the instance has its old allocation."""
 
 
+BEFORE_SWITCH: Final = (Phase.STOPPING, Phase.COPYING, Phase.ARRIVING)
+"""Only these are interrupted. Afterwards the guest may have written on its new host, and turning back would lose that."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Side:
     """One of the two hosts, and the row of its allocation."""
@@ -84,6 +90,8 @@ class Facts:
     """The new host was told to run the guest, and has not signed that this failed."""
     was_switched: bool = False
     returning_ms: int = 0
+    verdict: Verdict = None
+    """Whether the move may go on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +155,8 @@ def next_step(facts: Facts) -> Step:
         return Abandon("overtaken", "the database was restored, and the hosts know how the move went on", keep=True)
     if (facts.target if phase is Phase.STARTING else facts.source).state in _GONE:
         return Abandon(CANCELLED, "the instance was deleted", keep=False)
+    if isinstance(facts.verdict, Wait) and facts.verdict.reason == RESTORED:
+        return None
     if phase is Phase.RETURNING:
         return _returning(facts)
     if phase is Phase.STARTING:
@@ -158,9 +168,13 @@ def _trouble(facts: Facts) -> TurnBack | None:
     source, target = facts.source, facts.target
     if facts.cancelled_by:
         return _cancelled(facts)
+    verdict = facts.verdict
+    is_gone = source.is_lost or (isinstance(verdict, Cancel) and verdict.node_id == source.node_id)
     # Turning back writes a new entry. After a restore of the database, that would overrule what the host knows better.
-    if not (source.is_lost or (source.is_present and source.state is not State.STOPPING)):
+    if not (is_gone or (source.is_present and source.state is not State.STOPPING)):
         return None
+    if verdict is not None:  # it does not wait for a pause to end, because the guest is off
+        return TurnBack(verdict.reason, verdict.message)
     if target.is_lost or target.away_ms > _TARGET_AWAY_MS_MAX:
         return TurnBack("host-away", f"the new host {target.node_id} went offline")
     if facts.phase is not Phase.ARRIVING:

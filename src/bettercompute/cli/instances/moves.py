@@ -225,9 +225,10 @@ def _has_drained(answer: Mapping[str, Any]) -> bool:
 def _why_not_empty(answer: Mapping[str, Any], *, waited_ms: int) -> str:
     node, left = answer["node_id"], output.pluralize(len(answer["instances"]), "instance")
     if not _has_drained(answer):
-        return f"{node} still has {left} after {format_duration(waited_ms)}; the drain goes on"
+        state = f"waits: {output.one_line(answer['waits_for'])}" if answer.get("waits_for") else "goes on"
+        return f"{node} still has {left} after {format_duration(waited_ms)}; the drain {state}"
     if not answer["draining"]:
-        return f"{node} still has {left}: it was enabled again, or the token that began the drain has ended"
+        return f"{node} still has {left}: it was enabled, revoked or replaced, or the drain's token has ended"
     lines = [f"  {one['name']}: {output.one_line(one['reason'])}" for one in answer["instances"]]
     return "\n".join([f"{node} still has {left} that cannot move:", *lines])
 
@@ -256,6 +257,8 @@ def _print_forecast(answer: Mapping[str, Any]) -> None:
     for one in leaving:
         if one["node_id"] is None:
             output.console.print(f"{one['name']} cannot move: {output.one_line(one['reason'])}")
+    if leaving and answer.get("waits_for"):
+        output.console.print(f"No move begins for now: {output.one_line(answer['waits_for'])}")
     for booking in answer["bookings"]:
         whose = f" of {booking['owner']}" if booking["owner"] else ""
         if booking["state"] == "ending":

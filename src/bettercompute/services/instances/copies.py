@@ -24,7 +24,7 @@ from bettercompute.store.instance_workflows import Workflow
 from bettercompute.workflows import copying
 from bettercompute.workflows.copying import Copied, Copy, Failed, Keep, Send, Upload
 
-__all__ = ["advance", "of", "stop"]
+__all__ = ["advance", "needs_dispatch", "of", "stop"]
 
 _KEY: Final = "copies"
 
@@ -75,6 +75,15 @@ async def advance(
         workflow = await instance_workflows.update(transaction, replace(workflow, data=data))
     assert not isinstance(step, Send | Keep)
     return workflow, step
+
+
+async def needs_dispatch(queries: Queries, workflow: Workflow) -> bool:
+    """Return whether the copying stands still until a command is sent."""
+    copy = copying.current(of(workflow))
+    if copy is None:
+        return not of(workflow)
+    command = await store_files.upload_command(queries, copy.command_id)
+    return command is None or command.state == CommandState.PENDING or command.held_back
 
 
 async def stop(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> None:

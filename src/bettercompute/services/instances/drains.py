@@ -7,11 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
+from bettercompute.delivery.interruptions import PAUSED, Cancel, Verdict
+from bettercompute.delivery.pauses import ALL_KINDS
+from bettercompute.store.interruptions import may_continue
+from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.capacity.placement import LABEL_KEYS, Demand
 from bettercompute.capacity.rehearsal import Rehearsal
 from bettercompute.capacity.states import State
@@ -31,10 +35,14 @@ from bettercompute.store.drains import Drain
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 
-__all__ = ["Leaving", "begin", "check_host", "forecast", "take_step"]
+__all__ = ["Leaving", "ask", "begin", "check_host", "forecast", "take_step"]
 
 # What holds the rest back, such as a lack of room, ends without an event.
 _LOOK_AGAIN_MS: Final = 15_000
+# How the reasons begin for which the next move would fail too.
+_STORE_FAULTS: Final = ("store-", "upload-", "download-", "secret-", "no-store")
+# Any other failure may be the instance's own, but hardly that of two instances.
+_FAILURES_MAX: Final = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +55,8 @@ class Leaving:
     reason: str = ""
     """Why it cannot move."""
     is_moving: bool = False
+    is_restarting: bool = False
+    """Its move has turned back, and its guest does not run again yet."""
 
 
 async def check_host(queries: Queries, node_id: str) -> None:
@@ -97,15 +107,19 @@ async def forecast(
 ) -> list[Leaving]:
     """Return a host's instances in the order in which they move, each with where it would go.
 
-    One whose move has failed or was cancelled since `since_ms` is not tried again.
+    One whose move has failed or was cancelled since `since_ms` is not tried again. None is, after a failure that would
+    repeat itself.
     """
     queries, destination = context.database, Destination(selector=_requirements(selector), scope=tuple(scope))
     residents = await _residents(queries, node_id)
     latest = await instance_workflows.latest(queries, [one.instance_id for one in residents], workflow_type=moves.TYPE)
+    halt = _why_halted(node_id, latest.values(), since_ms=since_ms)
     found: list[Leaving] = []
     demands: dict[str, Demand] = {}
     for one in residents:
         leaving = _by_last_move(one, latest.get(one.instance_id), since_ms=since_ms)
+        if halt and not (leaving.is_moving or leaving.reason):
+            leaving = replace(leaving, reason=halt)
         if not (leaving.is_moving or leaving.reason):
             try:
                 workflows.store_of(context)
@@ -125,13 +139,31 @@ async def forecast(
     return found
 
 
+async def ask(queries: Queries, node_id: str, drain: Drain | None) -> Verdict:
+    """Ask whether a drain may begin its next move. None stands for a drain that would begin now."""
+    # Nobody has asked for that very move, so a pause of all kinds holds it too.
+    kinds = (ALL_KINDS, SNAPSHOT_KIND)
+    if drain is None:
+        return await may_continue(queries, actor=None, kinds=kinds, restored=False)
+    return await may_continue(
+        queries, actor=drain.asked_by, kinds=kinds, restored=drain.restored, node_ids=[node_id], begun_at_ms=drain.since_ms
+    )
+
+
 async def take_step(context: ServiceContext, node_id: str) -> bool:
     """Begin the next move of a host's drain, unless one is running. Return whether one was begun."""
     database = context.database
     drain = await drains.get(database, node_id)
-    if drain is None or await drains.count_moves(database, node_id):
+    if drain is None:
+        return False
+    verdict = await ask(database, node_id, drain)
+    if isinstance(verdict, Cancel):
+        await drains.end(database, node_id, drain)
+    if verdict is not None or await drains.count_moves(database, node_id):
         return False
     left = await forecast(context, node_id, selector=drain.selector, since_ms=drain.since_ms)
+    if any(leaving.is_restarting for leaving in left):
+        return False
     for leaving in left:
         if leaving.node_id is not None:
             # It is being backed up, say, or another has taken the room.
@@ -147,7 +179,8 @@ async def _move(context: ServiceContext, transaction: Transaction, *, instance: 
     await moves.begin(context, transaction, instance, destination, asked_by=drain.asked_by)
     # Only now is the host locked.
     node_id = instance.node_id
-    if await drains.get(transaction, node_id) != drain or await drains.count_moves(transaction, node_id) > 1:
+    has_changed = await drains.get(transaction, node_id) != drain or await drains.count_moves(transaction, node_id) > 1
+    if has_changed or await ask(transaction, node_id, drain) is not None:
         raise refuse(Reason.CONFLICT, f"the drain of {node_id} has changed")
 
 
@@ -167,8 +200,24 @@ def _by_last_move(instance: Instance, last: Workflow | None, *, since_ms: int | 
         return Leaving(instance=instance, node_id=last.node_ids[1], is_moving=True)
     if since_ms is None or (last.ended_at_ms or 0) < since_ms:
         return Leaving(instance=instance)
-    again = f"`better-compute capacity drain {instance.node_id}` tries again"
-    return Leaving(instance=instance, reason=f"its move did not succeed ({last.message}): {again}")
+    returned = Leaving(instance=instance, is_restarting=instance.state is State.STARTING)
+    if last.reason == PAUSED:
+        return returned
+    return replace(returned, reason=f"its move did not succeed ({last.message}): {_again(instance.node_id)}")
+
+
+def _why_halted(node_id: str, latest: Iterable[Workflow], *, since_ms: int | None) -> str:
+    if since_ms is None:
+        return ""
+    failed = [one for one in latest if one.state is WorkflowState.FAILED and (one.ended_at_ms or 0) >= since_ms]
+    if len(failed) < _FAILURES_MAX and not any(one.reason.startswith(_STORE_FAULTS) for one in failed):
+        return ""
+    reasons = " and ".join(sorted({one.reason for one in failed}))
+    return f"the drain has halted at {reasons}, so that no guest is restarted for nothing: {_again(node_id)}"
+
+
+def _again(node_id: str) -> str:
+    return f"`better-compute capacity drain {node_id}` tries again"
 
 
 async def _rehearsal(queries: Queries, demands: Sequence[Demand], *, scope: Sequence[Requirement]) -> Rehearsal:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
+from bettercompute.services.instances import moves
 from bettercompute.capacity import backup_store, changes, entries, sections
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.placement import Demand, demand_of
@@ -252,7 +253,8 @@ async def update(asker: Asker, transaction: Transaction, instance: Instance, set
 
     asked = {name: getattr(settings, name) for name in Settings.__dataclass_fields__}
     values = {name: value for name, value in asked.items() if value or (value is not None and "volumes" not in name)}
-    return await _change(asker, transaction, instance, edit, verb="set", details={"values": values})
+    counts_as = "suspend" if values.keys() == {"suspended"} else ""
+    return await _change(asker, transaction, instance, edit, verb="set", details={"values": values}, counts_as=counts_as)
 
 
 async def _change(
@@ -263,13 +265,17 @@ async def _change(
     *,
     verb: str,
     details: Mapping[str, Any] | None = None,
+    counts_as: str = "",
 ) -> Instance:
-    """Edit the entry under its host's lock. If nothing differs, nothing is written."""
+    """Edit the entry under its host's lock. If nothing differs, nothing is written.
+
+    A running workflow judges the request by `counts_as`, if that is given, and else by its verb.
+    """
     held = await rows.hold(transaction, instance)
     if asker.is_customer and held.entry.suspended:
         raise refuse(Reason.ACCESS_DENIED, f"instance {held.entry.name} is suspended: ask your provider why")
     workflow = await instance_workflows.running(transaction, held.instance_id)
-    if workflow is not None and not sharing.admits(workflow.type, verb):
+    if workflow is not None and not sharing.admits(workflow.type, counts_as or verb):
         raise workflows.busy(held, workflow, is_customer=asker.is_customer)
     entry = messages.InstanceSpec()
     entry.CopyFrom(held.entry)
@@ -285,6 +291,9 @@ async def _change(
             await _record(asker, transaction, entry, node_id=held.node_id, verb=verb, details={})
     if is_unchanged:
         return held
+    if workflow is not None and entry.suspended != held.entry.suspended:
+        informed = moves.with_entry(workflow, before=held.entry, after=entry)
+        await instance_workflows.update(transaction, replace(informed, stays_stopped=True))
     if (entry.user_data_ref, entry.password_ref) != (held.entry.user_data_ref, held.entry.password_ref):
         keep = [ref for ref in (entry.user_data_ref, entry.password_ref) if ref]
         await instance_secrets.delete(transaction, instance_id=entry.instance_id, keep=keep)

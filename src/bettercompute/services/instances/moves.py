@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from bettercompute.delivery.interruptions import CALLER_REVOKED, PAUSED, Verdict
+from bettercompute.store.interruptions import may_continue
+from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.capacity import changes, handover
 from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State
@@ -23,7 +26,7 @@ from bettercompute.workflows import move
 from bettercompute.workflows.copying import Copied, Failed
 from bettercompute.workflows.move import Facts, Phase, Side
 
-__all__ = ["TYPE", "begin", "cancel", "check_movable", "take_step"]
+__all__ = ["TYPE", "begin", "cancel", "check_movable", "take_step", "with_entry"]
 
 TYPE: Final = "move"
 
@@ -40,6 +43,8 @@ async def begin(
         raise workflows.busy(instance, other)
     await check_movable(transaction, instance)
     entry = instance.entry
+    if verdict := await may_continue(transaction, actor=asked_by, kinds=[SNAPSHOT_KIND], restored=False):
+        raise refuse(Reason.CONFLICT, f"{entry.name} would stay off, because {verdict.message}: move it afterwards")
     if destination.node_id == instance.node_id:
         raise refuse(Reason.CONFLICT, f"instance {entry.name} is on {instance.node_id} already: choose another host")
     needed = await relocation.demand(transaction, entry, destination, avoid=[instance.node_id])
@@ -123,8 +128,23 @@ async def cancel(
     return await instance_workflows.update(transaction, replace(workflow, data={**workflow.data, "host_is_off": True}))
 
 
+def with_entry(workflow: Workflow, *, before: messages.InstanceSpec, after: messages.InstanceSpec) -> Workflow:
+    """Return a workflow that knows of a request's change. A move takes any other change for the sign of a restore."""
+    if workflow.data.get("changed_at_ms") != before.changed_at_ms:
+        return workflow
+    return replace(workflow, data={**workflow.data, "changed_at_ms": after.changed_at_ms})
+
+
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
     """Take a step of a running move. See `workflows.TakeStep`."""
+    is_uploading = workflow.step in (Phase.STOPPING, Phase.COPYING)
+    workflow, verdict = await workflows.ask(
+        transaction,
+        workflow,
+        # Disks that are in the store arrive without the old host, and may be all that is left of it.
+        node_ids=workflow.node_ids if is_uploading else workflow.node_ids[1:],
+        uploads=is_uploading and await copies.needs_dispatch(transaction, workflow),
+    )
     found = await instances.get_many(transaction, [workflow.instance_id, workflow.data.get("second_id", "")])
     under_way = _Move(
         context=context,
@@ -133,7 +153,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         second=next((one for one in found if one.part_of == workflow.instance_id), None),
         now_ms=await controller_runs.now_ms(transaction),
     )
-    match move.next_step(await under_way.facts(transaction)):
+    match move.next_step(await under_way.facts(transaction, verdict)):
         case move.CopyDisks(may_deliver):
             return await under_way.copy(transaction, may_deliver=may_deliver)
         case move.Switch():
@@ -167,7 +187,7 @@ class _Move:
     """The row of the allocation that the instance does not have."""
     now_ms: int
 
-    async def facts(self, transaction: Transaction) -> Facts:
+    async def facts(self, transaction: Transaction, verdict: Verdict) -> Facts:
         workflow, instance, data = self.workflow, self.instance, self.workflow.data
         phase = Phase(workflow.step)
         has_moved = phase in (Phase.STARTING, Phase.CLEANING)
@@ -196,6 +216,7 @@ class _Move:
             may_have_run=data.get("may_have_run", False),
             was_switched=data.get("was_switched", False),
             returning_ms=self.now_ms - data.get("turned_at_ms", self.now_ms),
+            verdict=verdict,
         )
 
     async def copy(self, transaction: Transaction, *, may_deliver: bool) -> bool:
@@ -254,6 +275,7 @@ class _Move:
             await self._rewrite(transaction, instance, self._wanted)
         if keep and second is not None and second.state not in (State.DELETING, State.DELETED):
             name = await relocation.free_name(transaction, instance.entry, "new")
+            second.entry.suspended = instance.entry.suspended
             await instances.remove(transaction, [second.instance_id])
             await relocation.set_aside(
                 self.context,
@@ -353,7 +375,7 @@ class _Move:
         await _write(self.context, transaction, self.workflow, entry, node_id=row.node_id, before=row)
 
     async def _end(self, transaction: Transaction, reason: str, message: str) -> None:
-        state = WorkflowState.CANCELLED if reason == move.CANCELLED else WorkflowState.FAILED
+        state = WorkflowState.CANCELLED if reason in (move.CANCELLED, CALLER_REVOKED, PAUSED) else WorkflowState.FAILED
         await workflows.end(self.context, transaction, self.workflow, state, reason=reason, message=message)
 
 

@@ -10,6 +10,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
+from bettercompute.delivery.interruptions import PAUSED, RESTORED, Verdict, Wait
+from bettercompute.store.interruptions import may_continue
+from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute import telemetry
 from bettercompute.capacity.backup_store import Store
 from bettercompute.errors import Refused
@@ -23,7 +26,7 @@ from bettercompute.store.database import Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 
-__all__ = ["TakeStep", "begin", "busy", "cancel", "end", "note_failure", "store_of", "take_step"]
+__all__ = ["TakeStep", "ask", "begin", "busy", "cancel", "end", "note_failure", "store_of", "take_step"]
 
 TakeStep: TypeAlias = Callable[[ServiceContext, Transaction, Workflow], Awaitable[bool]]
 """One step of a running workflow, under the locks of its hosts. It returns whether another can follow at once."""
@@ -136,6 +139,30 @@ async def take_step(
     if workflow.reason == _STUCK:  # rolled back if this step fails too
         workflow = await instance_workflows.update(transaction, replace(workflow, reason="", message=""))
     return await types[workflow.type](context, transaction, workflow)
+
+
+async def ask(
+    transaction: Transaction, workflow: Workflow, *, node_ids: Sequence[str], uploads: bool = True
+) -> tuple[Workflow, Verdict]:
+    """Ask whether a workflow that still needs these hosts may go on. Return it as it is stored, with why it waits."""
+    verdict = None
+    if not workflow.cancelled_by:
+        verdict = await may_continue(
+            transaction,
+            actor=None if workflow.kept else workflow.asked_by,
+            kinds=[SNAPSHOT_KIND] if uploads else [],
+            restored=workflow.restored,
+            node_ids=node_ids,
+            begun_at_ms=workflow.started_at_ms or 0,
+            # A copy takes hours, and a job's token may be good for minutes.
+            outlives_expiry=True,
+        )
+    shown = workflow
+    if isinstance(verdict, Wait):
+        shown = replace(workflow, reason=verdict.reason, message=verdict.message)
+    elif workflow.reason in (PAUSED, RESTORED):
+        shown = replace(workflow, reason="", message="")
+    return workflow if shown == workflow else await instance_workflows.update(transaction, shown), verdict
 
 
 async def note_failure(transaction: Transaction, *, workflow_id: str, error: str) -> None:

@@ -13,6 +13,8 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from bettercompute.metal.step_types import Order
+from bettercompute.delivery.interruptions import Cancel, Verdict
 from bettercompute.delivery.commands import CommandState
 from bettercompute.metal import hardware, leases, steps
 from bettercompute.metal.leases import LEASED_STEPS, AgentReport
@@ -53,15 +55,17 @@ class StepsTaken:
 
 
 async def take(
-    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, paused: bool = False
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, paused: bool = False, verdict: Verdict = None
 ) -> StepsTaken:
     """Take a step for each running machine of a locked rollout. While dispatch is `paused`, only cancel."""
     running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)
     # Unlike a node's command, a machine that waits to boot may be hours from its wipe. So both of these stop it.
     cancellation = rollout.message if rollout.state == RolloutState.CANCELLED else ""
-    if rollout.operator_token_revoked and not cancellation:
-        cancellation = f"the API token of {rollout.leader} was revoked or has expired"
-    if paused:  # a command that is signed now could expire before the pause ends
+    if isinstance(verdict, Cancel) and not cancellation:
+        cancellation = verdict.message
+    if rollout.restored:
+        running = [machine for machine in running if cancellation or machine.workflow.superseded_by]
+    elif paused:  # a command that is signed now could expire before the pause ends
         running = [machine for machine in running if cancellation and steps.may_cancel(machine.progress)]
     return await _take(context, transaction, rollout, running, cancellation=cancellation) if running else StepsTaken()
 
@@ -127,7 +131,7 @@ async def _cancel_running(
     running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)
     [machine] = [each for each in running if each.workflow.name == name]
     progress = machine.progress
-    if steps.may_cancel(progress):
+    if steps.may_cancel(progress) or rollout.restored:
         await _take(context, transaction, rollout, [machine], cancellation=f"cancelled by {asked_by}")
     elif not progress.cancellation:
         why = "is on its way out of the ramdisk" if progress.step is Step.START else "has begun to write its disks"
@@ -170,7 +174,7 @@ async def _take(
             cancellation=cancellation,
             void=_void(machine, restored=report is not None and agents[workflow.agent_id].restored),
         )
-        decision = steps.next_step(order, machine.progress, seen)
+        decision = _next_step(rollout, order, machine, seen)
         if isinstance(decision, Wait):
             due |= decision.due
             if decision.message != machine.message:
@@ -205,6 +209,13 @@ async def _take(
     if changes or ended:
         await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
     return StepsTaken(changed=bool(changes or ended), due=due)
+
+
+def _next_step(rollout: StoredRollout, order: Order, machine: RunningMachine, seen: Seen) -> Decision:
+    # Even a cancel would restart the machine or switch it off, and somebody may be using it by now.
+    if rollout.restored and (seen.void is None or machine.progress.step is Step.START):
+        return End(WorkflowState.CANCELLED, SUPERSEDED, machine_workflows.RESTORED)
+    return steps.next_step(order, machine.progress, seen)
 
 
 def _changes_lease(machine: RunningMachine, decision: Decision) -> bool:

@@ -26,14 +26,14 @@ from bettercompute.session.gateway.state import DispatchDemand, GatewaySession, 
 from bettercompute.session.gateway.welcome import command_frame
 
 
-def dispatch_demand(state: GatewaySession, *, paused_kinds: frozenset[str] = frozenset()) -> DispatchDemand | None:
+def dispatch_demand(state: GatewaySession, *, paused_kinds: frozenset[str] = frozenset(), restored_ids: frozenset[str] = frozenset()) -> DispatchDemand | None:
     """Return what dispatch may mark for this session now; None when it can take nothing."""
     if state.closed or state.awaits_new_journal or state.drain_at_ms is not None:
         return None
     kinds = kinds_allowed(state)
     sendable: defaultdict[int, list[str]] = defaultdict(list)
     for command in state.held:
-        if is_paused(command.kind, paused_kinds):
+        if is_paused(command.kind, paused_kinds) or command.command_id in restored_ids:
             continue
         if (kinds is None or command.kind in kinds) and (command.signed or not state.signed_only):
             sendable[command.lane].append(command.command_id)

@@ -147,6 +147,8 @@ class HelloFacts:
     """The hashes of the stored sections. None, or a missing name, means never stored."""
     paused_kinds: frozenset[str] = frozenset()
     """The kinds of the pauses of dispatch that are in force."""
+    restored_ids: frozenset[str] = frozenset()
+    """The commands that wait for a person after a restore of the database."""
 
 
 # --- The plan

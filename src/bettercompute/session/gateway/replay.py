@@ -51,7 +51,8 @@ def replay(
         restricted = (upgrade_only and command.kind not in RELEASE_KINDS) or (
             facts.gateway.signed_only and not command.signature
         )
-        if withheld or restricted or is_paused(command.kind, facts.paused_kinds) or free_credits[command.lane] <= 0:
+        waits = is_paused(command.kind, facts.paused_kinds) or command.command_id in facts.restored_ids
+        if withheld or restricted or waits or free_credits[command.lane] <= 0:
             held.append(HeldCommand.of(command))
         else:
             free_credits[command.lane] -= 1

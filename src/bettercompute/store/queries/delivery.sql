@@ -214,7 +214,7 @@ WITH input AS MATERIALIZED (
     SELECT sendable.id FROM (
       (SELECT c.id, c.seq FROM commands c
        WHERE c.node_id = routed.node_id AND c.lane = input.lane AND c.state = 1 AND c.not_before IS NULL
-         AND c.cancel_requested_at IS NULL AND c.not_after > (SELECT compute_now())
+         AND c.cancel_requested_at IS NULL AND c.restored_with IS NULL AND c.not_after > (SELECT compute_now())
          AND c.kind <> ALL ((SELECT kinds FROM paused)::text[])
          AND (NOT (SELECT all_kinds FROM paused) OR c.kind = ANY (:passing_kinds::text[]))
          AND (input.kinds IS NULL OR c.kind = ANY (string_to_array(input.kinds, ',')))
@@ -226,7 +226,7 @@ WITH input AS MATERIALIZED (
       (SELECT c.id, c.seq FROM commands c
        WHERE c.node_id = routed.node_id AND c.lane = input.lane AND c.state = 1
          AND c.not_before <= (SELECT compute_now()) AND c.not_before > '-infinity'
-         AND c.cancel_requested_at IS NULL AND c.not_after > (SELECT compute_now())
+         AND c.cancel_requested_at IS NULL AND c.restored_with IS NULL AND c.not_after > (SELECT compute_now())
          AND c.kind <> ALL ((SELECT kinds FROM paused)::text[])
          AND (NOT (SELECT all_kinds FROM paused) OR c.kind = ANY (:passing_kinds::text[]))
          AND (input.kinds IS NULL OR c.kind = ANY (string_to_array(input.kinds, ',')))
@@ -339,7 +339,7 @@ SELECT s.node_id FROM node_sessions s
 WHERE s.gateway_id = :gateway_id AND EXISTS (
   SELECT FROM commands c
   WHERE c.node_id = s.node_id AND c.state = 1 AND c.not_before IS NULL
-    AND c.cancel_requested_at IS NULL AND c.not_after > compute_now())
+    AND c.cancel_requested_at IS NULL AND c.restored_with IS NULL AND c.not_after > compute_now())
 UNION
 -- A held command has not_before = not_after, so it never falls due. OFFSET 0 forces a session lookup by node:
 -- a join may scan all of the gateway's sessions for each of thousands of commands that fall due together.

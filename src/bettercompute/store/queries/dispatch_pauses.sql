@@ -25,6 +25,10 @@ SELECT kind, paused_by, reason, to_ms(paused_at) AS paused_at_ms, to_ms(ends_at)
 -- other: read by a gateway before it sends a command again
 SELECT kind FROM dispatch_pauses WHERE ends_at IS NULL OR ends_at > compute_now();
 
+-- name: dispatch_pauses.restored_among
+-- other: read by a gateway before it sends a command again
+SELECT id FROM commands WHERE id = ANY (:command_ids::text[]) AND restored_with IS NOT NULL AND state < 5;
+
 -- name: dispatch_pauses.heedless_gateways
 -- other: read
 SELECT name FROM leases WHERE NOT heeds_pauses AND retired_at IS NULL AND expires_at > compute_now() ORDER BY name;

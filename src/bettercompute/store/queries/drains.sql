@@ -1,21 +1,31 @@
--- Hosts whose instances are moved away, one after another. A drain is four columns of the host's row in `capacity`.
+-- Hosts whose instances are moved away, one after another. A drain is five columns of the host's row in `capacity`.
 
 -- name: drains.begin
 -- other: an operator's request, under the host's lock; a second one tries the instances again whose moves failed
 UPDATE capacity
-   SET drain_since = compute_now(), drain_by = :asked_by, drain_selector = :selector, drain_due_at = compute_now()
+   SET drain_since = compute_now(), drain_by = :asked_by, drain_selector = :selector, drain_due_at = compute_now(),
+       drain_restored = false
  WHERE node_id = :node_id;
 
 -- name: drains.get
--- other: read; a drain ends with the token that began it
-SELECT to_ms(drain_since) AS since_ms, drain_by AS asked_by, drain_selector AS selector
-  FROM capacity WHERE node_id = :node_id AND drain_since IS NOT NULL AND still_allowed(drain_by, NULL);
+-- other: read
+SELECT to_ms(drain_since) AS since_ms, drain_by AS asked_by, drain_selector AS selector, drain_restored AS restored
+  FROM capacity WHERE node_id = :node_id AND drain_since IS NOT NULL;
 
 -- name: drains.due
 -- other: read by the controller
-SELECT node_id FROM capacity
- WHERE drain_since IS NOT NULL AND drain_due_at <= compute_now() AND still_allowed(drain_by, NULL)
- ORDER BY node_id;
+SELECT node_id FROM capacity WHERE drain_since IS NOT NULL AND drain_due_at <= compute_now() ORDER BY node_id;
+
+-- name: drains.end
+-- other: unless the drain was begun again meanwhile
+UPDATE capacity SET drain_since = NULL WHERE node_id = :node_id AND to_ms(drain_since) = :since_ms;
+
+-- name: drains.end_of_caller
+-- other: at a revocation
+WITH locked AS MATERIALIZED (
+  SELECT node_id FROM capacity WHERE drain_since IS NOT NULL AND drain_by = :name ORDER BY node_id FOR NO KEY UPDATE)
+UPDATE capacity c SET drain_since = NULL FROM locked WHERE c.node_id = locked.node_id
+RETURNING c.node_id, c.drain_due_at IS NOT NULL AS was_open;
 
 -- name: drains.postpone
 -- other: unless the drain was begun again meanwhile; NULL stands for never

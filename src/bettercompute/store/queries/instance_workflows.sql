@@ -7,7 +7,7 @@ VALUES (:workflow_id, :type, :subject, :state::text, :data::text::jsonb, :reason
         CASE WHEN :state::text <> 'waiting' THEN compute_now() END)
 ON CONFLICT (subject) WHERE state = 'running' DO NOTHING
 RETURNING workflow_id, type, subject, state, data::text AS data, reason, message, to_ms(started_at) AS started_at_ms,
-       to_ms(ended_at) AS ended_at_ms;
+       to_ms(ended_at) AS ended_at_ms, restored, kept;
 
 -- name: instance_workflows.update
 -- other: under the locks of its hosts
@@ -17,26 +17,26 @@ UPDATE workflows
        ended_at = CASE WHEN :state::text NOT IN ('waiting', 'running') THEN coalesce(ended_at, compute_now()) END
  WHERE workflow_id = :workflow_id
 RETURNING workflow_id, type, subject, state, data::text AS data, reason, message, to_ms(started_at) AS started_at_ms,
-       to_ms(ended_at) AS ended_at_ms;
+       to_ms(ended_at) AS ended_at_ms, restored, kept;
 
 -- name: instance_workflows.get
 -- other: read
 SELECT workflow_id, type, subject, state, data::text AS data, reason, message, to_ms(started_at) AS started_at_ms,
-       to_ms(ended_at) AS ended_at_ms
+       to_ms(ended_at) AS ended_at_ms, restored, kept
   FROM workflows WHERE workflow_id = :workflow_id AND rollout_id IS NULL;
 
 -- name: instance_workflows.latest
 -- other: read
 SELECT DISTINCT ON (subject)
        workflow_id, type, subject, state, data::text AS data, reason, message, to_ms(started_at) AS started_at_ms,
-       to_ms(ended_at) AS ended_at_ms
+       to_ms(ended_at) AS ended_at_ms, restored, kept
   FROM workflows WHERE rollout_id IS NULL AND subject = ANY (:subjects::text[]) AND (:type::text IS NULL OR type = :type)
  ORDER BY subject, state = 'running' DESC, ended_at DESC NULLS FIRST, workflow_id DESC;
 
 -- name: instance_workflows.list_page
 -- other: read
 SELECT workflow_id, type, subject, state, data::text AS data, reason, message, to_ms(started_at) AS started_at_ms,
-       to_ms(ended_at) AS ended_at_ms
+       to_ms(ended_at) AS ended_at_ms, restored, kept
   FROM workflows WHERE rollout_id IS NULL AND subject = :subject AND workflow_id < :before
  ORDER BY workflow_id DESC LIMIT :page_size;
 
@@ -50,6 +50,9 @@ SELECT w.workflow_id FROM workflows w
            JOIN instances i ON i.instance_id = substr(w.subject, length('instance/') + 1)
           WHERE f.workflow_id = w.workflow_id AND f.image IS NULL
             AND w.type = 'backup' AND w.data ->> 'cancelled_by' = '' AND w.reason = ''
+            AND NOT w.restored AND still_allowed(w.data ->> 'asked_by', NULL)
+            AND c.kind NOT IN (SELECT kind FROM dispatch_pauses)
+            AND (SELECT n.joined_at FROM nodes n WHERE n.node_id = c.node_id) <= w.started_at
             AND c.state < 5 AND c.attempt - c.busy_count <= 1 AND c.not_after + ms(c.timeout_ms) > compute_now()
             AND i.allocation_id = w.data ->> 'allocation_id' AND i.state NOT IN ('deleting', 'deleted', 'lost'))
  ORDER BY w.workflow_id;
@@ -64,3 +67,14 @@ RETURNING workflow_id;
 -- name: instance_workflows.lock
 -- other: after the locks of its hosts
 SELECT workflow_id FROM workflows WHERE workflow_id = :workflow_id FOR NO KEY UPDATE;
+
+-- name: instance_workflows.of_caller
+-- other: read at a revocation
+SELECT workflow_id, type, subject, state, data::text AS data, reason, message, to_ms(started_at) AS started_at_ms,
+       to_ms(ended_at) AS ended_at_ms, restored, kept
+  FROM workflows WHERE rollout_id IS NULL AND ended_at IS NULL AND data ->> 'asked_by' = :name ORDER BY workflow_id;
+
+-- name: instance_workflows.set_kept
+-- other: at a revocation; no step writes this column, so it needs no host's lock
+UPDATE workflows SET kept = :kept
+ WHERE rollout_id IS NULL AND ended_at IS NULL AND data ->> 'asked_by' = :name AND kept <> :kept;

@@ -5,6 +5,7 @@
 SELECT c.id AS command_id, c.kind, c.lane::int AS lane, c.state::int AS state, c.signature IS NOT NULL AS signed, c.held_back,
   c.busy_count, c.cancel_requested_at IS NOT NULL AS cancel_requested, to_ms(c.not_before) AS not_before_ms,
   to_ms(c.asked_not_before) AS asked_not_before_ms, to_ms(c.not_after) AS not_after_ms, to_ms(compute_now()) AS now_ms, c.node_id,
+  c.restored_with IS NOT NULL AS restored,
   coalesce(n.state, 'forgotten') AS node_state, coalesce(n.state_reason, '') AS node_state_reason, n.quarantine_reason,
   n.revoked_by, CASE WHEN n.locked_until IS NULL OR n.locked_until > compute_now() THEN n.locked_by END AS locked_by,
   to_ms(n.locked_until) - to_ms(compute_now()) AS locked_left_ms,

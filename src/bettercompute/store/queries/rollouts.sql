@@ -54,7 +54,7 @@ SELECT r.rollout_id, r.type, r.kind, r.sections, r.at_once, r.failures_max, r.ca
        r.created_by, to_ms(r.created_at) AS created_at_ms, to_ms(r.changed_at) AS changed_at_ms, l.leader,
        to_ms(r.ended_at) AS ended_at_ms, r.revision, to_ms(compute_now()) AS now_ms, r.version, r.canaries_named,
        to_ms(coalesce(r.first_not_after, r.not_after)) AS first_not_after_ms, r.watch_ms, r.pause_ms, r.step_error,
-       NOT still_allowed(l.leader, NULL) AS operator_token_revoked,
+       NOT still_allowed(l.leader, NULL) AS operator_token_revoked, r.restored,
        CASE WHEN r.type = 'deploy' THEN r.payload ->> 'image' ELSE '' END AS image,
        CASE WHEN r.type = 'follow' THEN r.payload ->> 'selector' END AS follows
   FROM rollouts r CROSS JOIN LATERAL (SELECT coalesce(nullif(r.changed_by, ''), r.created_by) AS leader) l

@@ -38,6 +38,7 @@ SELECT
                 r.cancel_requested_at IS NOT NULL, r.body, r.signature, r.batch_approval, r.batch_proof)
     FROM reported r WHERE r.state IN (2, 3, 4) ORDER BY r.seq) AS commands,
   ARRAY (SELECT p.kind FROM dispatch_pauses p WHERE p.ends_at IS NULL OR p.ends_at > compute_now()) AS paused_kinds,
+  ARRAY (SELECT r.id FROM reported r WHERE r.restored_with IS NOT NULL) AS restored_ids,
   ARRAY (
     SELECT ROW (i.section, i.sha256) FROM inventory_sections i WHERE i.node_id = s.node_id) AS sections
 FROM (SELECT :node_id::text AS node_id) input

@@ -43,6 +43,7 @@ SELECT count(*) AS files, coalesce(max(error), '') AS error FROM store_files WHE
 -- name: store_files.upload_command
 -- other: read; with the certificates that the node may have used, as in attestation.due_updates
 SELECT c.state::int AS state, coalesce(c.reason, '') AS reason, coalesce(c.message, '') AS message, c.attestation,
+       c.held_back,
        c.not_after + ms(c.timeout_ms) < compute_now() AS overdue, c.attempt - c.busy_count AS sends,
        coalesce(c.result, '') AS result, coalesce(c.update_signature, '') AS signature,
        ARRAY(SELECT s.chain FROM node_certs s

@@ -1,0 +1,44 @@
+"""The one question that rollouts, machines, backups, moves and drains ask before a step. See docs/interruptions.md."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from bettercompute.delivery.interruptions import Verdict, decide
+from bettercompute.delivery.pauses import holding
+from bettercompute.store import dispatch_pauses
+from bettercompute.store.database import Queries
+
+__all__ = ["may_continue"]
+
+
+async def may_continue(
+    queries: Queries,
+    *,
+    actor: str | None,
+    kinds: Collection[str],
+    restored: bool,
+    node_ids: Sequence[str] = (),
+    begun_at_ms: int = 0,
+    outlives_expiry: bool = False,
+) -> Verdict:
+    """Return whether work goes on, waits or is cancelled.
+
+    Args:
+        queries: Where to ask.
+        actor: The token or user in whose name it acts. None: it goes on whatever becomes of its caller.
+        kinds: The commands that it may still send.
+        restored: It was open in a restored backup, and nobody has decided about it since.
+        node_ids: The nodes that it cannot do without.
+        begun_at_ms: A node that has joined again since then may be another machine.
+        outlives_expiry: Only a revocation of the actor ends it.
+    """
+    [row] = await queries.fetch(
+        "interruptions.standing",
+        actor=actor,
+        outlives_expiry=outlives_expiry,
+        node_ids=list(node_ids),
+        begun_at_ms=begun_at_ms,
+    )
+    pauses = holding(await dispatch_pauses.in_force(queries), kinds)
+    return decide(restored=restored, ended_node_id=row["ended_node_id"], ended_caller=row["ended_caller"], pauses=pauses)

@@ -1,0 +1,113 @@
+-- What waits for a person after a restore of the database. Each `mark` runs while no process uses the database.
+
+-- name: recovery.mark_rollouts
+-- other: at a restore; the new `changed_at` gives a person the whole time for which a rollout may stay paused
+UPDATE rollouts
+   SET restored = true, changed_at = compute_now(), revision = revision + 1, waits_for = '', waits_until = NULL,
+       clocks_stopped_at = coalesce(clocks_stopped_at, greatest(changed_at, clocks_started_at)),
+       state = CASE WHEN state = 'running' THEN 'paused' ELSE state END,
+       reason = CASE WHEN state = 'running' THEN :reason ELSE reason END,
+       message = CASE WHEN state = 'running' THEN :message ELSE message END
+ WHERE ended_at IS NULL;
+
+-- name: recovery.mark_workflows
+-- other: at a restore
+UPDATE workflows SET restored = true WHERE rollout_id IS NULL AND ended_at IS NULL;
+
+-- name: recovery.mark_drains
+-- other: at a restore; a drain that has emptied its host is never due again
+WITH locked AS MATERIALIZED (
+  SELECT node_id FROM capacity WHERE drain_since IS NOT NULL AND drain_due_at IS NOT NULL
+   ORDER BY node_id FOR NO KEY UPDATE)
+UPDATE capacity c SET drain_restored = true FROM locked WHERE c.node_id = locked.node_id;
+
+-- name: recovery.mark_commands
+-- other: at a restore; also those in flight, which a gateway would send again
+WITH locked AS MATERIALIZED (
+  SELECT id FROM commands WHERE state < 5 AND kind <> ALL (:harmless_kinds::text[]) ORDER BY id FOR NO KEY UPDATE)
+UPDATE commands c SET restored_with = coalesce(w.rollout_id, f.workflow_id, c.batch_id, c.id)
+  FROM locked
+  LEFT JOIN workflows w ON w.command_id = locked.id AND w.state = 'running'
+  LEFT JOIN store_files f ON f.command_id = locked.id
+ WHERE c.id = locked.id;
+
+-- name: recovery.mark_doubts
+-- other: at a restore; a topic is left out where nothing of it is sold
+INSERT INTO restore_doubts (topic)
+SELECT 'changes'
+UNION ALL SELECT 'addresses' WHERE EXISTS (SELECT FROM networks WHERE NOT nat)
+UNION ALL SELECT 'bookings'
+           WHERE EXISTS (SELECT FROM bookings)
+              OR EXISTS (SELECT FROM capacity JOIN node_labels l USING (node_id) WHERE starts_with(l.key, 'bc.dev/gpu'))
+ON CONFLICT (topic) DO UPDATE SET restored_at = excluded.restored_at;
+
+-- name: recovery.doubts
+-- other: read
+SELECT topic FROM restore_doubts;
+
+-- name: recovery.confirm
+-- other: an admin's decision
+DELETE FROM restore_doubts WHERE topic = :topic RETURNING topic;
+
+-- name: recovery.unaccounted_hosts
+-- other: read while addresses are in doubt; hosts that may have instances which the rows lack
+SELECT c.node_id FROM capacity c JOIN node_sessions s USING (node_id), restore_doubts d
+ WHERE d.topic = 'addresses' AND c.room IS NOT NULL AND c.lost_after_ms IS NULL
+   AND NOT coalesce(s.connected_at >= d.restored_at AND c.reported_session_id = s.session_id, false)
+UNION
+SELECT node_id FROM node_conditions WHERE type = 'InstancesOutOfStep' AND status = 'true' AND reason = 'not-enabled'
+ORDER BY node_id LIMIT :at_most;
+
+-- name: recovery.waiting_work
+-- other: read for a person; a command counts by itself only if the work that it belongs to does not wait
+WITH parents AS MATERIALIZED (
+  SELECT 'rollout' AS kind, rollout_id::text AS id, coalesce(nullif(kind, ''), type)::text AS what,
+         created_by::text AS asked_by, rollout_id::text AS cancel_id, w.*
+    FROM rollouts r CROSS JOIN LATERAL (
+      SELECT coalesce(min(subject), '')::text AS subject, count(*) AS subjects FROM workflows
+       WHERE rollout_id = r.rollout_id AND state IN ('waiting', 'running')) w
+   WHERE restored AND ended_at IS NULL AND state <> 'cancelled'
+  UNION ALL
+  SELECT w.type, w.workflow_id, w.type, w.data ->> 'asked_by', i.instance_id, i.name, 1
+    FROM workflows w JOIN instances i ON i.instance_id = substr(w.subject, length('instance/') + 1)
+   WHERE w.restored AND w.rollout_id IS NULL AND w.ended_at IS NULL AND w.data ->> 'cancelled_by' = ''
+  UNION ALL
+  SELECT 'drain', node_id, 'drain', drain_by, node_id, node_id, 1 FROM capacity
+   WHERE drain_restored AND drain_since IS NOT NULL
+), waiting AS (
+  SELECT * FROM parents
+  UNION ALL
+  SELECT CASE WHEN min(batch_id) IS NULL THEN 'command' ELSE 'run' END, restored_with, min(kind), min(created_by),
+         coalesce(min(batch_id), min(id)), min(node_id), count(*)
+    FROM commands
+   WHERE (state = 1 AND not_after < 'infinity' OR state IN (2, 3, 4)) AND restored_with IS NOT NULL AND cancel_requested_at IS NULL
+     AND restored_with NOT IN (SELECT id FROM parents)
+   GROUP BY restored_with
+)
+SELECT * FROM waiting WHERE (:kind = '' OR kind = :kind) AND (:id = '' OR id = :id)
+ ORDER BY kind, id LIMIT :at_most::bigint;
+
+-- name: recovery.release_rollout
+-- other: under the rollout's lock
+UPDATE rollouts SET restored = false WHERE rollout_id = :rollout_id;
+
+-- name: recovery.release_workflows
+-- other: an admin's decision; no step writes this column, so it needs no host's lock
+UPDATE workflows SET restored = false WHERE workflow_id = ANY (:ids::text[]);
+
+-- name: recovery.release_drains
+-- other: an admin's decision
+WITH locked AS MATERIALIZED (
+  SELECT node_id FROM capacity WHERE node_id = ANY (:ids::text[]) ORDER BY node_id FOR NO KEY UPDATE)
+UPDATE capacity c SET drain_restored = false, drain_due_at = compute_now() FROM locked WHERE c.node_id = locked.node_id;
+
+-- name: recovery.release_commands
+-- other: a person's decision
+WITH locked AS MATERIALIZED (
+  SELECT id FROM commands WHERE (state = 1 AND not_after < 'infinity' OR state IN (2, 3, 4)) AND restored_with = ANY (:ids::text[])
+   ORDER BY id FOR NO KEY UPDATE)
+UPDATE commands c SET restored_with = NULL FROM locked WHERE c.id = locked.id;
+
+-- name: recovery.commands_of
+-- other: read when a person cancels a restored rollout
+SELECT id FROM commands WHERE (state = 1 AND not_after < 'infinity' OR state IN (2, 3, 4)) AND restored_with = :id ORDER BY id;

@@ -1,0 +1,100 @@
+"""What waits for a person after a restore of the database: typed wrappers of `recovery.sql`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+from bettercompute.delivery.interruptions import RESTORED, RESTORED_SENTENCE
+from bettercompute.protocol.kinds import BMC_STATUS_KIND, OUTPUT_KIND, PREPARE_KIND
+from bettercompute.store import channels
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.notifications import notify_after_commit
+
+__all__ = [
+    "Topic", "WaitingWork", "commands_of", "confirm", "doubts", "mark", "release", "release_rollout",
+    "unaccounted_hosts", "waiting_work",
+]
+
+# These only read or fill a cache, and new work may wait for one that is already open.
+_HARMLESS_KINDS: Final = [BMC_STATUS_KIND, OUTPUT_KIND, PREPARE_KIND]
+
+
+class Topic(StrEnum):
+    """What only the database knew, so that a person must vouch for it."""
+
+    CHANGES = "changes"
+    ADDRESSES = "addresses"
+    BOOKINGS = "bookings"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WaitingWork:
+    """A run, command, rollout, backup, move or drain that was open in the backup."""
+
+    kind: str
+    id: str
+    what: str
+    """The kind of its commands, or the type of its workflows."""
+    asked_by: str
+    cancel_id: str
+    """The argument of the command line that cancels it."""
+    subject: str
+    """The first node, machine or instance that it has yet to finish."""
+    subjects: int
+
+
+async def mark(queries: Queries) -> None:
+    """Make all open work wait, and record what is in doubt. No process may be using the database."""
+    await queries.execute("recovery.mark_commands", harmless_kinds=_HARMLESS_KINDS)
+    await queries.execute("recovery.mark_rollouts", reason=RESTORED, message=RESTORED_SENTENCE)
+    await queries.execute("recovery.mark_workflows")
+    await queries.execute("recovery.mark_drains")
+    await queries.execute("recovery.mark_doubts")
+
+
+async def doubts(queries: Queries) -> list[Topic]:
+    """Return the topics that nobody has confirmed since the last restore."""
+    found = {row["topic"] for row in await queries.fetch("recovery.doubts")}
+    return [topic for topic in Topic if topic in found]
+
+
+async def confirm(transaction: Transaction, topic: Topic) -> bool:
+    """End a doubt. False: there was none."""
+    return await transaction.fetch_one("recovery.confirm", topic=topic.value) is not None
+
+
+async def unaccounted_hosts(queries: Queries, *, at_most: int) -> list[str]:
+    """Return hosts whose instances the database has not learnt since the restore."""
+    return [row["node_id"] for row in await queries.fetch("recovery.unaccounted_hosts", at_most=at_most)]
+
+
+async def waiting_work(queries: Queries, *, kind: str = "", work_id: str = "", at_most: int | None) -> list[WaitingWork]:
+    """Return the work that waits, by kind and id."""
+    rows = await queries.fetch("recovery.waiting_work", kind=kind, id=work_id, at_most=at_most)
+    return [WaitingWork(**{name: row[name] for name in WaitingWork.__dataclass_fields__}) for row in rows]
+
+
+async def release(transaction: Transaction, ids: Sequence[str]) -> None:
+    """Let these runs, commands, backups, moves and drains go on."""
+    await transaction.execute("recovery.release_drains", ids=list(ids))
+    await transaction.execute("recovery.release_workflows", ids=list(ids))
+    await _release_commands(transaction, ids)
+
+
+async def release_rollout(transaction: Transaction, rollout_id: str) -> None:
+    """Let a locked rollout and its commands go on."""
+    await transaction.execute("recovery.release_rollout", rollout_id=rollout_id)
+    await _release_commands(transaction, [rollout_id])
+
+
+async def commands_of(queries: Queries, work_id: str) -> list[str]:
+    """Return the commands that wait with a piece of work."""
+    return [row["id"] for row in await queries.fetch("recovery.commands_of", id=work_id)]
+
+
+async def _release_commands(transaction: Transaction, ids: Sequence[str]) -> None:
+    await transaction.execute("recovery.release_commands", ids=list(ids))
+    notify_after_commit(transaction, {channels.DISPATCH: [channels.ANY], channels.OUTBOX: [""]})
