@@ -54,6 +54,8 @@ _PHRASES = {
     "machine.console": "opened the serial console of machine {}",
     "user.restore": "allowed user/{} to sign in",
     "machine.rotate": "began to change the BMC password of machine {}",
+    "recovery.confirm": "confirmed the {} after a restore",
+    "recovery.resume": "resumed restored work: {}",
     "webhook.rotate": "replaced the signing secret of webhook {}",
     "webhook.test": "tested webhook {}",
 }

@@ -35,6 +35,7 @@ from bettercompute.models.fields import AnyCase, Id, NodeId, Text
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.assignments import KUBERNETES, cdi_name, slice_of
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import recovery
 from bettercompute.services.bookings import lifecycle
 from bettercompute.store import bookings, capacity
 from bettercompute.store.bookings import Booking, Filter
@@ -103,6 +104,7 @@ async def list_bookings(
 async def create_booking(request: BookingRequest, context: Context, caller: _Creator, once: Once) -> BookingShape:
     """Book GPUs on all nodes or on none. If they are not free, the refusal `no-room` names the next free time."""
     check_provider(caller, "book GPUs")
+    await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     await label_scopes.check_nodes(context.database, caller, request.node_ids)
     work = partial(
         lifecycle.create,
@@ -127,6 +129,7 @@ async def extend_booking(
 ) -> BookingShape:
     """Keep the same GPUs until a later time, if they are free."""
     check_provider(caller, "extend a booking")
+    await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     work = partial(
         lifecycle.extend,
         context,
@@ -152,6 +155,7 @@ async def repair_booking(
 ) -> BookingRepairShape:
     """Give a booking other nodes for the rest of its time, in place of those that are offline, lost or at risk."""
     check_provider(caller, "repair a booking")
+    await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     asked = request or BookingRepairRequest()
     if asked.node_id is not None:
         await label_scopes.check_nodes(context.database, caller, [asked.node_id])

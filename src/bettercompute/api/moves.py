@@ -6,7 +6,6 @@ from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends
 
-from bettercompute.delivery.interruptions import Cancel, Wait
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
 from bettercompute.api.context import ApiContext, Context
@@ -15,6 +14,7 @@ from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import VisibleInstance, shape_of
 from bettercompute.capacity.placement import demand_of
 from bettercompute.delivery import selectors
+from bettercompute.delivery.interruptions import Cancel, Wait
 from bettercompute.models.instances import InstanceShape
 from bettercompute.models.moves import (
     CancelMoveRequest,

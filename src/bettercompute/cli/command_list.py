@@ -40,6 +40,7 @@ COMMANDS = {
     "script": LazyCommand(f"{_CLI}.script:script", "Run a program or a script on nodes.", takes_program=True),
     "resume": LazyCommand(f"{_CLI}.run:resume", "Resume a run that was paused or has halted."),
     "rollouts": LazyCommand(f"{_CLI}.rollouts:app", "Apply changes to many nodes, a few at a time."),
+    "recovery": LazyCommand(f"{_CLI}.recovery:app", "After a database restore: decide what goes on."),
     "dispatch": LazyCommand(f"{_CLI}.dispatch:app", "The kill switch: stop sending commands to nodes."),
     "exec": LazyCommand(f"{_CLI}.exec:COMMAND", "Run a program on a node, or open a shell.", light=True),
     "ssh": LazyCommand(f"{_CLI}.ssh:COMMAND", "SSH into a node through a tunnel.", light=True),

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from bettercompute.cli.api_tokens import note_instance_work
 from bettercompute.cli import output
+from bettercompute.cli.api_tokens import note_instance_work
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column

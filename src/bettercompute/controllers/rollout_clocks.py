@@ -6,18 +6,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from bettercompute.rollouts.pace import RolloutState
-from bettercompute.delivery.interruptions import Verdict
-from bettercompute.store.interruptions import may_continue
 from bettercompute.delivery.commands import CommandState
+from bettercompute.delivery.interruptions import Verdict
 from bettercompute.delivery.pauses import Pause, holding
 from bettercompute.protocol import kinds
+from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.workflows import ON_MACHINES, WorkflowSnapshot, WorkflowType
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types import machine_steps
 from bettercompute.services.workflow_types.machine_commands import REBOOT_KIND
 from bettercompute.store import dispatch_pauses
 from bettercompute.store.database import Transaction
+from bettercompute.store.interruptions import may_continue
 from bettercompute.store.rollouts import StoredRollout
 
 __all__ = ["Clocks", "keep_clocks"]

@@ -14,12 +14,12 @@ from typing import Final
 
 import structlog
 
-from bettercompute.delivery.interruptions import Cancel
 from bettercompute import telemetry
 from bettercompute.controllers.follower_sweep import FollowerSweep
 from bettercompute.controllers.rollout_clocks import Clocks, keep_clocks
 from bettercompute.controllers.rollout_watch import remember_faults, watched_progress
 from bettercompute.controllers.subjects import SubjectLoop
+from bettercompute.delivery.interruptions import Cancel
 from bettercompute.delivery.pauses import Pause
 from bettercompute.delivery.spec_parts import PARTS
 from bettercompute.errors import Refused
@@ -143,7 +143,9 @@ class RolloutController:
         return True, after
 
     async def _step_machines(self, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
-        taken = await machine_steps.take(self._context, transaction, rollout, paused=clocks.pause is not None, verdict=clocks.verdict)
+        taken = await machine_steps.take(
+            self._context, transaction, rollout, paused=clocks.pause is not None, verdict=clocks.verdict
+        )
         if taken.changed or taken.due:
             self._expect_reports()
         # No machine starts while others have a step to take: it may be one failure too many.

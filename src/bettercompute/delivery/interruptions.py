@@ -9,7 +9,15 @@ from typing import Final, TypeAlias
 from bettercompute.delivery.pauses import Pause
 
 __all__ = [
-    "CALLER_REVOKED", "NODE_REVOKED", "PAUSED", "RESTORED", "RESTORED_SENTENCE", "Cancel", "Verdict", "Wait", "decide",
+    "CALLER_REVOKED",
+    "NODE_REVOKED",
+    "PAUSED",
+    "RESTORED",
+    "RESTORED_SENTENCE",
+    "Cancel",
+    "Verdict",
+    "Wait",
+    "decide",
 ]
 
 RESTORED: Final = "restored"

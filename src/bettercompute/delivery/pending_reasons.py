@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from bettercompute.delivery.interruptions import RESTORED_SENTENCE
 from bettercompute.delivery.commands import IN_FLIGHT, TERMINAL, CommandState
+from bettercompute.delivery.interruptions import RESTORED_SENTENCE
 from bettercompute.delivery.lanes import DEFAULT_CREDITS, Lane
 from bettercompute.delivery.pauses import Pause, holding
 from bettercompute.protocol.kinds import KINDS

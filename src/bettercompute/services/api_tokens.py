@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from bettercompute.store import channels, drains, instance_workflows
-from bettercompute.store.notifications import notify_after_commit
-from bettercompute.workflows.move import BEFORE_SWITCH
 from bettercompute import telemetry
 from bettercompute.capacity.entries import check_owner
 from bettercompute.delivery.selectors import OWNER_LABEL, SYSTEM_PREFIX, check_label
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import api_tokens, commands, users, webhooks
+from bettercompute.store import api_tokens, channels, commands, drains, instance_workflows, users, webhooks
 from bettercompute.store.api_tokens import DEFAULT_LOGINS, ApiToken, Login
 from bettercompute.store.database import Transaction
+from bettercompute.store.notifications import notify_after_commit
+from bettercompute.workflows.move import BEFORE_SWITCH
 
 SECRET_BYTES = 24
 

@@ -12,7 +12,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from bettercompute.store import recovery
 from bettercompute import telemetry
 from bettercompute.delivery import selectors
 from bettercompute.delivery.commands import TERMINAL, CommandState
@@ -37,7 +36,7 @@ from bettercompute.services.commands.targets import Targets
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types import WORK
 from bettercompute.services.workflow_types.work import Operator, Plan, RolloutRequest, cancel_commands
-from bettercompute.store import approvers, commands, controller_runs, followers, idempotency, outbox, rollouts
+from bettercompute.store import approvers, commands, controller_runs, followers, idempotency, outbox, recovery, rollouts
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.rollouts import EndedNode, NewWorkflow, RolloutInsert, StartedNode, StoredRollout

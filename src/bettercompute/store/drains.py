@@ -47,7 +47,9 @@ async def end(queries: Queries, node_id: str, drain: Drain) -> None:
 
 async def end_of_caller(transaction: Transaction, name: str) -> list[str]:
     """End the drains that a token or user has begun. Return the hosts that they had not emptied yet."""
-    return sorted(row["node_id"] for row in await transaction.fetch("drains.end_of_caller", name=name) if row["was_open"])
+    return sorted(
+        row["node_id"] for row in await transaction.fetch("drains.end_of_caller", name=name) if row["was_open"]
+    )
 
 
 async def postpone(queries: Queries, node_id: str, drain: Drain, *, after_ms: int | None) -> None:

@@ -13,7 +13,20 @@ from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Row, Transaction
 
-__all__ = ["Workflow", "begin", "delete_ended", "get", "latest", "list_page", "lock", "of_caller", "open_ids", "running", "set_kept", "update"]
+__all__ = [
+    "Workflow",
+    "begin",
+    "delete_ended",
+    "get",
+    "latest",
+    "list_page",
+    "lock",
+    "of_caller",
+    "open_ids",
+    "running",
+    "set_kept",
+    "update",
+]
 
 _SUBJECT: Final = "instance/"
 # The fields that have no column, and are kept in `data` beside those of the type.

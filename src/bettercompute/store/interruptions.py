@@ -41,4 +41,6 @@ async def may_continue(
         begun_at_ms=begun_at_ms,
     )
     pauses = holding(await dispatch_pauses.in_force(queries), kinds)
-    return decide(restored=restored, ended_node_id=row["ended_node_id"], ended_caller=row["ended_caller"], pauses=pauses)
+    return decide(
+        restored=restored, ended_node_id=row["ended_node_id"], ended_caller=row["ended_caller"], pauses=pauses
+    )

@@ -14,10 +14,20 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.notifications import notify_after_commit
 
 __all__ = [
-    "Topic", "WaitingWork", "commands_of", "confirm", "doubts", "mark", "release", "release_rollout",
-    "unaccounted_hosts", "waiting_work",
+    "WEBHOOKS_PAUSED",
+    "Topic",
+    "WaitingWork",
+    "commands_of",
+    "confirm",
+    "doubts",
+    "mark",
+    "release",
+    "release_rollout",
+    "unaccounted_hosts",
+    "waiting_work",
 ]
 
+WEBHOOKS_PAUSED: Final = "the database was restored"
 # These only read or fill a cache, and new work may wait for one that is already open.
 _HARMLESS_KINDS: Final = [BMC_STATUS_KIND, OUTPUT_KIND, PREPARE_KIND]
 
@@ -71,7 +81,9 @@ async def unaccounted_hosts(queries: Queries, *, at_most: int) -> list[str]:
     return [row["node_id"] for row in await queries.fetch("recovery.unaccounted_hosts", at_most=at_most)]
 
 
-async def waiting_work(queries: Queries, *, kind: str = "", work_id: str = "", at_most: int | None) -> list[WaitingWork]:
+async def waiting_work(
+    queries: Queries, *, kind: str = "", work_id: str = "", at_most: int | None
+) -> list[WaitingWork]:
     """Return the work that waits, by kind and id."""
     rows = await queries.fetch("recovery.waiting_work", kind=kind, id=work_id, at_most=at_most)
     return [WaitingWork(**{name: row[name] for name in WaitingWork.__dataclass_fields__}) for row in rows]

@@ -34,6 +34,8 @@ class UploadCommand:
     signature: bytes
     attestation: str
     chains_pem: Sequence[bytes]
+    held_back: bool = False
+    """It waits to be sent again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

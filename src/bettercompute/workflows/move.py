@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, TypeAlias
 
-from bettercompute.delivery.interruptions import RESTORED, Cancel, Verdict, Wait
 from bettercompute.capacity.states import State
+from bettercompute.delivery.interruptions import RESTORED, Cancel, Verdict, Wait
 
 __all__ = [
     "BEFORE_SWITCH",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bettercompute.services import recovery
 from bettercompute.services.doctor.finding import DoctorContext, Finding, failed, ok, warning
 from bettercompute.store import controller_runs, doctor, migrations
 from bettercompute.store.migrations import MigrationPhase
@@ -123,3 +124,10 @@ def evaluate_controllers(since_ms: int | None, *, holder: str) -> Finding:
     if since_ms > RAN_FAILS_MS:
         return failed(sentence, cure=START_WORKER)
     return warning(sentence, cure=START_WORKER) if since_ms > RAN_WARNS_MS else ok(sentence)
+
+
+async def check_recovery(context: DoctorContext) -> Finding:
+    """Whether somebody has decided about everything that a restore has left open."""
+    if not await recovery.decisions(context.database, at_most=1):
+        return ok("nothing waits after a restore")
+    return warning("the database was restored, and decisions are open", cure="see `better-compute recovery list`")

@@ -39,6 +39,7 @@ CHECKS: tuple[Check, ...] = (
     Check("db.clock", database.check_clock),
     Check("db.notify-queue", database.check_notify_queue),
     Check("db.outbox", database.check_outbox),
+    Check("db.recovery", database.check_recovery),
     Check("worker.controllers", database.check_controllers),
     Check("host.disk", host.check_disk),
     Check("gateways.leases", gateways.check_leases),

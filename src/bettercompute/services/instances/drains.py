@@ -12,16 +12,15 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from bettercompute.delivery.interruptions import PAUSED, Cancel, Verdict
-from bettercompute.delivery.pauses import ALL_KINDS
-from bettercompute.store.interruptions import may_continue
-from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.capacity.placement import LABEL_KEYS, Demand
 from bettercompute.capacity.rehearsal import Rehearsal
 from bettercompute.capacity.states import State
 from bettercompute.delivery import selectors
+from bettercompute.delivery.interruptions import PAUSED, Cancel, Verdict
+from bettercompute.delivery.pauses import ALL_KINDS
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
+from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.capacity import hosts, room
@@ -34,6 +33,7 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.drains import Drain
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
+from bettercompute.store.interruptions import may_continue
 
 __all__ = ["Leaving", "ask", "begin", "check_host", "forecast", "take_step"]
 
@@ -146,7 +146,12 @@ async def ask(queries: Queries, node_id: str, drain: Drain | None) -> Verdict:
     if drain is None:
         return await may_continue(queries, actor=None, kinds=kinds, restored=False)
     return await may_continue(
-        queries, actor=drain.asked_by, kinds=kinds, restored=drain.restored, node_ids=[node_id], begun_at_ms=drain.since_ms
+        queries,
+        actor=drain.asked_by,
+        kinds=kinds,
+        restored=drain.restored,
+        node_ids=[node_id],
+        begun_at_ms=drain.since_ms,
     )
 
 

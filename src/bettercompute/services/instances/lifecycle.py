@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
-from bettercompute.services.instances import moves
 from bettercompute.capacity import backup_store, changes, entries, sections
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.placement import Demand, demand_of
@@ -23,7 +22,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import images, networks, rows, workflows
+from bettercompute.services.instances import images, moves, networks, rows, workflows
 from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.store import controller_runs, instance_workflows, instances, rebuilds
@@ -254,7 +253,9 @@ async def update(asker: Asker, transaction: Transaction, instance: Instance, set
     asked = {name: getattr(settings, name) for name in Settings.__dataclass_fields__}
     values = {name: value for name, value in asked.items() if value or (value is not None and "volumes" not in name)}
     counts_as = "suspend" if values.keys() == {"suspended"} else ""
-    return await _change(asker, transaction, instance, edit, verb="set", details={"values": values}, counts_as=counts_as)
+    return await _change(
+        asker, transaction, instance, edit, verb="set", details={"values": values}, counts_as=counts_as
+    )
 
 
 async def _change(

@@ -5,13 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from bettercompute.delivery.interruptions import CALLER_REVOKED, PAUSED, Verdict
-from bettercompute.store.interruptions import may_continue
-from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.capacity import changes, handover
 from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State
+from bettercompute.delivery.interruptions import CALLER_REVOKED, PAUSED, Verdict
 from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.capacity import room
@@ -22,6 +21,7 @@ from bettercompute.store import capacity, controller_runs, instance_workflows, i
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
+from bettercompute.store.interruptions import may_continue
 from bettercompute.workflows import move
 from bettercompute.workflows.copying import Copied, Failed
 from bettercompute.workflows.move import Facts, Phase, Side

@@ -13,6 +13,7 @@ from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import recovery
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import networks
 from bettercompute.store.database import Queries, Transaction
@@ -93,6 +94,8 @@ async def lease(transaction: Transaction, name: str, *, instance_id: str) -> mes
     network = await networks.lock(transaction, name)
     if network is None:
         raise _no_network(name)
+    if not network.nat:
+        await recovery.check_addresses(transaction)
     leased = []
     for ranges in network.families:
         while True:

@@ -10,12 +10,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
-from bettercompute.delivery.interruptions import PAUSED, RESTORED, Verdict, Wait
-from bettercompute.store.interruptions import may_continue
-from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute import telemetry
 from bettercompute.capacity.backup_store import Store
+from bettercompute.delivery.interruptions import PAUSED, RESTORED, Verdict, Wait
 from bettercompute.errors import Refused
+from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.context import ServiceContext
@@ -25,6 +24,7 @@ from bettercompute.store import capacity, instance_workflows, instances, outbox
 from bettercompute.store.database import Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
+from bettercompute.store.interruptions import may_continue
 
 __all__ = ["TakeStep", "ask", "begin", "busy", "cancel", "end", "note_failure", "store_of", "take_step"]
 

@@ -13,12 +13,23 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from bettercompute.metal.step_types import Order
-from bettercompute.delivery.interruptions import Cancel, Verdict
 from bettercompute.delivery.commands import CommandState
+from bettercompute.delivery.interruptions import Cancel, Verdict
 from bettercompute.metal import hardware, leases, steps
 from bettercompute.metal.leases import LEASED_STEPS, AgentReport
-from bettercompute.metal.step_types import Command, Decision, End, Findings, GoTo, Seen, Step, System, SystemKind, Wait
+from bettercompute.metal.step_types import (
+    Command,
+    Decision,
+    End,
+    Findings,
+    GoTo,
+    Order,
+    Seen,
+    Step,
+    System,
+    SystemKind,
+    Wait,
+)
 from bettercompute.pki.attestation import Attestation
 from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import REBOOT
@@ -55,7 +66,12 @@ class StepsTaken:
 
 
 async def take(
-    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, *, paused: bool = False, verdict: Verdict = None
+    context: ServiceContext,
+    transaction: Transaction,
+    rollout: StoredRollout,
+    *,
+    paused: bool = False,
+    verdict: Verdict = None,
 ) -> StepsTaken:
     """Take a step for each running machine of a locked rollout. While dispatch is `paused`, only cancel."""
     running = await machine_workflows.running(transaction, rollout_id=rollout.rollout_id)

@@ -26,7 +26,9 @@ from bettercompute.session.gateway.state import DispatchDemand, GatewaySession, 
 from bettercompute.session.gateway.welcome import command_frame
 
 
-def dispatch_demand(state: GatewaySession, *, paused_kinds: frozenset[str] = frozenset(), restored_ids: frozenset[str] = frozenset()) -> DispatchDemand | None:
+def dispatch_demand(
+    state: GatewaySession, *, paused_kinds: frozenset[str] = frozenset(), restored_ids: frozenset[str] = frozenset()
+) -> DispatchDemand | None:
     """Return what dispatch may mark for this session now; None when it can take nothing."""
     if state.closed or state.awaits_new_journal or state.drain_at_ms is not None:
         return None

@@ -1,0 +1,141 @@
+"""What a person must decide after a restore of the database, and what is not sold until then. See docs/recovery.md."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import recovery, webhooks
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.recovery import Topic, WaitingWork
+from bettercompute.text.quoting import shown
+
+__all__ = ["LISTED_MAX", "Choice", "Decision", "check_addresses", "check_gpus", "confirm", "decisions", "resume"]
+
+LISTED_MAX: Final = 1_000
+_HOSTS_NAMED_MAX: Final = 5
+_SEE_LIST: Final = "`better-compute recovery list` shows what is left to decide"
+_CANCEL: Final = {
+    "command": "commands cancel {0}",
+    "run": "commands cancel --batch {0}",
+    "rollout": "rollouts cancel {0}",
+    "backup": "instances backup {0} --cancel",
+    "move": "instances move {0} --cancel",
+    "drain": "capacity enable {0}",
+}
+_DOUBTS: Final = {
+    Topic.CHANGES: "Revocations, locks, pauses of dispatch, approvers, tokens, secrets, labels and specs are as they "
+    "were at the backup. Repeat what was changed since, and the revocations first.",
+    Topic.ADDRESSES: "Instances made since the backup have public addresses that only their hosts know. Join and enable "
+    "the hosts that were added since.",
+    Topic.BOOKINGS: "Bookings made since the backup are gone unless they had begun. Make them again from your own "
+    "records. Only admins can sell GPUs until then.",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choice:
+    """One way to decide."""
+
+    label: str
+    command: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decision:
+    """Something that waits for a person."""
+
+    kind: str
+    id: str
+    text: str
+    choices: tuple[Choice, ...]
+
+
+async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Decision]:
+    """Return what is left to decide, in the order in which to do it."""
+    found = [await _about_topic(queries, topic) for topic in await recovery.doubts(queries)]
+    found += [
+        Decision(
+            kind="webhook",
+            id=webhook.name,
+            text="It is paused, and may have been removed since the backup.",
+            choices=_choices(
+                {"go on": f"webhooks resume {webhook.name}", "drop it": f"webhooks remove {webhook.name}"}
+            ),
+        )
+        for webhook in await webhooks.list_all(queries)
+        if webhook.paused_reason == recovery.WEBHOOKS_PAUSED
+    ]
+    found += map(_about_work, await recovery.waiting_work(queries, at_most=at_most))
+    return found[:at_most]
+
+
+async def resume(
+    context: ServiceContext, transaction: Transaction, *, kind: str, work_id: str, asked_by: str
+) -> list[str]:
+    """Let one piece of work go on, or with an empty id all of its kind. Return their ids."""
+    assert kind != "rollout", "who resumes a rollout takes it over, which `rollouts.resume` checks"
+    ids = [one.id for one in await recovery.waiting_work(transaction, kind=kind, work_id=work_id, at_most=None)]
+    if work_id and not ids:
+        raise refuse(Reason.NOT_FOUND, f"no {kind} {shown(work_id)} waits after a restore: {_SEE_LIST}")
+    if ids:
+        await recovery.release(transaction, ids)
+        target, details = f"{kind}/{work_id or 'all'}", {"count": len(ids)}
+        await context.record(transaction, actor=asked_by, action="recovery.resume", target=target, details=details)
+    return ids
+
+
+async def confirm(context: ServiceContext, transaction: Transaction, topic: Topic, *, asked_by: str) -> bool:
+    """Record that the database knows all about a topic again. False: it was not in doubt."""
+    if was_in_doubt := await recovery.confirm(transaction, topic):
+        await context.record(transaction, actor=asked_by, action="recovery.confirm", target=f"recovery/{topic}")
+    return was_in_doubt
+
+
+async def check_addresses(queries: Queries) -> None:
+    """Refuse to lease a public address while an instance that the database has forgotten may have it."""
+    if Topic.ADDRESSES in await recovery.doubts(queries) and await recovery.unaccounted_hosts(queries, at_most=1):
+        raise refuse(
+            Reason.NO_ROOM,
+            "the database was restored, and some hosts have not reported which public addresses they use: wait for them, "
+            "or let an admin see `better-compute recovery list`",
+        )
+
+
+async def check_gpus(queries: Queries, *, is_admin: bool) -> None:
+    """Refuse to sell GPU time that a forgotten booking may have. An admin may, to make those bookings again."""
+    if not is_admin and Topic.BOOKINGS in await recovery.doubts(queries):
+        raise refuse(
+            Reason.CONFLICT,
+            "the database was restored, and may have forgotten bookings of these GPUs: let an admin make them again, "
+            "and run `better-compute recovery confirm bookings`",
+        )
+
+
+async def _about_topic(queries: Queries, topic: Topic) -> Decision:
+    text = _DOUBTS[topic]
+    if topic is Topic.ADDRESSES and (hosts := await _unaccounted_hosts(queries)):
+        text += f" No public address is given out while the instances on {hosts} are unknown."
+    return Decision(kind="topic", id=topic, text=text, choices=_choices({"when done": f"recovery confirm {topic}"}))
+
+
+def _about_work(work: WaitingWork) -> Decision:
+    others = f" and {work.subjects - 1:,} more" if work.subjects > 1 else ""
+    what = f"a {work.kind} of {work.subject}" if work.what == work.kind else f"{work.what} on {work.subject}{others}"
+    if not work.subjects:
+        what = f"{work.what}, with no node waiting"
+    text = f"{work.asked_by} asked for {what}." + (" Its guest may be off meanwhile." if work.kind == "move" else "")
+    go_on = f"rollouts resume {work.id}" if work.kind == "rollout" else f"recovery resume {work.kind} {work.id}"
+    choices = _choices({"go on": go_on, "drop it": _CANCEL[work.kind].format(work.cancel_id)})
+    return Decision(kind=work.kind, id=work.id, text=text, choices=choices)
+
+
+def _choices(commands: dict[str, str]) -> tuple[Choice, ...]:
+    return tuple(Choice(label=label, command=f"better-compute {command}") for label, command in commands.items())
+
+
+async def _unaccounted_hosts(queries: Queries) -> str:
+    hosts = await recovery.unaccounted_hosts(queries, at_most=_HOSTS_NAMED_MAX + 1)
+    return ", ".join(hosts[:_HOSTS_NAMED_MAX]) + (" and more" if len(hosts) > _HOSTS_NAMED_MAX else "")
