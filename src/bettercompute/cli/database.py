@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -165,6 +165,7 @@ def restore(
                 "keys": list(restored.keys),
                 "replaced_keys": old_keys and str(old_keys),
                 "database": restored.database,
+                "waiting": dict(restored.waiting),
             }
         )
         return
@@ -173,10 +174,31 @@ def restore(
     )
     if old_keys is not None:
         output.note(f"the previous keys are in {old_keys}")
-    output.note(
-        "locks, revocations, labels, specs, tokens and approvers since then are gone: set them again. "
-        f"Next: {serve_command(config)}"
-    )
+    _note_recovery(restored.waiting, config)
+
+
+@app.command("mark-restored")
+def mark_restored(config: ConfigFile = None, json: Json = False) -> None:
+    """Make open work wait, after other tools have restored the database. The control plane must be stopped.
+
+    Run it after a point-in-time recovery or the rollback of a snapshot. `db restore` does the same by itself.
+    """
+    from bettercompute.server import backup as backups
+
+    database_label, waiting = output.run(lambda: _with_dsn(config, backups.mark_restored))
+    if json:
+        output.print_json({"database": database_label, "waiting": dict(waiting)})
+        return
+    output.console.print(f"marked {database_label} as restored", markup=False)
+    _note_recovery(waiting, config)
+
+
+def _note_recovery(waiting: Mapping[str, int], config: Path | None) -> None:
+    output.note("locks, revocations, pauses, labels, specs, tokens and approvers since then are gone: set them again")
+    if waiting:
+        output.note(f"open work waits: {', '.join(output.pluralize(count, kind) for kind, count in waiting.items())}")
+    output.note("no machine counts as free until you confirm its tenant")
+    output.note(f"Next: {serve_command(config)}, and then better-compute recovery list")
 
 
 def _with_dsn(config_path: Path | None, work: Callable[[str], Awaitable[T]], *, make: bool = False) -> tuple[str, T]:

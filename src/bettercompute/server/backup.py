@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -18,7 +19,8 @@ from bettercompute.server.backup_file import CONFIGURATION, DATABASE, KEYS, OPER
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.keys import OPERATOR_TOKEN_FILE
 from bettercompute.server.postgres import database, describe
-from bettercompute.store import client_programs, dumps, embedded, migrations
+from bettercompute.store import client_programs, dumps, embedded, migrations, recovery
+from bettercompute.store.database import DedicatedConnection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,6 +46,8 @@ class RestoreResult:
     keys: tuple[str, ...]
     replaced_keys: Path | None
     """The folder to which the previous keys were moved. None: no keys were replaced."""
+    waiting: Mapping[str, int] = field(default_factory=dict)
+    """How much work of each kind was open in the backup, and waits for a person."""
 
 
 def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: int) -> BackupResult:
@@ -110,12 +114,7 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
             raise _would_replace(f"{config.pki_path} holds other keys")
         with database(config) as dsn, asyncio.Runner() as runner:
             facts = runner.run(dumps.inspect(dsn))
-            if facts.connected_processes:
-                raise refuse(
-                    Reason.CONFLICT,
-                    f"the control plane is still running ({', '.join(facts.connected_processes)}): stop every "
-                    "`better-compute serve` of this database, and then restore the backup",
-                )
+            _check_stopped(facts, then="restore the backup")
             if facts.relations and not facts.is_ours:
                 raise refuse(
                     Reason.CONFLICT,
@@ -127,7 +126,7 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
             staged = _stage_keys(config.pki_path, keys)
             with backup.stream(DATABASE) as dump:
                 dumps.load(dsn, dump, dumped_by=manifest["postgresql"], into=facts)
-            runner.run(dumps.finish_restore(dsn, restored=facts.server))
+            waiting = runner.run(_finish(dsn, facts))
         old_keys_folder = _install_keys(staged, config.pki_path, now_ms=now_ms)
         _restore_token(backup, config)
     return RestoreResult(
@@ -136,7 +135,35 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
         database=describe(config, facts),
         keys=tuple(sorted(keys)),
         replaced_keys=old_keys_folder,
+        waiting=waiting,
     )
+
+
+async def mark_restored(dsn: str) -> Mapping[str, int]:
+    """Treat a database that other tools have restored as `restore` does. Return the work that waits, by kind."""
+    facts = await dumps.inspect(dsn)
+    if not facts.is_ours:
+        raise refuse(Reason.CONFLICT, "the database contains no installation: restore it first")
+    _check_stopped(facts, then="run this again")
+    return await _finish(dsn, facts)
+
+
+def _check_stopped(facts: dumps.Facts, *, then: str) -> None:
+    if facts.connected_processes:
+        raise refuse(
+            Reason.CONFLICT,
+            f"the control plane is still running ({', '.join(facts.connected_processes)}): stop every "
+            f"`better-compute serve` of this database, and then {then}",
+        )
+
+
+async def _finish(dsn: str, facts: dumps.Facts) -> Mapping[str, int]:
+    await dumps.finish_restore(dsn, restored=facts.server)
+    connection = await DedicatedConnection.open(dsn, application_name=dumps.APPLICATION)
+    try:
+        return Counter(work.kind for work in await recovery.waiting_work(connection, at_most=None))
+    finally:
+        await connection.close()
 
 
 def _read_key_files(folder: Path) -> dict[str, bytes]:

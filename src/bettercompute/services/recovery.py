@@ -7,8 +7,9 @@ from typing import Final
 
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import recovery, webhooks
+from bettercompute.store import machines, recovery, webhooks
 from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.machines import MachineSummary
 from bettercompute.store.recovery import Topic, WaitingWork
 from bettercompute.text.quoting import shown
 
@@ -28,8 +29,8 @@ _CANCEL: Final = {
 _DOUBTS: Final = {
     Topic.CHANGES: "Revocations, locks, pauses of dispatch, approvers, tokens, secrets, labels and specs are as they "
     "were at the backup. Repeat what was changed since, and the revocations first.",
-    Topic.ADDRESSES: "Instances made since the backup have public addresses that only their hosts know. Join and enable "
-    "the hosts that were added since.",
+    Topic.ADDRESSES: "Instances made since the backup have public addresses that only their hosts know. Join and "
+    "enable the hosts that were added since.",
     Topic.BOOKINGS: "Bookings made since the backup are gone unless they had begun. Make them again from your own "
     "records. Only admins can sell GPUs until then.",
 }
@@ -69,6 +70,7 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
         if webhook.paused_reason == recovery.WEBHOOKS_PAUSED
     ]
     found += map(_about_work, await recovery.waiting_work(queries, at_most=at_most))
+    found += map(_about_machine, await machines.unconfirmed(queries, limit=at_most))
     return found[:at_most]
 
 
@@ -99,8 +101,8 @@ async def check_addresses(queries: Queries) -> None:
     if Topic.ADDRESSES in await recovery.doubts(queries) and await recovery.unaccounted_hosts(queries, at_most=1):
         raise refuse(
             Reason.NO_ROOM,
-            "the database was restored, and some hosts have not reported which public addresses they use: wait for them, "
-            "or let an admin see `better-compute recovery list`",
+            "the database was restored, and some hosts have not reported which public addresses they use: wait for "
+            "them, or let an admin see `better-compute recovery list`",
         )
 
 
@@ -130,6 +132,13 @@ def _about_work(work: WaitingWork) -> Decision:
     go_on = f"rollouts resume {work.id}" if work.kind == "rollout" else f"recovery resume {work.kind} {work.id}"
     choices = _choices({"go on": go_on, "drop it": _CANCEL[work.kind].format(work.cancel_id)})
     return Decision(kind=work.kind, id=work.id, text=text, choices=choices)
+
+
+def _about_machine(machine: MachineSummary) -> Decision:
+    was = f"rented to {machine.tenant}" if machine.tenant else f"{machine.state}, and had no tenant"
+    confirm = f"machines confirm {machine.name}"
+    choices = _choices({"unchanged": confirm, "rented since": f"{confirm} --tenant TENANT"})
+    return Decision(kind="machine", id=machine.name, text=f"At the backup it was {was}.", choices=choices)
 
 
 def _choices(commands: dict[str, str]) -> tuple[Choice, ...]:

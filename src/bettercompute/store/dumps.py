@@ -18,7 +18,7 @@ from typing import IO, TypeVar
 
 from bettercompute.errors import Unavailable
 from bettercompute.protocol.statuses import Reason
-from bettercompute.store import client_programs, machines, migrations, roles, trust, webhooks
+from bettercompute.store import client_programs, migrations, recovery, roles, trust
 from bettercompute.store.client_programs import ClientPrograms
 from bettercompute.store.database import DedicatedConnection
 from bettercompute.store.dsn import ServerInfo
@@ -217,7 +217,7 @@ def load(dsn: str, source: IO[bytes], *, dumped_by: int, into: Facts) -> None:
 
 
 async def finish_restore(dsn: str, *, restored: ServerInfo) -> None:
-    """Migrate a restored database, retire its leases, pause its webhooks, and grant the privileges that no dump has.
+    """Migrate a restored database, retire its leases, make open work wait, and grant the privileges that dumps lack.
 
     Raises Unavailable if another server became the primary after the restore began.
     """
@@ -232,10 +232,7 @@ async def finish_restore(dsn: str, *, restored: ServerInfo) -> None:
         await migrations.migrate(dsn)
         await roles.refresh(connection)
         await connection.script(_RETIRE_LEASES)
-        # The copy may be a drill's, or have a webhook that was removed since. Neither may post unasked.
-        await webhooks.pause_all(connection, paused_reason="the database was restored")
-        # A rented machine has no node that could report a tenant whom the backup does not know.
-        await machines.mark_unconfirmed(connection)
+        await recovery.mark(connection)
     finally:
         await connection.close()
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from bettercompute.delivery.interruptions import RESTORED, RESTORED_SENTENCE
 from bettercompute.protocol.kinds import BMC_STATUS_KIND, OUTPUT_KIND, PREPARE_KIND
-from bettercompute.store import channels
+from bettercompute.store import channels, machines, webhooks
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.notifications import notify_after_commit
 
@@ -63,6 +63,10 @@ async def mark(queries: Queries) -> None:
     await queries.execute("recovery.mark_workflows")
     await queries.execute("recovery.mark_drains")
     await queries.execute("recovery.mark_doubts")
+    # The copy may be a drill's, or have a webhook that was removed since. Neither may post unasked.
+    await webhooks.pause_all(queries, paused_reason=WEBHOOKS_PAUSED)
+    # A rented machine has no node that could report a tenant whom the backup does not know.
+    await machines.mark_unconfirmed(queries)
 
 
 async def doubts(queries: Queries) -> list[Topic]:

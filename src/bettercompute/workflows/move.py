@@ -55,7 +55,7 @@ class Phase(StrEnum):
 
 
 BEFORE_SWITCH: Final = (Phase.STOPPING, Phase.COPYING, Phase.ARRIVING)
-"""Only these are interrupted. Afterwards the guest may have written on its new host, and turning back would lose that."""
+"""Only these are interrupted. Afterwards the guest may have written on its new host, which turning back would lose."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

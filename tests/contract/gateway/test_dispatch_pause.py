@@ -13,7 +13,7 @@ from bettercompute.protocol.limits import CONTROL_CREDITS
 from bettercompute.services import dispatch_pauses as services
 from bettercompute.services.commands.cancel import cancel
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import dispatch_pauses
+from bettercompute.store import dispatch_pauses, recovery
 from tests.contract.gateway import seed
 from tests.contract.gateway.test_waiting import reasons
 
@@ -100,3 +100,20 @@ async def test_the_poll_finds_the_end_of_a_pause_without_any_notification(rig, c
     assert (await daemon.command()).command_id == "c2"
     await rig.database.query("UPDATE dispatch_pauses SET ends_at = compute_now()")
     assert (await daemon.command()).command_id == "c1"
+
+
+async def test_a_restored_command_is_not_sent_again_until_it_is_released(rig, monkeypatch):
+    monkeypatch.setattr(dispatch, "POLL_S", 3_600.0)
+    node = await rig.add_node("node-a")
+    await seed.add_command(rig.database, "node-a", "old")
+    await (await rig.connect(node)).command()
+    await recovery.mark(rig.database)
+    await seed.add_command(rig.database, "node-a", "new")
+
+    _, server = await rig.start_another()
+    daemon = await rig.connect(node, server=server)
+    assert (await daemon.command()).command_id == "new"
+    assert await reasons(rig, "old") == [WaitingFor.RESTORED, WaitingFor.HELD_BACK]
+    async with rig.database.transaction() as transaction:
+        await recovery.release(transaction, ["old"])
+    assert (await daemon.command()).command_id == "old"

@@ -37,6 +37,7 @@ GIB = 1 << 30
 DUE = """
 SELECT id, node_id, kind, body, cancel_requested_at IS NOT NULL AS cancelled FROM commands
  WHERE state < 5 AND coalesce(not_before, '-infinity') <= compute_now()
+   AND (restored_with IS NULL OR cancel_requested_at IS NOT NULL)
    AND node_id IN (SELECT node_id FROM nodes WHERE state = 'connected') ORDER BY seq
 """
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from bettercompute.capacity.backup_store import file_of
 from bettercompute.capacity.images import check_name
+from bettercompute.delivery.interruptions import NODE_REVOKED, Cancel, Wait
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
@@ -68,6 +69,12 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         is_same_allocation=instance is not None and instance.entry.allocation_id == workflow.data["allocation_id"],
         cancelled_by=workflow.cancelled_by,
     )
+    if outcome is None:
+        workflow, verdict = await workflows.ask(transaction, workflow, node_ids=workflow.node_ids)
+        if isinstance(verdict, Wait):
+            return False
+        if isinstance(verdict, Cancel):
+            outcome = (Failed if verdict.reason == NODE_REVOKED else backup.Cancelled)(verdict.reason, verdict.message)
     if outcome is None and instance is not None and not copies.of(workflow):
         waited_ms = await controller_runs.now_ms(transaction) - (workflow.started_at_ms or 0)
         ready = backup.may_copy(instance.state, waited_ms=waited_ms)

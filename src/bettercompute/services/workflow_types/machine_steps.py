@@ -23,7 +23,6 @@ from bettercompute.metal.step_types import (
     End,
     Findings,
     GoTo,
-    Order,
     Seen,
     Step,
     System,
@@ -190,7 +189,7 @@ async def _take(
             cancellation=cancellation,
             void=_void(machine, restored=report is not None and agents[workflow.agent_id].restored),
         )
-        decision = _next_step(rollout, order, machine, seen)
+        decision = _end_restored(seen) if rollout.restored else steps.next_step(order, machine.progress, seen)
         if isinstance(decision, Wait):
             due |= decision.due
             if decision.message != machine.message:
@@ -227,11 +226,10 @@ async def _take(
     return StepsTaken(changed=bool(changes or ended), due=due)
 
 
-def _next_step(rollout: StoredRollout, order: Order, machine: RunningMachine, seen: Seen) -> Decision:
-    # Even a cancel would restart the machine or switch it off, and somebody may be using it by now.
-    if rollout.restored and (seen.void is None or machine.progress.step is Step.START):
-        return End(WorkflowState.CANCELLED, SUPERSEDED, machine_workflows.RESTORED)
-    return steps.next_step(order, machine.progress, seen)
+def _end_restored(seen: Seen) -> End:
+    """An ordinary cancel would restart the machine or switch it off, and somebody may be using it by now."""
+    state = WorkflowState.CANCELLED if seen.cancellation else WorkflowState.FAILED
+    return End(state, SUPERSEDED, machine_workflows.RESTORED)
 
 
 def _changes_lease(machine: RunningMachine, decision: Decision) -> bool:

@@ -1,0 +1,174 @@
+"""Each kind of work that outlives its request, begun and left just before the step that would change something.
+
+Nodes are only rows. The services, the controllers and the statement that dispatches commands are real.
+"""
+
+from dataclasses import replace
+
+from bettercompute.capacity.backup_store import Store
+from bettercompute.controllers.instance_workflows import InstanceWorkflowsController
+from bettercompute.protocol import messages
+from bettercompute.services import rollouts
+from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue_in
+from bettercompute.services.commands.targets import Targets
+from bettercompute.services.instances import backups, drains, moves
+from bettercompute.services.instances.relocation import Destination
+from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
+from bettercompute.store import commands, delivery, instance_workflows, instances
+from bettercompute.store import drains as stored_drains
+from bettercompute.store.sessions import SessionKey
+from tests.contract.gateway import seed
+from tests.contract.gateway.test_store_delivery import demand
+from tests.instances.made_up_hosts import add_host, add_node
+from tests.instances.test_host_reports import Plane, status
+from tests.unit.controllers import test_upgrade_rollouts
+from tests.unit.controllers.made_up_rack import AGENT
+
+GOES, WAITS, ENDS = "goes on", "waits", "ends"
+
+
+class Work:
+    """`begin` asks for the work, and `play` lets everything run and says what has become of it."""
+
+    node_id, role = "h1", "node"
+    """The node that an interruption hits."""
+    kind = "inventory.refresh"
+    """The kind that a pause names."""
+
+    def __init__(self, name, rack):
+        self.name, self.rack, self.database = name, rack, rack.database
+        self.context = replace(rack.context, backup_store=Store(url="https://store.invalid/b"))
+
+
+class Command(Work):
+    key = SessionKey(node_id="h1", session_id="first", epoch=1)
+
+    async def begin(self, caller):
+        await add_node(self.database, "h1")
+        await seed.add_lease(self.database, left_s=3_600)
+        await seed.connect_node(self.database, self.key)
+        request = EnqueueRequest(kind=self.kind, payload={}, targets=Targets(node_ids=["h1"]), asked_by=caller)
+        async with self.database.transaction() as transaction:
+            [self.command] = (await enqueue_in(self.context, transaction, request)).commands
+
+    async def play(self):
+        await self.database.query("UPDATE leases SET retired_at = NULL, expires_at = compute_now() + interval '1 hour'")
+        await delivery.dispatch(self.database, [demand(self.key)], lease=seed.LEASE)
+        state = (await commands.get(self.database, command_id=self.command.id)).state
+        return {"DISPATCHED": GOES, "PENDING": WAITS, "CANCELLED": ENDS}[state.name]
+
+
+class Rollout(Work):
+    async def begin(self, caller):
+        await add_node(self.database, "h1")
+        spec = messages.NodeSpec(daemon=messages.DaemonSection(log_level="debug"))
+        change = {
+            "command": {"kind": self.kind},
+            "spec": {"spec": spec},
+            "follow": {"spec": spec, "follow": True},
+            "upgrade": {"version": "9.0.0"},
+        }[self.name]
+        if self.name == "upgrade":
+            self.kind = "daemon.upgrade"
+            await test_upgrade_rollouts.report(self.context, "x86_64", "h1")
+            await test_upgrade_rollouts.add(self.context)
+        targets = Targets(node_ids=None if self.name == "follow" else ["h1"])
+        request = rollouts.RolloutRequest(targets=targets, asked_by=caller, max_concurrency="100%", **change)
+        await rollouts.begin(self.context, request)
+
+    async def play(self):
+        await self.rack.control()
+        [row] = await self.database.query("SELECT state FROM workflows WHERE subject = 'h1'")
+        return {"running": GOES, "waiting": WAITS, "cancelled": ENDS}[row["state"]]
+
+
+class MachineWorkflow(Work):
+    node_id, role, kind = AGENT, "site", "boot.kexec"
+
+    async def begin(self, caller):
+        await self.rack.assume_inspected()
+        asked = {"deploy": {"image": "demo", "disks": ["smallest"]}, "wipe": {"wipe_level": WipeLevel.CLEAR}}.get(
+            self.name, {}
+        )
+        machines = MachineRequest(action=Action(self.name), names=["m1"], **asked)
+        request = rollouts.RolloutRequest(machines=machines, targets=Targets(node_ids=None), asked_by=caller)
+        await rollouts.begin(self.context, request)
+        await self.rack.control()
+        await self.rack.daemons_act()
+        await self.rack.control()
+        assert await self.rack.outcome() == ("inspected", "boot")
+
+    async def play(self):
+        await self.rack.play()
+        outcome = {"succeeded": GOES, "running": WAITS, "cancelled": ENDS}[(await self.rack.latest()).state]
+        assert outcome == GOES or not {"disk.wipe", "deploy.image"} & set(self.rack.machines["m1"].story)
+        return outcome
+
+
+class OnInstance(Work):
+    kind = "instance.snapshot"
+
+    async def begin(self, caller, names=("web",)):
+        self.plane = Plane(self.database)
+        for node_id in ("h1", "h2"):
+            await add_host(self.database, node_id)
+        self.instance_id, *_ = [(await self.plane.create(name, "h1")).instance_id for name in names]
+        await self.hosts_obey()
+        async with self.database.transaction() as transaction:
+            await self.request(transaction, await self.instance(), caller)
+
+    async def instance(self):
+        return await instances.get(self.database, self.instance_id)
+
+    async def workflow(self):
+        return (await instance_workflows.latest(self.database, [self.instance_id])).get(self.instance_id)
+
+    async def hosts_obey(self):
+        for row in await self.database.query("SELECT node_id FROM nodes WHERE role = 'node' AND state = 'connected'"):
+            held = await instances.of_host(self.database, row["node_id"], statuses=())
+            statuses = [status(one.entry, one.entry.state, made=True) for one in held]
+            await self.plane.signs(row["node_id"], *statuses, knows_assignments=True)
+
+    async def control(self):
+        controller = InstanceWorkflowsController(self.context)
+        while await controller.reconcile():
+            pass
+
+    async def play(self):
+        await self.hosts_obey()
+        await self.control()
+        return await self.outcome()
+
+    async def outcome(self):
+        workflow = await self.workflow()
+        if await self.database.query("SELECT FROM commands WHERE kind = $1", self.kind):
+            return GOES
+        assert workflow.reason not in ("", "controller-failed"), workflow
+        if workflow.state == "running":
+            return WAITS
+        assert (await self.instance()).entry.state == messages.INSTANCE_STATE_RUNNING
+        return ENDS
+
+
+class Backup(OnInstance):
+    async def request(self, transaction, instance, caller):
+        await backups.begin(self.context, transaction, instance, asked_by=caller, keep=1)
+
+
+class Move(OnInstance):
+    async def request(self, transaction, instance, caller):
+        await moves.begin(self.context, transaction, instance, Destination(), asked_by=caller)
+
+
+class MoveOnto(Move):
+    node_id = "h2"
+
+
+class Drain(OnInstance):
+    async def request(self, transaction, instance, caller):
+        await drains.begin(self.context, transaction, instance.node_id, asked_by=caller)
+
+    async def outcome(self):
+        if await self.workflow():
+            return GOES
+        return WAITS if await stored_drains.get(self.database, "h1") else ENDS

@@ -1,0 +1,67 @@
+"""The decisions after a restore, through the command line and the API."""
+
+import json
+import shlex
+from functools import partial
+
+import pytest
+
+from bettercompute.errors import Refused
+from bettercompute.services.doctor.database import check_recovery as doctor
+from bettercompute.services.doctor.finding import Level
+from bettercompute.services.instances import networks
+from bettercompute.store import nodes, recovery
+from tests.instances.made_up_hosts import add_host
+
+
+@pytest.mark.parametrize(("choice", "left"), [(0, 2), (-1, 0)])
+async def test_the_listed_commands_empty_the_list(context, two_nodes, bettercompute, database, choice, left):
+    bettercompute = partial(bettercompute, token="secret-admin")
+    await bettercompute("run", "inventory.refresh", "--all", "--detach")
+    await bettercompute("run", "inventory.refresh", "--all", "--max-concurrency", "1", "--detach")
+    await recovery.mark(database)
+    assert (await doctor(context)).level is Level.WARNING
+    assert "asked for inventory.refresh on n1 and 1 more" in (await bettercompute("recovery", "list")).stdout
+    listed = list(map(json.loads, (await bettercompute("recovery", "list", "--json")).stdout.splitlines()))
+    assert [one["kind"] for one in listed] == ["topic", "rollout", "run"]
+    for one in listed:
+        done = await bettercompute(*shlex.split(one["choices"][choice]["command"])[1:])
+        assert done.exit_code == 0, done.stderr
+    assert (await doctor(context)).level is Level.OK
+    assert len(await database.query("SELECT FROM commands WHERE state = 1 AND restored_with IS NULL")) == left
+
+
+async def test_only_an_admin_decides_and_sells_gpus_until_the_bookings_are_confirmed(clients, database):
+    await add_host(database, "h1")
+    async with database.transaction() as transaction:
+        await nodes.change_labels(transaction, node_id="h1", source=nodes.SYSTEM, wanted={"bc.dev/gpus": "8"})
+    await recovery.mark(database)
+
+    async def is_held(role):
+        return (
+            "was restored"
+            in (await clients[role].post("/v1/bookings", json={"gpus": 1, "duration_ms": 3_600_000})).text
+        )
+
+    assert (await is_held("operator"), await is_held("admin")) == (True, False)
+    assert (await clients["operator"].post("/v1/recovery/confirm", json={"topic": "bookings"})).status_code == 403
+    await clients["admin"].post("/v1/recovery/confirm", json={"topic": "bookings"})
+    assert not await is_held("operator")
+
+
+async def test_no_public_address_is_leased_until_every_host_has_reported(clients, database):
+    async def lease(network):
+        async with database.transaction() as transaction:
+            return await networks.lease(transaction, network, instance_id=f"in-{network}")
+
+    await add_host(database, "h1")
+    assert (
+        await clients["admin"].post("/v1/networks", json={"name": "public", "ranges": ["203.0.113.8/29"]})
+    ).is_success
+    await recovery.mark(database)
+    with pytest.raises(Refused, match="have not reported which public addresses"):
+        await lease("public")
+    assert "on h1 are unknown" in (await clients["admin"].get("/v1/recovery")).text
+    assert (await lease(networks.DEFAULT)).nat
+    await database.query("UPDATE node_sessions SET connected_at = compute_now()")
+    assert (await lease("public")).addresses
