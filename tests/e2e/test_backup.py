@@ -14,12 +14,14 @@ def test_nodes_go_on_after_a_restore_into_another_folder(tmp_path: Path) -> None
         (tmp_path / f"{folder.name}.toml").write_text(f'state_dir = "{folder}"\n')
     with dev_stack("--dir", str(first), "--nodes", "1") as before:
         before.run("nodes", "label", "node-1", "rack=7")
+        before.run("run", "inventory.refresh", "--node", "node-1", "--not-before", "1h", "--detach")
         before.run("db", "backup", str(file), "--config", f"{first}.toml")
         # What the restored control plane will not know.
         before.run("run", "inventory.refresh", "--node", "node-1")
         refused = before.run("db", "restore", str(file), "--config", f"{first}.toml", "--replace", check=False)
         assert "stop it" in refused.stderr
-    before.run("db", "restore", str(file), "--config", f"{second}.toml")
+    assert "open work waits: 1 run" in before.run("db", "restore", str(file), "--config", f"{second}.toml").stderr
+    assert "open work waits: 1 run" in before.run("db", "mark-restored", "--config", f"{first}.toml").stderr
     # The machines stay what they are; only the control plane moved.
     shutil.copytree(first / "nodes", second / "nodes", symlinks=True, ignore=shutil.ignore_patterns("*.sock"))
     shutil.copy(first / "ports.json", second)

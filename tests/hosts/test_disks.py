@@ -275,6 +275,8 @@ async def test_the_trash_gives_way_to_new_disks_unless_approvers_guard_it(machin
         await host.prepare(image, "d")
         assert names(host.folder / "trash") == ["20270115T080002Z_b_root-0.qcow2"]
         assert "no-disk" in await host.failure(image, allocation_id="d", rescue_image=image), "it may grow to 2 GiB"
+        with pytest.raises(InstanceFailed, match="to spare"):  # this step comes before the guest is stopped
+            await host.disks.fetch(messages.InstanceSpec(allocation_id="d", image=image, rescue_image=image), None)
 
 
 def test_a_loop_of_rebuilds_pushes_out_its_own_disks_first(host):

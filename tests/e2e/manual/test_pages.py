@@ -104,6 +104,12 @@ def test_kill_switch(page):
     page.play()
 
 
+@plays("recovery.md", commands=3)
+def test_recovery(page):
+    page.start_stack()
+    page.play()
+
+
 @plays("webhooks.md", commands=7)
 def test_webhooks(page):
     page.start_stack()

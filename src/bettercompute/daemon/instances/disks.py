@@ -112,8 +112,9 @@ class FileDisks:
             for image, disk, disk_bytes in missing:
                 bytes_max = _file_bytes_max(disk_bytes or _RESCUE_IMAGE_BYTES_MAX)
                 if not is_backup(image):
-                    async with self._images.use(image, file_bytes_max=bytes_max):
-                        pass
+                    async with self._images.use(image, file_bytes_max=bytes_max) as source:
+                        if disk_bytes is None:
+                            await self._check_rescue_fits(image, source)
                 elif not _backup_file(image, disk).exists():
                     await asyncio.to_thread(make_folder, folder)
                     await download(
@@ -241,6 +242,12 @@ class FileDisks:
         with file_errors():
             async with self._space.claim(write_bytes=download_bytes, disk_bytes=0):
                 return
+
+    async def _check_rescue_fits(self, image: messages.InstanceImage, source: Path) -> None:
+        """Fail while the guest still runs. No room was reserved for a rescue disk."""
+        header = await asyncio.to_thread(checked_header, source, image.format, _RESCUE_IMAGE_BYTES_MAX)
+        async with self._space.claim(write_bytes=0, disk_bytes=header.disk_bytes + _RESCUE_SPARE_BYTES, counted=False):
+            return
 
     async def _copy(self, image: messages.InstanceImage, disk: Path, *, disk_bytes: int | None) -> None:
         """Make a whole copy of an image, which needs no other file. Without `disk_bytes` it is a rescue disk."""
