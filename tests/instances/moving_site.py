@@ -126,14 +126,16 @@ class Moving(Hosting):
 
 @contextlib.asynccontextmanager
 async def _serving(store):
-    """Answer the control plane's DELETE. Hosts reach the store in memory."""
+    """Answer the control plane's GET and DELETE. Hosts reach the store in memory."""
 
     async def answer(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.IncompleteReadError):
             method, path, _ = (await reader.readuntil(b"\r\n\r\n")).decode().split(" ", 2)
-            assert method == "DELETE"
-            store.files.pop(origin + path, None)
-            writer.write(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n")
+            content = {"GET": store.files.get, "DELETE": store.files.pop}[method](origin + path, None)
+            status, body = (b"404 Not Found", b"") if content is None else (b"200 OK", content)
+            writer.write(
+                b"HTTP/1.1 %b\r\nconnection: close\r\ncontent-length: %d\r\n\r\n%b" % (status, len(body), body)
+            )
             await writer.drain()
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import base64
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from bettercompute.protocol import messages
 
-__all__ = ["AUTHORIZATION_REF", "NAME_BYTES", "Store", "file_name", "file_of", "header_of", "images_of"]
+__all__ = ["AUTHORIZATION_REF", "NAME_BYTES", "Store", "file_name", "file_of", "header_of", "images_of", "length_of"]
 
 AUTHORIZATION_REF: Final = "secret://system.store"
 """How commands and entries name the store's secret. Only the broker knows what it stands for, and no request may use
@@ -62,3 +63,10 @@ def images_of(entry: messages.InstanceSpec) -> list[messages.InstanceImage]:
     """Return every image that an entry names."""
     rescue = [entry.rescue_image] if entry.HasField("rescue_image") else []
     return [entry.image, *rescue, *(volume.image for volume in entry.volumes if volume.HasField("image"))]
+
+
+def length_of(status: int, headers: Mapping[str, str]) -> int | None:
+    """Return a file's length from the answer to a GET with `Range`, which a server may ignore. None: it has none."""
+    whole = headers.get("content-range", "").rpartition("/")[2]
+    text = {200: headers.get("content-length", ""), 206: whole, 416: whole}.get(status, "")
+    return int(text) if re.fullmatch(r"[0-9]{1,19}", text) else None

@@ -64,6 +64,7 @@ from bettercompute.services.secrets.broker import SecretBroker
 from bettercompute.services.secrets.sealing import SecretKeyFile
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.secrets.vault import Vault, VaultSettings
+from bettercompute.services.store_client import StoreClient
 from bettercompute.services.workload_tokens import IdentitySettings, WorkloadTokenIssuer
 from bettercompute.store import controller_runs, migrations, sessions
 from bettercompute.store.database import Database
@@ -136,6 +137,7 @@ async def control_plane(
                 joining.database if joining is not None else await _open_database(stack, config, dsn, world)
             )
             signing = await _signing(config, database=worker_database, world=world)
+            store_client = None if joining is None else joining.store_client
             doctor = make_doctor(
                 config,
                 database=worker_database,
@@ -145,7 +147,14 @@ async def control_plane(
                 gateway_urls=() if joining is None else joining.installation.gateway_urls,
             )
             _start_worker(
-                stack, config, database=worker_database, registry=registry, doctor=doctor, signing=signing, world=world
+                stack,
+                config,
+                database=worker_database,
+                registry=registry,
+                doctor=doctor,
+                signing=signing,
+                world=world,
+                store_client=store_client,
             )
             checks.append(lambda: _check_database_ready(worker_database))
         gateway = gateway_url = websocket_url = None
@@ -286,6 +295,7 @@ async def _open_join_parts(
         store=secrets,
         settings=IdentitySettings(issuer=config.identity.issuer, audiences=tuple(config.identity.audiences)),
     )
+    store = config.instances.store
     return JoinParts(
         database=database,
         keys=keys,
@@ -295,6 +305,7 @@ async def _open_join_parts(
         tokens=tokens,
         requests=NodeRequests(broker.answer, tokens.answer),
         broker=broker,
+        store_client=None if store is None else StoreClient(store, broker.store_authorization),
     )
 
 
@@ -361,6 +372,7 @@ def _start_worker(
     doctor: DoctorService,
     signing: Signing | None,
     world: World,
+    store_client: StoreClient | None,
 ) -> None:
     retention_ms = config.worker.command_retention_days * DAY_MS
     worker_name = f"worker-{world.ids.random_bytes(4).hex()}"
@@ -374,7 +386,7 @@ def _start_worker(
         registry=registry,
         doctor=doctor,
         trust_domain=config.pki.trust_domain,
-        context=service_context(config, database=database, signing=signing, world=world),
+        context=service_context(config, database=database, signing=signing, world=world, store_client=store_client),
     )
     worker.start()
     stack.push_async_callback(worker.stop)

@@ -11,6 +11,7 @@ from bettercompute.services.join import JoinService
 from bettercompute.services.keys import KeyRing
 from bettercompute.services.secrets.broker import SecretBroker
 from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.services.store_client import StoreClient
 from bettercompute.services.workload_tokens import WorkloadTokenIssuer
 from bettercompute.store.database import Database
 
@@ -27,6 +28,7 @@ class JoinParts:
     tokens: WorkloadTokenIssuer | None = None
     requests: NodeRequests = NO_REQUESTS
     broker: SecretBroker | None = None
+    store_client: StoreClient | None = None
 
 
 def join_endpoint(installation: Installation, keys: KeyRing) -> JoinEndpoint:

@@ -64,7 +64,9 @@ def start_api(
     """
     keys, installation = joining.keys, joining.installation
     finished = FinishedFeed(dsn, world=world)
-    services = service_context(config, database=joining.database, signing=signing, world=world)
+    services = service_context(
+        config, database=joining.database, signing=signing, world=world, store_client=joining.store_client
+    )
     context = ApiContext(
         **{field.name: getattr(services, field.name) for field in fields(services)},
         finished=finished,

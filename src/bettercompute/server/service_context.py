@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bettercompute.server.config import ServerConfig
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.store_client import StoreClient
 from bettercompute.store.database import Database
 from bettercompute.store.signing import Signing
 from bettercompute.world import World
@@ -12,7 +13,12 @@ __all__ = ["service_context"]
 
 
 def service_context(
-    config: ServerConfig, *, database: Database, signing: Signing | None, world: World
+    config: ServerConfig,
+    *,
+    database: Database,
+    signing: Signing | None,
+    world: World,
+    store_client: StoreClient | None = None,
 ) -> ServiceContext:
     """Return the context. `signing` has no default, because None means that nothing is signed."""
     return ServiceContext(
@@ -22,4 +28,5 @@ def service_context(
         signing=signing,
         allowed_references=tuple(config.secrets.allow),
         backup_store=config.instances.store,
+        store_client=store_client,
     )

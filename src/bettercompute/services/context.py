@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -14,6 +14,9 @@ from bettercompute.store import audit
 from bettercompute.store.database import Database, Queries, Transaction
 from bettercompute.store.signing import Signing
 from bettercompute.world import World
+
+if TYPE_CHECKING:
+    from bettercompute.services.store_client import StoreClient
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +42,8 @@ class ServiceContext:
     """Patterns of the external secret references (`env://`, `vault://`) that commands may contain."""
     backup_store: Store | None = None
     """None: backups and moves are refused."""
+    store_client: StoreClient | None = None
+    """None: there is no store, or this process cannot read secrets."""
 
     def transaction(self, within: Transaction | None) -> AbstractAsyncContextManager[Transaction]:
         """Go on in the caller's transaction, or open one if the caller has none."""
