@@ -160,6 +160,10 @@ def test_sql_is_only_in_the_store() -> None:
     assert elsewhere == []
 
 
+def test_no_statement_matches_labels_by_itself() -> None:
+    assert [path.name for path in loader.QUERIES.glob("*.sql") if "l.key = wanted.key" in path.read_text()] == []
+
+
 def test_every_statement_is_used() -> None:
     text = "".join(path.read_text() for path in (ROOT / "src").rglob("*.py"))
     assert [statement.name for statement in STATEMENTS if f'"{statement.name}"' not in text] == []

@@ -14,6 +14,7 @@ from bettercompute.protocol import messages
 from bettercompute.store.columns import columns
 from bettercompute.store.database import Database, Queries, Row, Transaction
 from bettercompute.store.instances import EVERYTHING, Scope
+from bettercompute.store.label_matching import scope_arguments
 
 __all__ = [
     "AWAY_MS",
@@ -129,9 +130,7 @@ async def search(
             after=after,
             page_size=page_size,
             owner=scope.owner,
-            keys=[item.key for item in scope.labels],
-            sources=[item.source.value for item in scope.labels],
-            label_values=[item.values[0] if item.values else "" for item in scope.labels],
+            **scope_arguments(scope.labels),
             **{name: getattr(wanted, name) for name in Filter.__dataclass_fields__},
         )
     return await get_many(database, [row["booking_id"] for row in rows])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 
@@ -11,6 +10,7 @@ from bettercompute.delivery.selectors import Requirement, Source
 from bettercompute.protocol import messages
 from bettercompute.store import capacity_gpus, channels
 from bettercompute.store.database import Queries, Row, Transaction
+from bettercompute.store.label_matching import selector_arguments
 from bettercompute.store.notifications import notify_after_commit
 from bettercompute.store.slices import slices
 
@@ -146,10 +146,7 @@ async def roomiest(
         label_values=label and label.values,
         dedicated=dedicated,
         page_size=page_size,
-        keys=[item.key for item in requirements],
-        sources=[item.source.value for item in requirements],
-        value_sets=[None if item.values is None else json.dumps(item.values) for item in requirements],
-        negations=[item.negated for item in requirements],
+        **selector_arguments(requirements),
     )
     return [row["node_id"] for row in rows]
 

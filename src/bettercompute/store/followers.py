@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.store import rollouts
 from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.label_matching import selector_arguments
 from bettercompute.store.rollouts import StoredRollout
 
 __all__ = [
@@ -63,10 +63,7 @@ async def differences(
         "followers.differences",
         rollout_id=rollout_id,
         node_ids=list(node_ids),
-        keys=[item.key for item in requirements],
-        sources=[item.source.value for item in requirements],
-        value_sets=[None if item.values is None else json.dumps(item.values) for item in requirements],
-        negations=[item.negated for item in requirements],
+        **selector_arguments(requirements),
     )
     return Differences(
         arriving=[row["node_id"] for row in rows if row["arrives"]],

@@ -13,6 +13,7 @@ from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol import messages
 from bettercompute.store.columns import columns
 from bettercompute.store.database import Database, Queries, Row, Transaction
+from bettercompute.store.label_matching import scope_arguments
 
 __all__ = [
     "EVERYTHING",
@@ -320,7 +321,5 @@ async def _search(database: Database, statement: str, /, **arguments: object) ->
 def _arguments(scope: Scope) -> dict[str, object]:
     return {
         "owner": scope.owner,
-        "keys": [item.key for item in scope.labels],
-        "sources": [item.source.value for item in scope.labels],
-        "label_values": [item.values[0] if item.values else "" for item in scope.labels],
+        **scope_arguments(scope.labels),
     }

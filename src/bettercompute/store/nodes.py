@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
@@ -12,6 +11,7 @@ from bettercompute.protocol.limits import MAX_LABELS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import json_columns
 from bettercompute.store.database import Queries, Row, Transaction
+from bettercompute.store.label_matching import scope_arguments, selector_arguments
 
 SYSTEM = Source.SYSTEM.value
 OPERATOR = Source.OPERATOR.value
@@ -175,10 +175,7 @@ async def choose(
     arguments: dict[str, Any] = {
         "after": after,
         "page_size": page_size,
-        "keys": [item.key for item in requirements],
-        "sources": [item.source.value for item in requirements],
-        "value_sets": [None if item.values is None else json.dumps(item.values) for item in requirements],
-        "negations": [item.negated for item in requirements],
+        **selector_arguments(requirements),
     }
     for item in requirements:
         if item.source is not Source.FIELD and not item.negated and item.values is not None and len(item.values) == 1:
@@ -195,9 +192,7 @@ async def outside(queries: Queries, labels: Sequence[Requirement], *, node_ids: 
     rows = await queries.fetch(
         "nodes.outside",
         node_ids=sorted(set(node_ids)),
-        keys=[item.key for item in labels],
-        sources=[item.source.value for item in labels],
-        label_values=[item.values[0] if item.values else "" for item in labels],
+        **scope_arguments(labels),
     )
     return [row["node_id"] for row in rows]
 

@@ -7,7 +7,7 @@ A statement begins with `-- name: group.statement`, where the group is the file'
 - `-- other: reason`: it does neither, and the reason says why.
 
 Arguments are written `:name` and become `$n` in the order of their first use.
-`{node_fields}` stands for the branches of a CASE with a value for each name in `delivery.selectors.NODE_FIELDS`.
+A name in braces is a fragment of `label_matching`.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from bettercompute.delivery.selectors import NODE_FIELDS
 from bettercompute.errors import Bug
+from bettercompute.store import label_matching
 
 QUERIES = Path(__file__).parent / "queries"
 MARKS = ("fenced", "fact", "other")
-NODE_FIELD_BRANCHES = " ".join(f"WHEN '{name}' THEN {field.sql}" for name, field in NODE_FIELDS.items())
+NODE_FIELD_BRANCHES = label_matching.NODE_FIELD_BRANCHES
 
 _HEADER = re.compile(r"^-- name: (?P<name>[a-z_]+\.[a-z0-9_]+)\n-- (?P<mark>\w+)(?:: (?P<reason>.+))?\n", re.MULTILINE)
 # The pattern skips strings, comments and casts, so any other `:word` is an argument.
@@ -81,7 +81,7 @@ def statements() -> Mapping[str, Statement]:
     """Return every statement by its name."""
     found: dict[str, Statement] = {}
     for path in sorted(QUERIES.glob("*.sql")):
-        text = path.read_text(encoding="utf-8").replace("{node_fields}", NODE_FIELD_BRANCHES)
+        text = label_matching.expand(path.read_text(encoding="utf-8"))
         for statement in parse(text, group=path.stem):
             if found.setdefault(statement.name, statement) is not statement:
                 raise Bug(f"queries/{path.name}: {statement.name} is defined twice")

@@ -46,12 +46,8 @@ SELECT b.booking_id
          SELECT a.node_id FROM allocations a
           WHERE a.booking_id = b.booking_id AND (a.replaced_by IS NULL OR a.state <> 'ended'))))
    AND (cardinality(:keys::text[]) = 0 OR NOT EXISTS (
-         SELECT FROM allocations a,
-                     unnest(:keys::text[], :sources::text[], :label_values::text[]) AS wanted (key, source, value)
-          WHERE a.booking_id = b.booking_id AND a.replaced_by IS NULL AND NOT EXISTS (
-                  SELECT FROM node_labels l
-                   WHERE l.node_id = a.node_id AND l.source = wanted.source AND l.key = wanted.key
-                     AND l.value = wanted.value)))
+         SELECT FROM allocations a
+          WHERE a.booking_id = b.booking_id AND a.replaced_by IS NULL AND {outside_scope a.node_id}))
  ORDER BY b.booking_id
  LIMIT :page_size;
 

@@ -80,16 +80,7 @@ SELECT c.node_id
  CROSS JOIN LATERAL (
        SELECT FROM nodes n
         WHERE n.node_id = c.node_id AND n.state = 'connected'
-          AND NOT EXISTS (
-                SELECT FROM unnest(:keys::text[], :sources::text[], :value_sets::text[], :negations::boolean[])
-                            AS wanted (key, source, value_set, negated)
-                 CROSS JOIN LATERAL (
-                   SELECT CASE WHEN wanted.source <> 'field'
-                               THEN (SELECT l.value FROM node_labels l
-                                      WHERE l.node_id = n.node_id AND l.source = wanted.source AND l.key = wanted.key)
-                               ELSE CASE wanted.key {node_fields} END END AS value OFFSET 0) held
-                 WHERE (held.value IS NOT NULL AND (wanted.value_set IS NULL OR wanted.value_set::jsonb ? held.value))
-                       = wanted.negated)
+          AND {selector_matches}
        OFFSET 0) suited
  ORDER BY c.free_memory_hint DESC, c.node_id
  LIMIT :page_size;

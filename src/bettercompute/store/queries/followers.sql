@@ -16,16 +16,7 @@ SELECT n.node_id, w.workflow_id IS NULL AS arrives
  WHERE n.node_id = ANY (:node_ids::text[])
    AND (w.workflow_id IS NULL
         OR w.state <> 'running' AND w.reason <> 'excluded' AND (w.state <> 'failed' OR w.forgiven))
-   AND (w.workflow_id IS NULL) = (n.role <> 'ramdisk' AND NOT n.tenant_controlled AND NOT EXISTS (
-         SELECT FROM unnest(:keys::text[], :sources::text[], :value_sets::text[], :negations::boolean[])
-                     AS wanted (key, source, value_set, negated)
-         CROSS JOIN LATERAL (
-           SELECT CASE WHEN wanted.source <> 'field'
-                       THEN (SELECT l.value FROM node_labels l
-                              WHERE l.node_id = n.node_id AND l.source = wanted.source AND l.key = wanted.key)
-                       ELSE CASE wanted.key {node_fields} END END AS value) held
-          WHERE (held.value IS NOT NULL AND (wanted.value_set IS NULL OR wanted.value_set::jsonb ? held.value))
-                = wanted.negated))
+   AND (w.workflow_id IS NULL) = (n.role <> 'ramdisk' AND NOT n.tenant_controlled AND {selector_matches})
  ORDER BY n.node_id;
 
 -- name: followers.add

@@ -26,12 +26,7 @@ SELECT i.instance_id
    AND (:name::text IS NULL OR i.name = :name)
    AND (:state::text IS NULL OR i.state = :state)
    AND (:node_id::text IS NULL OR a.node_id = :node_id)
-   AND NOT EXISTS (
-         SELECT FROM unnest(:keys::text[], :sources::text[], :label_values::text[]) AS wanted (key, source, value)
-          WHERE NOT EXISTS (
-                  SELECT FROM node_labels l
-                   WHERE l.node_id = a.node_id AND l.source = wanted.source AND l.key = wanted.key
-                     AND l.value = wanted.value))
+   AND NOT {outside_scope a.node_id}
  ORDER BY i.instance_id
  LIMIT :page_size;
 
@@ -145,12 +140,7 @@ WITH page AS MATERIALIZED (
      AND (s.instance_id, s.day) > (:after_id::text, :after_day::date)
      AND s.day >= :from_day::date AND s.day < :until_day::date
      AND (:owner::text IS NULL OR i.owner = :owner)
-     AND NOT EXISTS (
-           SELECT FROM unnest(:keys::text[], :sources::text[], :label_values::text[]) AS wanted (key, source, value)
-            WHERE NOT EXISTS (
-                    SELECT FROM node_labels l
-                     WHERE l.node_id = a.node_id AND l.source = wanted.source AND l.key = wanted.key
-                       AND l.value = wanted.value))
+     AND NOT {outside_scope a.node_id}
    ORDER BY s.instance_id, s.day
    LIMIT :page_size
 )

@@ -55,17 +55,7 @@ SELECT driver_methods::text AS driver_methods FROM node_sessions WHERE node_id =
 SELECT n.node_id, n.role, n.state
   FROM nodes n
  WHERE n.node_id > :after AND (n.role <> 'ramdisk' OR n.state = 'connected')
-   AND NOT EXISTS (
-         SELECT FROM unnest(:keys::text[], :sources::text[], :value_sets::text[], :negations::boolean[])
-                     AS wanted (key, source, value_set, negated)
-         -- Each source and key has one value, so this subquery probes only this node's labels.
-         CROSS JOIN LATERAL (
-           SELECT CASE WHEN wanted.source <> 'field'
-                       THEN (SELECT l.value FROM node_labels l
-                              WHERE l.node_id = n.node_id AND l.source = wanted.source AND l.key = wanted.key)
-                       ELSE CASE wanted.key {node_fields} END END AS value) held
-          WHERE (held.value IS NOT NULL AND (wanted.value_set IS NULL OR wanted.value_set::jsonb ? held.value))
-                = wanted.negated)
+   AND {selector_matches}
  ORDER BY n.node_id
  LIMIT :page_size;
 
@@ -75,29 +65,14 @@ SELECT n.node_id, n.role, n.state
   FROM node_labels carried JOIN nodes n ON n.node_id = carried.node_id
  WHERE carried.key = :label_key AND carried.value = :label_value AND carried.source = :label_source
    AND carried.node_id > :after AND (n.role <> 'ramdisk' OR n.state = 'connected')
-   AND NOT EXISTS (
-         SELECT FROM unnest(:keys::text[], :sources::text[], :value_sets::text[], :negations::boolean[])
-                     AS wanted (key, source, value_set, negated)
-         -- Each source and key has one value, so this subquery probes only this node's labels.
-         CROSS JOIN LATERAL (
-           SELECT CASE WHEN wanted.source <> 'field'
-                       THEN (SELECT l.value FROM node_labels l
-                              WHERE l.node_id = n.node_id AND l.source = wanted.source AND l.key = wanted.key)
-                       ELSE CASE wanted.key {node_fields} END END AS value) held
-          WHERE (held.value IS NOT NULL AND (wanted.value_set IS NULL OR wanted.value_set::jsonb ? held.value))
-                = wanted.negated)
+   AND {selector_matches}
  ORDER BY carried.node_id
  LIMIT :page_size;
 
 -- name: nodes.outside
 -- other: read; the given nodes that lack at least one of the labels
 SELECT input.node_id FROM unnest(:node_ids::text[]) AS input (node_id)
- WHERE EXISTS (
-         SELECT FROM unnest(:keys::text[], :sources::text[], :label_values::text[]) AS wanted (key, source, value)
-          WHERE NOT EXISTS (
-                  SELECT FROM node_labels l
-                   WHERE l.node_id = input.node_id AND l.source = wanted.source AND l.key = wanted.key
-                     AND l.value = wanted.value))
+ WHERE {outside_scope input.node_id}
  ORDER BY input.node_id;
 
 -- name: nodes.existing

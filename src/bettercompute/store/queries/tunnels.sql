@@ -29,11 +29,8 @@ WITH marked AS (
                       WHERE a.name = m.opened_by
                         -- The token of the instance's owner needs neither a login nor the node's labels.
                         AND (a.role <> 'viewer' AND a.label_scope ->> 'bc.dev/owner' = m.owner) IS NOT TRUE
-                        AND (a.role = 'viewer' OR a.login = 'none' OR (a.login = 'user' AND m.root) OR EXISTS (
-                              SELECT FROM jsonb_each_text(a.label_scope) AS wanted (key, value)
-                               WHERE NOT EXISTS (
-                                       SELECT FROM node_labels l
-                                        WHERE l.node_id = m.node_id AND l.key = wanted.key AND l.value = wanted.value))))
+                        AND (a.role = 'viewer' OR a.login = 'none' OR (a.login = 'user' AND m.root)
+                             OR {outside_stored_scope m.node_id a.label_scope}))
               THEN 'access-revoked' END AS reason
     FROM marked m LEFT JOIN nodes n ON n.node_id = m.node_id
 )
