@@ -47,7 +47,7 @@ async def speak(site, protocol):
     sections = {
         "gateway": site.config.gateway.model_copy(update={"protocol_min": lowest, "protocol_max": highest}),
         "websocket": WebSocketSection(host="127.0.0.1", port=port, url=f"wss://127.0.0.1:{port}"),
-        "instances": InstancesSection(store_url="https://store.invalid/b"),
+        "instances": InstancesSection(store_url=f"https://127.0.0.1:{free_port()}/b"),
     }
     site.config = site.config.model_copy(update=sections)
     await site.restart()

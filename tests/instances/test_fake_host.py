@@ -16,6 +16,7 @@ from bettercompute.testing.profiles import N_MINUS_1
 from bettercompute.transport.streams import DialTarget, TlsIdentity
 from tests.e2e.in_process import WORLD, in_process_site
 from tests.instances.hosting_site import GIB, hosting, until
+from tests.ports import free_port
 
 __all__ = ["hosting", "in_process_site"]
 
@@ -70,7 +71,9 @@ async def test_it_runs_instances_with_the_capabilities_that_it_is_given_and_an_o
 
 async def test_it_hands_gpus_over_and_backs_up_and_an_old_one_takes_only_plain_holds(hosting):
     site = hosting.site
-    site.config = site.config.model_copy(update={"instances": InstancesSection(store_url="https://store.invalid/b")})
+    site.config = site.config.model_copy(
+        update={"instances": InstancesSection(store_url=f"https://127.0.0.1:{free_port()}/b")}
+    )
     await site.restart()
     host, gpus, old_gpus = MemoryHost(WORLD.clock), MemoryGpus(3, seed="new"), MemoryGpus(2, seed="old")
     daemon = await fake_host(site, "new", host, gpus=gpus)

@@ -10,7 +10,18 @@ from typing import Final
 
 from bettercompute.protocol import messages
 
-__all__ = ["AUTHORIZATION_REF", "NAME_BYTES", "Store", "file_name", "file_of", "header_of", "images_of", "length_of"]
+__all__ = [
+    "AUTHORIZATION_REF",
+    "NAME_BYTES",
+    "Store",
+    "file_name",
+    "file_of",
+    "header_of",
+    "images_of",
+    "length_of",
+    "no_store",
+    "not_kept",
+]
 
 AUTHORIZATION_REF: Final = "secret://system.store"
 """How commands and entries name the store's secret. Only the broker knows what it stands for, and no request may use
@@ -70,3 +81,19 @@ def length_of(status: int, headers: Mapping[str, str]) -> int | None:
     whole = headers.get("content-range", "").rpartition("/")[2]
     text = {200: headers.get("content-length", ""), 206: whole, 416: whole}.get(status, "")
     return int(text) if re.fullmatch(r"[0-9]{1,19}", text) else None
+
+
+def no_store(status: int) -> str:
+    """Return the sentence about a server that claims to have every file."""
+    return (
+        f"the server at `store_url` is no backup store, because it answers {status} for a file that cannot exist: "
+        "correct `store_url` under [instances], or let the server answer 404"
+    )
+
+
+def not_kept(fault: str) -> str:
+    """Return the sentence about a store that has lost or changed an upload."""
+    return (
+        f"the backup store has taken the upload, but does not give it back ({fault}): see its log, and let it answer "
+        "GET at `store_url` with the file that was PUT there"
+    )

@@ -12,7 +12,7 @@ import structlog
 
 from bettercompute.capacity.backup_store import Store
 from bettercompute.errors import BetterComputeError
-from bettercompute.services.store_client import StoreClient
+from bettercompute.services.secrets.store_password import client_of
 from bettercompute.store import store_files
 from bettercompute.store.database import Database
 
@@ -32,7 +32,7 @@ class StoreFilesController:
 
     def __init__(self, database: Database, *, store: Store, authorization: Callable[[], Awaitable[bytes]]) -> None:
         self._database = database
-        self._client = StoreClient(store, authorization)
+        self._client = client_of(store, authorization)
 
     async def reconcile(self) -> bool:
         """Delete a batch of files. Return whether there may be more."""

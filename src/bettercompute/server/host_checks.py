@@ -14,6 +14,7 @@ from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.server.config import ServerConfig
 from bettercompute.services.doctor.finding import DiskSpace, DoctorContext
 from bettercompute.services.doctor.service import DoctorService
+from bettercompute.services.store_client import StoreClient
 from bettercompute.store.database import Database
 from bettercompute.store.leases import HeldCertificates
 from bettercompute.transport.tls import ServerSecrets
@@ -31,6 +32,7 @@ def make_doctor(
     signs: bool | None = None,
     world: World,
     gateway_urls: tuple[str, ...] = (),
+    store_client: StoreClient | None = None,
 ) -> DoctorService:
     """Return the `doctor` of this installation, with the facts of this host.
 
@@ -45,6 +47,7 @@ def make_doctor(
             authorities=lambda: held_authorities(config, signs=signing),
             disk=lambda: _disk_space(config),
             gateway_urls=gateway_urls,
+            store_client=store_client,
         )
     )
 

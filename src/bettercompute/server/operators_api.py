@@ -19,6 +19,7 @@ from bettercompute.api.context import ApiContext
 from bettercompute.api.finished import POLL_S, FinishedFeed
 from bettercompute.api.tunnels import MESSAGE_BYTES_MAX
 from bettercompute.console.app import console_routes
+from bettercompute.controllers.backup_checks import BackupChecksController
 from bettercompute.controllers.loop import ControllerSet
 from bettercompute.controllers.store_files import StoreFilesController
 from bettercompute.controllers.webhooks import WebhooksController
@@ -78,6 +79,7 @@ def start_api(
             signs=installation.command_signing,
             world=world,
             gateway_urls=installation.gateway_urls,
+            store_client=joining.store_client,
         ),
         join_endpoint=join_endpoint(installation, keys),
         provisioner=ProvisionService(joining.database, keys=keys, installation=installation, world=world),
@@ -117,7 +119,7 @@ def start_api(
         deleter = StoreFilesController(
             joining.database, store=services.backup_store, authorization=joining.broker.store_authorization
         )
-        controllers = ControllerSet([deleter], world=world)
+        controllers = ControllerSet([deleter, BackupChecksController(services)], world=world)
         controllers.start()
         stack.push_async_callback(controllers.stop)
     if joining.secrets is not None:

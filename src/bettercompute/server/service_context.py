@@ -29,4 +29,5 @@ def service_context(
         allowed_references=tuple(config.secrets.allow),
         backup_store=config.instances.store,
         store_client=store_client,
+        confirms_backups=config.instances.store is not None,
     )

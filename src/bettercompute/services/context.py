@@ -44,6 +44,8 @@ class ServiceContext:
     """None: backups and moves are refused."""
     store_client: StoreClient | None = None
     """None: there is no store, or this process cannot read secrets."""
+    confirms_backups: bool = False
+    """An api process asks the store before a backup counts. False: there is no such process, as in the simulator."""
 
     def transaction(self, within: Transaction | None) -> AbstractAsyncContextManager[Transaction]:
         """Go on in the caller's transaction, or open one if the caller has none."""

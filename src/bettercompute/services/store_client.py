@@ -10,10 +10,9 @@ from typing import Final
 
 import httpx
 
-from bettercompute.capacity.backup_store import Store, length_of
+from bettercompute.capacity.backup_store import Store, length_of, no_store
 from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.secrets.errors import NoSecret
 from bettercompute.transport.proxy import is_this_machine
 
 __all__ = ["StoreClient"]
@@ -23,7 +22,7 @@ _GONE: Final = (HTTPStatus.NOT_FOUND, HTTPStatus.GONE)
 
 
 class StoreClient:
-    """Its methods raise `Refused` if the store or its secret is set up wrongly, and `Unavailable` if it is down."""
+    """Its methods raise `Refused` if the store is set up wrongly, and `Unavailable` if it cannot be asked."""
 
     def __init__(self, store: Store, authorization: Callable[[], Awaitable[bytes]]) -> None:
         self._store = store
@@ -42,11 +41,7 @@ class StoreClient:
         """Fail unless the store takes the password, and denies that it has a file which was never uploaded."""
         response = await self._request("GET", file, {})
         if response.is_success:
-            raise refuse(
-                Reason.CONFLICT,
-                f"the server at `store_url` is no backup store, because it answers {response.status_code} for a file "
-                "that cannot exist: correct `store_url` under [instances], or let the server answer 404",
-            )
+            raise refuse(Reason.CONFLICT, no_store(response.status_code))
         if response.status_code == HTTPStatus.FORBIDDEN:  # a store that hides its listing may say so for 404
             await self.delete(file)
         elif response.status_code not in _GONE:
@@ -64,13 +59,8 @@ class StoreClient:
 
     async def _request(self, method: str, file: str, headers: dict[bytes, bytes]) -> httpx.Response:
         """Return the answer without its body, which may be a whole disk."""
-        try:
-            if header := await self._authorization():
-                headers = {**headers, b"authorization": header}
-        except NoSecret as refusal:
-            raise refuse(Reason.CONFLICT, f"the store's secret cannot be read: {refusal.why}") from None
-        except BetterComputeError as error:
-            raise Unavailable(f"the store's secret cannot be read: {error.message}") from None
+        if header := await self._authorization():
+            headers = {**headers, b"authorization": header}
         url = self._store.url_of(file)
         try:
             async with (

@@ -16,7 +16,9 @@ __all__ = [
     "forget",
     "give_to_image",
     "known",
+    "sample_backups",
     "set_error",
+    "unconfirmed_backups",
     "upload_command",
 ]
 
@@ -59,6 +61,16 @@ async def give_to_image(queries: Queries, names: Sequence[str], *, image: str) -
 async def known(queries: Queries, names: Sequence[str]) -> set[str]:
     """Return those of these files that were asked for and not deleted."""
     return {row["name"] for row in await queries.fetch("store_files.known", names=list(names))}
+
+
+async def unconfirmed_backups(queries: Queries) -> list[str]:
+    """Return the ids of the workflows that have uploaded a backup, and wait until the store is asked for it."""
+    return [row["workflow_id"] for row in await queries.fetch("store_files.unconfirmed_backups")]
+
+
+async def sample_backups(queries: Queries, *, start: str, files: int) -> list[str]:
+    """Return the names of the backups that own the first `files` files from the name `start` on, wrapping around."""
+    return [row["image"] for row in await queries.fetch("store_files.sample_backups", start=start, files=files)]
 
 
 async def claim_unwanted(queries: Queries, *, page_size: int) -> list[str]:

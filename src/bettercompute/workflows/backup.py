@@ -12,7 +12,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.workflows.copying import Failed
 
-__all__ = ["KEEP_MAX", "Cancelled", "check_begin", "default_name", "interruption", "may_copy", "surplus"]
+__all__ = ["KEEP_MAX", "Cancelled", "Stored", "check_begin", "default_name", "interruption", "may_copy", "surplus"]
 
 KEEP_MAX: Final = 1_000
 _SETTLES_WITHIN_MS: Final = 6 * 3_600_000
@@ -26,6 +26,14 @@ class Cancelled:
 
     reason: str
     message: str
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """The uploaded backup counts."""
+
+    doubt: str = ""
+    """Why the store could not be asked for it. Then it replaces no older backup."""
 
 
 def check_begin(

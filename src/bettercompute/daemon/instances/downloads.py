@@ -12,9 +12,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import urljoin, urlsplit
 
-from bettercompute.daemon.handlers import HandlerFailed, _upload
+from bettercompute.daemon.handlers import HandlerFailed
+from bettercompute.daemon.instances import redirects
 from bettercompute.daemon.instances.checks import is_backup
 from bettercompute.daemon.instances.folders import file_errors, move, partial_file
 from bettercompute.daemon.instances.runtime import InstanceFailed
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 __all__ = ["download", "wrong_hash"]
 
-_REDIRECTS_MAX = 5
 _DOWNLOAD_TIMEOUT_S = 2 * 3600
 # As long as its upload may take.
 _BACKUP_TIMEOUT_S = 6 * 3600
@@ -73,37 +72,24 @@ class _Transfer:
 
     async def run(self, authorization: bytes) -> bytes:
         """Return the SHA-256."""
-        url, settings = self.image.url, self.settings
+        url, headers = self.image.url, authorization_headers(authorization)
         timeout_s = _BACKUP_TIMEOUT_S if is_backup(self.image) else _DOWNLOAD_TIMEOUT_S
         try:
-            async with asyncio.timeout(timeout_s):
-                for _ in range(_REDIRECTS_MAX + 1):
-                    target = await _upload.resolve_target(
-                        url,
-                        [("accept-encoding", "identity"), *authorization_headers(authorization)],
-                        settings=settings,
-                        name="the image's URL",
-                        purpose="downloads",
-                    )
-                    async with _upload.request(
-                        "GET", target, None, ca_file=settings.ca_file, cure=_upload.CURE, transfer="download from"
-                    ) as response:
-                        if response.status_code == 200:
-                            return await self._receive(response)
-                        if response.status_code in {401, 403} and authorization:
-                            raise password_refused(response.status_code)
-                        if not response.has_redirect_location:
-                            raise self._failed(f"{target.host} answered with status {response.status_code}")
-                        url = urljoin(url, response.headers["location"])
-                    if urlsplit(url)[:2] != urlsplit(self.image.url)[:2]:
-                        authorization = b""  # for good: another server must not choose what is asked with it
+            async with (
+                asyncio.timeout(timeout_s),
+                redirects.get(url, headers, settings=self.settings, name="the image's URL") as (target, response),
+            ):
+                if response.status_code == 200:
+                    return await self._receive(response)
+                if response.status_code in {401, 403} and "authorization" in target.headers:
+                    raise password_refused(response.status_code)
+                raise self._failed(f"{target.host} answered with status {response.status_code}")
         except HandlerFailed as failure:
             raise InstanceFailed("download-failed", failure.message) from None
         except TimeoutError:
             raise self._failed(f"the download took more than {timeout_s // 3600} hours") from None
-        except ValueError:
-            raise self._failed("the server redirects to something that is not a URL") from None
-        raise self._failed(f"the server redirects more than {_REDIRECTS_MAX} times")
+        except redirects.BadRedirect as error:
+            raise self._failed(str(error)) from None
 
     async def _receive(self, response: httpx.Response) -> bytes:
         announced_bytes = int(response.headers.get("content-length", 0))

@@ -8,11 +8,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import os
 from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import replace
 from typing import Final
+from urllib.parse import urljoin
 
+from bettercompute.capacity.backup_store import NAME_BYTES, file_name, length_of, no_store, not_kept
 from bettercompute.daemon.handlers import HandlerFailed, _upload
+from bettercompute.daemon.instances import redirects
 from bettercompute.daemon.instances.ports import Copy, Destination, Progress
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.log_sources import LogsSettings
@@ -21,6 +25,7 @@ from bettercompute.text.quantities import format_size
 __all__ = ["HttpStore", "authorization_headers", "password_refused", "store_full"]
 
 _PIECE_BYTES: Final = 1 << 20
+_TAIL_BYTES: Final = 64 << 10
 # After the last byte, a store may copy the whole file to another file system before it answers.
 _STEP_TIMEOUT_S: Final = 900.0
 
@@ -32,18 +37,22 @@ class HttpStore:
         self._settings = settings
 
     async def check(self, destination: Destination) -> None:
-        """Ask for the file, which does not exist yet. Only 401 counts: some stores forbid HEAD."""
+        """Ask for a file that cannot exist. Only 401 and a success count: some stores forbid HEAD."""
+        # The destination itself exists if the daemon was killed after an upload.
+        url = urljoin(destination.url, file_name(os.urandom(NAME_BYTES)))
         with _as_failure():
-            target = await self._target(destination)
+            target = await self._target(replace(destination, url=url))
             async with _upload.request(
                 "HEAD", target, None, ca_file=self._settings().ca_file, cure=_upload.CURE, transfer="upload to"
             ) as response:
                 if response.status_code == 401:
                     raise password_refused(401)
+                if response.is_success:
+                    raise InstanceFailed("store-failed", no_store(response.status_code))
 
     async def upload(self, copy: Copy, destination: Destination, progress: Progress) -> bytes:
-        """Send the copy with one PUT, and return its SHA-256."""
-        digest, sent_bytes = hashlib.sha256(), 0
+        """Send the copy with one PUT. Return its SHA-256 once the store gives back its length and its last bytes."""
+        digest, sent_bytes, tail = hashlib.sha256(), 0, b""
         stage = f"uploading {format_size(copy.size_bytes)}"
 
         def read() -> bytes:
@@ -52,9 +61,10 @@ class HttpStore:
             return piece
 
         async def pieces() -> AsyncGenerator[bytes, None]:
-            nonlocal sent_bytes
+            nonlocal sent_bytes, tail
             while piece := await asyncio.to_thread(read):
                 sent_bytes += len(piece)
+                tail = _tail_after(tail, piece)
                 yield piece
                 await progress(stage, 100 * sent_bytes // copy.size_bytes)
 
@@ -77,7 +87,29 @@ class HttpStore:
             raise _refusal(status, copy.size_bytes)
         if sent_bytes != copy.size_bytes:
             raise InstanceFailed("store-failed", "the backup store has answered before it had the file: see its log")
+        with _as_failure():
+            await self._read_back(destination, size_bytes=sent_bytes, tail=tail)
         return digest.digest()
+
+    async def _read_back(self, destination: Destination, *, size_bytes: int, tail: bytes) -> None:
+        headers = [("range", f"bytes={size_bytes - len(tail)}-")] if size_bytes > len(tail) else []
+        headers += authorization_headers(destination.authorization)
+        async with redirects.get(destination.url, headers, settings=self._settings(), name="`store_url`") as (
+            _,
+            answer,
+        ):
+            if (length := length_of(answer.status_code, answer.headers)) not in (None, size_bytes):
+                raise _not_kept(f"{length:,} bytes instead of {size_bytes:,}")
+            if not answer.is_success:
+                raise _not_kept(f"status {answer.status_code}")
+            # A server may ignore the range, and send the whole file.
+            left_bytes, found = len(tail) if answer.status_code == 206 else size_bytes, b""
+            async for piece in answer.aiter_raw():
+                left_bytes, found = left_bytes - len(piece), _tail_after(found, piece)
+                if left_bytes < 0:
+                    break
+        if left_bytes or found != tail:
+            raise _not_kept("it ends with other bytes")
 
     async def _target(self, destination: Destination) -> _upload.Target:
         headers = authorization_headers(destination.authorization)
@@ -106,6 +138,14 @@ def store_full(size_bytes: int) -> InstanceFailed:
     )
 
 
+def _tail_after(tail: bytes, piece: bytes) -> bytes:
+    return (tail + piece[-_TAIL_BYTES:])[-_TAIL_BYTES:]
+
+
+def _not_kept(fault: str) -> InstanceFailed:
+    return InstanceFailed("store-failed", not_kept(fault))
+
+
 def _refusal(status: int, size_bytes: int) -> InstanceFailed:
     if status in {401, 403}:
         return password_refused(status)
@@ -128,3 +168,5 @@ def _as_failure() -> Iterator[None]:
         yield
     except HandlerFailed as failure:
         raise InstanceFailed(failure.reason, failure.message) from None
+    except redirects.BadRedirect as error:
+        raise _not_kept(str(error)) from None

@@ -11,6 +11,7 @@ from enum import IntEnum
 
 from cryptography import x509
 
+from bettercompute.services.store_client import StoreClient
 from bettercompute.store.database import Database
 from bettercompute.store.doctor import NAMED_MAX, AffectedNode
 from bettercompute.world import World
@@ -59,6 +60,8 @@ class DoctorContext:
     """Returns the total and free space of the file system that holds this process's state."""
     gateway_urls: tuple[str, ...] = ()
     """The configured addresses, which every join string contains."""
+    store_client: StoreClient | None = None
+    """None: there is no backup store, or this process cannot read secrets."""
 
 
 @dataclass(frozen=True, slots=True)

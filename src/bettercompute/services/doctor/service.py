@@ -73,6 +73,7 @@ CHECKS: tuple[Check, ...] = (
     Check("instances.backups", backups.check_backups),
     Check("instances.moves", backups.check_moves),
     Check("instances.left-over", backups.check_left_over),
+    Check("store.backups", backups.check_stored),
     Check("store.deletions", backups.check_deletions),
     Check("gpus.clean", bookings.check_clean),
     Check("bookings.at-risk", bookings.check_at_risk),

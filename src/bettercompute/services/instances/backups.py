@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
-from bettercompute.capacity.backup_store import file_of
+from bettercompute.capacity.backup_store import file_of, not_kept
 from bettercompute.capacity.images import check_name
 from bettercompute.delivery.interruptions import NODE_REVOKED, Cancel, Wait
+from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import copies, rows, workflows
-from bettercompute.store import controller_runs, images, instances, store_files
+from bettercompute.services.instances import copies, rows, store_checks, workflows
+from bettercompute.store import controller_runs, images, instance_workflows, instances, store_files
 from bettercompute.store.database import Transaction
 from bettercompute.store.images import NewImage
 from bettercompute.store.instance_workflows import Workflow
@@ -21,7 +23,7 @@ from bettercompute.store.instances import Instance
 from bettercompute.workflows import backup
 from bettercompute.workflows.copying import Copied, Failed
 
-__all__ = ["TYPE", "begin", "take_step"]
+__all__ = ["TYPE", "begin", "confirm", "take_step"]
 
 TYPE: Final = "backup"
 
@@ -61,8 +63,14 @@ async def begin(
     return workflow
 
 
-async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
-    """Take a step of a running backup. See `workflows.TakeStep`."""
+async def take_step(
+    context: ServiceContext,
+    transaction: Transaction,
+    workflow: Workflow,
+    *,
+    answer: backup.Stored | Failed | None = None,
+) -> bool:
+    """Take a step of a running backup. See `workflows.TakeStep`. `answer` is what `confirm` has learned."""
     instance = await instances.get(transaction, workflow.instance_id)
     outcome: backup.Cancelled | Copied | Failed | None = backup.interruption(
         None if instance is None else instance.state,
@@ -86,15 +94,45 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
             context, transaction, workflow, node_id=instance.node_id, entry=instance.entry, stopped=False
         )
         if isinstance(outcome, Copied):
-            await _finish(context, transaction, workflow, instance.entry, outcome)
+            if isinstance(answer, Failed):
+                outcome = answer
+            elif answer is not None or not context.confirms_backups:
+                await _finish(context, transaction, workflow, instance.entry, outcome, answer or backup.Stored())
+            elif not workflow.data.get("uploaded"):
+                await instance_workflows.update(
+                    transaction, replace(workflow, data={**workflow.data, "uploaded": True})
+                )
     if isinstance(outcome, backup.Cancelled | Failed):
         state = WorkflowState.FAILED if isinstance(outcome, Failed) else WorkflowState.CANCELLED
         await workflows.end(context, transaction, workflow, state, reason=outcome.reason, message=outcome.message)
     return False
 
 
+async def confirm(context: ServiceContext, workflow_id: str) -> bool:
+    """Ask the store for an uploaded backup, and take its last step. A `bcd` before 0.3.0 believes any answer to PUT."""
+    workflow = await instance_workflows.get(context.database, workflow_id)
+    if workflow is None or workflow.state is not WorkflowState.RUNNING or context.store_client is None:
+        return False
+    made = copies.of(workflow)
+    urls, size_bytes = [copy.url for copy in made], sum(copy.size_bytes for copy in made)
+    try:
+        fault = await store_checks.fault_of(context.store_client, urls, size_bytes=size_bytes)
+        answer = Failed("store-failed", not_kept(fault)) if fault else backup.Stored()
+    except Refused as refused:
+        answer = Failed("store-failed", f"the control plane cannot read the backup back, because {refused.message}")
+    except Unavailable as error:  # hours of copying are not thrown away for that
+        answer = backup.Stored(doubt=error.message)
+    types = {TYPE: partial(take_step, answer=answer)}
+    return await context.database.retrying(partial(workflows.take_step, context, workflow_id=workflow_id, types=types))
+
+
 async def _finish(
-    context: ServiceContext, transaction: Transaction, workflow: Workflow, entry: messages.InstanceSpec, copied: Copied
+    context: ServiceContext,
+    transaction: Transaction,
+    workflow: Workflow,
+    entry: messages.InstanceSpec,
+    copied: Copied,
+    stored: backup.Stored,
 ) -> None:
     others = [image.name for image in await images.backups(transaction, entry.instance_id)]
     name, message = workflow.data["image"], ""
@@ -103,6 +141,9 @@ async def _finish(
         name = await _default_name(context, transaction, entry)
         message = f"another image has taken the name {workflow.data['image']}, so the backup is named {name}"
     await store_files.give_to_image(transaction, [file_of(copy.url) for copy in copied.copies], image=name)
+    if stored.doubt:
+        unconfirmed = f"only the host vouches for this backup, so no older one was removed; {stored.doubt}"
+        others, message = [], "; ".join(filter(None, (message, unconfirmed)))
     for removed in await images.delete_unused(transaction, backup.surplus(others, keep=workflow.data["keep"])):
         await context.record(
             transaction,

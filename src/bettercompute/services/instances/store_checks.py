@@ -11,8 +11,9 @@ from bettercompute.capacity.backup_store import NAME_BYTES, file_name, file_of
 from bettercompute.errors import Unavailable
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.store_client import StoreClient
+from bettercompute.world import World
 
-__all__ = ["check_store", "fault_of"]
+__all__ = ["check_store", "fault_of", "probe"]
 
 # Less than a check of `doctor` may take.
 _ANSWER_S: Final = 8.0
@@ -24,8 +25,13 @@ async def check_store(context: ServiceContext) -> None:
     It does nothing without a store, and in a process that cannot read secrets, such as a worker on its own.
     """
     if context.store_client is not None:
-        async with _in_time():
-            await context.store_client.check_lacks(file_name(context.world.ids.random_bytes(NAME_BYTES)))
+        await probe(context.store_client, world=context.world)
+
+
+async def probe(client: StoreClient, *, world: World) -> None:
+    """Ask for a file that cannot exist. It raises like `check_store`."""
+    async with _in_time():
+        await client.check_lacks(file_name(world.ids.random_bytes(NAME_BYTES)))
 
 
 async def fault_of(client: StoreClient, urls: Sequence[str], *, size_bytes: int) -> str:

@@ -12,6 +12,22 @@ UPDATE store_files SET image = :image WHERE name = ANY (:names::text[]);
 -- other: read
 SELECT name FROM store_files WHERE name = ANY (:names::text[]);
 
+-- name: store_files.unconfirmed_backups
+-- other: read; one that has a reason waits for something else
+SELECT workflow_id FROM workflows
+ WHERE rollout_id IS NULL AND ended_at IS NULL AND state = 'running' AND type = 'backup' AND reason = ''
+   AND data ->> 'uploaded' = 'true'
+ ORDER BY workflow_id;
+
+-- name: store_files.sample_backups
+-- other: read; names are random, so those that follow a random one are a random sample
+SELECT DISTINCT image FROM (
+  (SELECT image FROM store_files WHERE name >= :start AND image IS NOT NULL ORDER BY name LIMIT :files)
+  UNION ALL
+  (SELECT image FROM store_files WHERE name < :start AND image IS NOT NULL ORDER BY name LIMIT :files)
+  LIMIT :files) sampled
+ ORDER BY image;
+
 -- name: store_files.claim_unwanted
 -- other: a file is wanted while its workflow runs, its upload may go on, or a host may have to download it
 UPDATE store_files SET tries = tries + 1, try_at = compute_now() + ms(30000::bigint << least(tries, 7))

@@ -1,0 +1,34 @@
+"""The controller that ends uploaded backups, once it has asked the store for them. See docs/backups.md.
+
+It runs in the api role, which alone can read the store's secret. If several ask for one backup, the first ends it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from bettercompute.controllers.subjects import SubjectLoop
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import backups, workflows
+from bettercompute.store import store_files
+
+__all__ = ["BackupChecksController"]
+
+
+class BackupChecksController:
+    """Takes the last step of each backup."""
+
+    name = "backup-checks"
+    interval_ms = 1_000
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._database = context.database
+        step = partial(backups.confirm, context)
+        self._loop = SubjectLoop(self.name, step=step, report=self._report, world=context.world)
+
+    async def reconcile(self) -> bool:
+        """Ask for the backups that wait. Return whether to run again at once."""
+        return await self._loop.run(await store_files.unconfirmed_backups(self._database))
+
+    async def _report(self, workflow_id: str, error: str) -> None:
+        await self._database.retrying(partial(workflows.note_failure, workflow_id=workflow_id, error=error))

@@ -1,0 +1,153 @@
+"""A store that takes files and does not give them back, as hosts, the control plane and `doctor` see it."""
+
+import asyncio
+import io
+import random
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from starlette.applications import Starlette
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import Route
+
+from bettercompute.capacity.backup_store import Store
+from bettercompute.controllers.backup_checks import BackupChecksController
+from bettercompute.daemon.instances.ports import Copy, Destination
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.daemon.instances.store import HttpStore
+from bettercompute.daemon.log_sources import LogsSettings
+from bettercompute.errors import Refused, Unavailable
+from bettercompute.server.http import HttpServer, listen
+from bettercompute.services.instances.store_checks import check_store
+from bettercompute.services.store_client import StoreClient
+from tests.e2e.in_process import WORLD, in_process_site  # noqa: F401 - a fixture
+from tests.instances.hosting_site import GIB, hosting  # noqa: F401 - a fixture
+from tests.instances.test_backups import back_up, set_secret, use_store
+
+HOST = HttpStore(lambda: LogsSettings(allow_http=True, allow_networks=("127.0.0.1/32",)))
+# Its last piece is shorter than what is read back.
+DISK = random.Random(0).randbytes((1 << 20) + 100)
+
+
+@dataclass
+class FaultyStore:
+    url: str = ""
+    files: dict = field(default_factory=dict)
+    keeps: object = bytes
+    """What becomes of an upload. None: nothing."""
+    statuses: dict = field(default_factory=dict)
+    """The answer to every request of a method."""
+    ranges: bool = True
+    redirects: bool = False
+
+    async def answer(self, request):
+        name, body = request.path_params["name"], await request.body()
+        if status := self.statuses.get(request.method):
+            return Response(status_code=status)
+        if request.method == "PUT":
+            if self.keeps:
+                self.files[name] = self.keeps(body)
+            return Response(status_code=201)
+        if name not in self.files:
+            return Response(status_code=404)
+        if request.method == "DELETE":
+            del self.files[name]
+            return Response(status_code=204)
+        if self.redirects and not request.url.query:
+            return RedirectResponse(f"{name}?signed")
+        content = self.files[name]
+        if not (self.ranges and "range" in request.headers):
+            return Response(content)
+        first, last = (int(end or len(content) - 1) for end in request.headers["range"][6:].split("-"))
+        return Response(content[first : last + 1], 206, {"content-range": f"bytes {first}-{last}/{len(content)}"})
+
+
+@pytest.fixture
+async def store(monkeypatch):
+    monkeypatch.setattr(BackupChecksController, "interval_ms", 100)
+    made = FaultyStore()
+    app = Starlette(routes=[Route("/{name}", made.answer, methods=["GET", "PUT", "DELETE"])])
+    server = HttpServer(app, listener=listen("127.0.0.1", 0, purpose="store"))
+    made.url = server.url
+    yield made
+    await server.stop()
+
+
+async def upload(store, content=DISK):
+    destination = Destination(url=f"{store.url}/disk", authorization=b"")
+    copy = Copy(file=io.BytesIO(content), size_bytes=len(content), format="raw", disk_bytes=len(content))
+    await HOST.check(destination)
+    await HOST.upload(copy, destination, lambda *_: asyncio.sleep(0))
+
+
+@pytest.mark.parametrize("ranges", [True, False])
+async def test_a_host_believes_only_what_it_reads_back(store, ranges):
+    store.ranges = ranges
+    # The same name each time, as when a killed daemon runs its command again.
+    for content, store.redirects in ((DISK, False), (DISK, True), (b"", False), (b"x", False)):
+        await upload(store, content)
+        assert store.files == {"disk": content}
+    for store.keeps, store.statuses, says in (
+        (None, {}, "status 404"),
+        (lambda body: body[:-1], {}, "1,048,675 bytes instead of 1,048,676"),
+        (lambda body: body[:-200] + bytes(100) + body[-100:], {}, "other bytes"),
+        (bytes, {"GET": 403}, "status 403"),
+        (bytes, {"HEAD": 200}, "is no backup store"),
+    ):
+        store.files.clear()
+        with pytest.raises(InstanceFailed) as failure:
+            await upload(store)
+        assert failure.value.reason == "store-failed"
+        assert says in failure.value.message
+
+
+async def test_the_control_plane_tells_a_store_from_another_server(store):
+    client = StoreClient(Store(url=store.url), mock.AsyncMock(return_value=b""))
+    context = SimpleNamespace(store_client=client, world=WORLD)
+    for store.statuses in ({}, {"GET": 403}):
+        await check_store(context)
+    for store.statuses, error, says in (
+        ({"GET": 200}, Refused, "is no backup store"),
+        ({"GET": 401}, Refused, "correct the password"),
+        ({"GET": 403, "DELETE": 403}, Refused, "correct the password"),
+        ({"GET": 405}, Refused, "let it take PUT, GET and DELETE"),
+        ({"GET": 502}, Unavailable, "see its log"),
+    ):
+        with pytest.raises(error, match=says):
+            await check_store(context)
+
+
+async def test_the_word_of_a_host_removes_no_backup_and_doctor_finds_lost_ones(store, hosting, monkeypatch):  # noqa: F811
+    async def listed():
+        return {image["name"]: image for image in (await hosting.ask("GET", "images", backup_of="web"))["items"]}
+
+    async def doctor():
+        [found] = (await hosting.ask("GET", "doctor", check="store.backups"))["checks"]
+        return f"{found['level']}: {found['sentence']}"
+
+    monkeypatch.setattr(HttpStore, "_read_back", mock.AsyncMock())  # as a bcd of 0.2.0
+    await use_store(hosting, store)
+    await set_secret(hosting)
+    web = await hosting.create("web", volumes=[GIB])
+    await back_up(hosting, web, name="good")
+    _root, volume = store.files
+    for store.keeps, store.statuses in ((None, {}), (lambda body: body + b"x", {}), (bytes, {"GET": 403})):
+        made = await back_up(hosting, web, keep=1)
+        assert (made["state"], made["reason"], set(await listed())) == ("failed", "store-failed", {"good"})
+
+    store.statuses = {"GET": 503}
+    made = await back_up(hosting, web, name="unconfirmed", keep=1)
+    assert (made["state"], set(await listed())) == ("succeeded", {"good", "unconfirmed"})
+    assert "no older one was removed" in made["message"]
+    assert "failed: the backup store answers GET with 503" in await doctor()
+
+    store.statuses = {}
+    assert await doctor() == "ok: the store has each backup in a sample of 2"
+    store.files[volume] += b"x"
+    assert "bytes instead of" in await doctor()
+    del store.files[volume]
+    assert await doctor() == "failed: the store lacks 1 of 2 sampled backups: good (a file is missing)"
+    await back_up(hosting, web, name="new", keep=1)
+    assert set(await listed()) == {"new"}
