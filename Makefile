@@ -87,7 +87,7 @@ api-tools: build/schemathesis/.installed build/generator/.installed  ## the prog
 rack-setup: $(VENV)/.dev build/sushy/.installed  ## install the programs of test-rack, and build its ramdisk and image; needs root
 	$(BIN)/python -m tests.rack.builds --install
 
-test-rack: $(VENV)/.dev  ## deploy and wipe machines with real firmware in QEMU; ONLY= one part; needs root
+test-rack: $(VENV)/.dev build/sushy/.installed  ## deploy and wipe machines with real firmware in QEMU; ONLY= one part; needs root
 	VENV=$(VENV) ONLY=$(ONLY) tests/rack/run
 
 sim: $(VENV)/.dev  ## simulate seeded faults on virtual time: SEED=7 or SEED=1..200, SCENARIO=name or file.toml

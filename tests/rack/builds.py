@@ -6,11 +6,9 @@
 import fcntl
 import hashlib
 import os
-import runpy
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
 
@@ -20,7 +18,7 @@ from tests.rack.guest import OVMF_CODE
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / "build/rack"
-BUILD_RELEASE, BUILD_RAMDISK = ROOT / "packaging/build-release", ROOT / "packaging/build-ramdisk"
+BUILD_RAMDISK = ROOT / "packaging/build-ramdisk"
 SUSHY_PYTHON = ROOT / "build/sushy/bin/python"
 
 # A program or a file of each Debian package that the rack needs.
@@ -56,36 +54,14 @@ def image():
 
 def ramdisk():
     """Return the archive of build-ramdisk, with the bcd of this checkout."""
-    release = _kept("release", [BUILD_RELEASE, ROOT / "requirements/runtime.lock"], _build_release)
-
-    def build(folder):
-        current = _with_current_source(release, folder)
-        return _printed_path(BUILD_RAMDISK, "--release", current, "--cache", CACHE, "--out", folder)
-
-    sources = [path for name in ("src", "packaging") for path in (ROOT / name).rglob("*")]
-    return _kept("ramdisk", [release, *(path for path in sources if path.is_file() and path.suffix != ".pyc")], build)
+    found = [path for name in ("src", "packaging", "requirements") for path in (ROOT / name).rglob("*")]
+    return _kept("ramdisk", [path for path in found if path.is_file() and path.suffix != ".pyc"], _build_ramdisk)
 
 
-def _build_release(folder):
-    return _printed_path(BUILD_RELEASE, "--out", folder)
-
-
-def _with_current_source(release, folder):
-    """Replace the source in a release. That takes seconds, and needs no registry."""
-    script, unpacked = runpy.run_path(str(BUILD_RELEASE)), folder / "release"
-    with tarfile.open(release) as archive:
-        archive.extractall(unpacked, filter="tar")
-    source = unpacked / "python" / script["LIBRARY"] / "site-packages/bettercompute"
-    shutil.rmtree(source)
-    script["copy_bcd"](to=source, version=None)
-    compile_all = ("-I", "-B", "-m", "compileall", "-q", "--invalidation-mode=checked-hash", "-s", unpacked, source)
-    script["run"](unpacked / "python/bin/python3", *compile_all)
-    script["pack"](unpacked, to=folder / "release.tar.gz")
-    return folder / "release.tar.gz"
-
-
-def _printed_path(*argv):
-    return Path(subprocess.check_output([sys.executable, *argv], text=True).strip())
+def _build_ramdisk(folder):
+    """Only the first build downloads: the scripts keep their Python and their Debian."""
+    command = [sys.executable, BUILD_RAMDISK, "--cache", CACHE, "--out", folder]
+    return Path(subprocess.check_output(command, text=True).strip())
 
 
 def _kept(name, sources, build):
