@@ -14,13 +14,13 @@ import httpx
 import pytest
 
 from bettercompute.api import events
-from bettercompute.api.app import create_app
 from bettercompute.api.auth import Principal, Role, authenticate
 from bettercompute.api.context import ApiContext
 from bettercompute.pki import join_token
 from bettercompute.store import api_tokens, outbox
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.outbox import NewEvent
+from tests.unit.api.conftest import warm_app
 
 Clients = Mapping[str, httpx.AsyncClient]
 
@@ -31,7 +31,7 @@ async def bearer(context: ApiContext) -> AsyncIterator[Any]:
     opened = []
 
     def client(token: str) -> httpx.AsyncClient:
-        transport = httpx.ASGITransport(app=create_app(context), raise_app_exceptions=False)
+        transport = httpx.ASGITransport(app=warm_app(context), raise_app_exceptions=False)
         headers = {"authorization": f"Bearer {token}"}
         opened.append(httpx.AsyncClient(transport=transport, base_url="http://api.test", headers=headers))
         return opened[-1]
@@ -242,7 +242,7 @@ async def test_every_other_route_is_closed_to_a_scope(clients: Clients, context:
     # test_route_access.py shows that these keep to the scope.
     of_instances = ("/v1/instance", "/v1/booking", "/v1/usage", "/v1/capacity")
     asks |= {("get", f"/v1/{things}{one}") for things in ("images", "networks") for one in ("", "/{name}")}
-    schema = create_app(context).openapi()
+    schema = warm_app(context).openapi()
     for path, operations in schema["paths"].items():
         for method in operations:
             if not path.startswith("/v1/") or path.startswith(of_instances) or (method, path) in asks:

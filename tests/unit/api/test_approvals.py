@@ -13,7 +13,6 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from bettercompute.api.app import create_app
 from bettercompute.api.context import ApiContext
 from bettercompute.controllers.rollouts import RolloutController
 from bettercompute.pki import certificates, quorum, signatures, trust
@@ -33,6 +32,7 @@ from bettercompute.store import trust as stored_trust
 from bettercompute.system import system_world
 from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
 from tests.event_payloads import payloads_of
+from tests.unit.api.conftest import warm_app
 
 DOMAIN = "bc.test"
 REBOOT = {"kind": "node.reboot", "nodes": ["n1", "n2"]}
@@ -71,7 +71,7 @@ async def api(
     ring, installation = KeyRing(folder), Installation(trust_domain=DOMAIN, gateway_urls=("https://gw.test:8443",))
     await publish_trust(context.database, keys=ring.read(), installation=installation, world=world)
     keeper = RotationService(context.database, keys=ring.read, installation=installation, signing=None, world=world)
-    app = create_app(dataclasses.replace(context, trust=keeper))
+    app = warm_app(dataclasses.replace(context, trust=keeper))
     headers = clients["admin"].headers
     transport = httpx.ASGITransport(app=app, raise_app_exceptions=False)
     async with httpx.AsyncClient(transport=transport, base_url="http://api.test", headers=headers) as client:

@@ -9,11 +9,11 @@ import httpx
 import pytest
 
 from bettercompute.api import bounds
-from bettercompute.api.app import create_app
 from bettercompute.api.auth import Principal, Role
 from bettercompute.api.bounds import RequestLimitsMiddleware
 from bettercompute.delivery.limits import BATCH_NODES_MAX
 from bettercompute.server.http import HttpServer, listen
+from tests.unit.api.conftest import warm_app
 
 BEARER = [(b"authorization", b"Bearer secret-operator")]
 
@@ -69,7 +69,7 @@ def scope_of(path, *, method="POST", headers=()):
 async def test_nobody_is_refused_before_the_body_is_read(clients, context, headers, path):
     body = Body([b"x" * 1000] * 3)
     chunked = [*headers, (b"transfer-encoding", b"chunked"), (b"content-type", b"application/json")]
-    await create_app(context)(scope_of(path, headers=chunked), body.receive, body.send)
+    await warm_app(context)(scope_of(path, headers=chunked), body.receive, body.send)
     assert (body.status, body.asked_at_start) == (401, 0)
     assert body.problem["reason"] == "unauthenticated"
 
@@ -81,7 +81,7 @@ async def test_nobody_is_refused_before_the_body_is_read(clients, context, heade
 async def test_a_declared_length_over_the_bound_is_refused_unread(clients, context, path, limit):
     body = Body([b"x"])
     length = [*BEARER, (b"content-length", str(limit + 1).encode())]
-    await create_app(context)(scope_of(path, headers=length), body.receive, body.send)
+    await warm_app(context)(scope_of(path, headers=length), body.receive, body.send)
     assert (body.status, body.asked_at_start) == (413, 0)
     assert str(limit) in body.problem["detail"]
     assert body.problem["reason"] == "too-large"
@@ -92,7 +92,7 @@ async def test_a_declared_length_over_the_bound_is_refused_unread(clients, conte
 async def test_a_chunked_body_is_counted(clients, context, path, limit, lie):
     body = Body([b" " * (32 << 10)] * (limit // (32 << 10) + 20))
     headers = [*BEARER, *lie, (b"content-type", b"application/json")]
-    await create_app(context)(scope_of(path, headers=headers), body.receive, body.send)
+    await warm_app(context)(scope_of(path, headers=headers), body.receive, body.send)
     assert body.status == 413
     assert body.asked_at_start == limit // (32 << 10) + 1, "not a chunk more than says that it is too much"
     assert str(limit) in body.problem["detail"]
@@ -123,7 +123,7 @@ async def test_a_body_that_does_not_come_ends_the_request(clients, context, monk
         await asyncio.Event().wait()
 
     headers = [*BEARER, (b"content-length", b"9"), (b"content-type", b"application/json")]
-    await create_app(context)(scope_of("/v1/tokens", headers=headers), nothing, body.send)
+    await warm_app(context)(scope_of("/v1/tokens", headers=headers), nothing, body.send)
     assert (body.status, body.problem["reason"]) == (408, "slow-body")
 
 
@@ -174,7 +174,7 @@ async def test_a_role_without_a_caller_is_our_fault(clients, context, monkeypatc
 
 
 async def test_over_a_socket_a_refused_sender_sees_the_answer(clients, context):
-    server = HttpServer(create_app(context), listener=listen("127.0.0.1", 0, purpose="api"))
+    server = HttpServer(warm_app(context), listener=listen("127.0.0.1", 0, purpose="api"))
     try:
         async with httpx.AsyncClient(base_url=server.url, timeout=30) as client:
             unknown = await client.post("/v1/commands", content=b"x" * (2 << 20))

@@ -12,12 +12,12 @@ import pytest
 from typer.testing import CliRunner
 
 import bettercompute
-from bettercompute.api.app import create_app
 from bettercompute.api.context import ApiContext
 from bettercompute.cli.application import app
 from bettercompute.cli.client import ApiClient
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import migrations
+from tests.unit.api.conftest import warm_app
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ async def ask(clients: Mapping[str, httpx.AsyncClient], context: ApiContext) -> 
     opened: list[httpx.AsyncClient] = []
 
     async def asking(doctor: Doctor | None, query: str = "") -> httpx.Response:
-        transport = httpx.ASGITransport(app=create_app(replace(context, doctor=doctor)), raise_app_exceptions=False)
+        transport = httpx.ASGITransport(app=warm_app(replace(context, doctor=doctor)), raise_app_exceptions=False)
         client = httpx.AsyncClient(transport=transport, base_url="http://api.test", headers=clients["viewer"].headers)
         opened.append(client)
         return await client.get(f"/v1/doctor{query}")

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from bettercompute.api import fleet
-from bettercompute.api.app import create_app
 from bettercompute.store import nodes
 from bettercompute.store.nodes import JoinedNode
+from tests.unit.api.conftest import warm_app
 
 SELECTORS = Path(__file__).parents[2] / "vectors/selectors.json"
 SITES = ("ams1", "fra2")
@@ -68,7 +68,7 @@ async def change(database, dice):
 
 async def test_who_follows_the_tags_holds_the_fleet(clients, context, database, monkeypatch):
     monkeypatch.setattr(fleet, "GONE_MAX", 2)
-    other = create_app(context)  # a second api process
+    other = warm_app(context)  # a second api process
     dice = random.Random(1)
     viewer, follower = clients["viewer"], Follower()
     own = viewer._transport.app
@@ -87,7 +87,7 @@ async def test_a_scoped_follower_never_hears_of_another_node(clients, context, d
     token = (await clients["admin"].post("/v1/api-tokens", json={"name": "scoped", "labels": scope})).json()["token"]
     scoped, follower, sizes = clients["nobody"], Follower(), set()
     scoped.headers["authorization"] = f"Bearer {token}"
-    for app in [scoped._transport.app, create_app(context)] * 15:
+    for app in [scoped._transport.app, warm_app(context)] * 15:
         for _ in range(dice.randrange(8)):
             await change(database, dice)
         scoped._transport.app = app

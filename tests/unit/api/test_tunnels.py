@@ -19,7 +19,6 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from bettercompute.api import bounds
-from bettercompute.api.app import create_app
 from bettercompute.api.tunnels import MESSAGE_BYTES_MAX, PROTOCOL
 from bettercompute.cli.application import app
 from bettercompute.protocol import messages
@@ -28,6 +27,7 @@ from bettercompute.services import tunnels as services
 from bettercompute.services.tunnels import TunnelService
 from bettercompute.store import tunnels
 from bettercompute.store.tunnels import NewTunnel
+from tests.unit.api.conftest import warm_app
 from tests.unit.api.tunnel_node import PlayedNode, hostile_key
 
 WAIT_S = 30
@@ -43,7 +43,7 @@ class Site:
         self.node = node
         self.tunnels = TunnelService(context, relay=node, recordings=recordings)
         self.server = HttpServer(
-            create_app(dataclasses.replace(context, tunnels=self.tunnels)),
+            warm_app(dataclasses.replace(context, tunnels=self.tunnels)),
             listener=listen("127.0.0.1", 0, purpose="api"),
             websocket_bytes_max=MESSAGE_BYTES_MAX,
         )
