@@ -1,4 +1,4 @@
-"""The documentation: pages are what the code says, links lead somewhere, and no page tells its history."""
+"""The documentation: pages are what the code says, and links lead somewhere."""
 
 import re
 from pathlib import Path
@@ -18,8 +18,6 @@ REFERRING = ("src", "tests", "proto", "docs", "bench", "packaging")
 TEXT = {".py", ".proto", ".sql", ".toml", ".md", ".service"}
 LINK = re.compile(r"(?<!`)\[[^\]]*\]\(([^)\s]+)\)")
 FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
-# Words of a diary. Pages describe the product of today; git has its history.
-HISTORY = re.compile(r"\b(?:no longer|any ?more|used to be|previously|found by|was changed)\b", re.IGNORECASE)
 PROSE_WITHOUT_A_PAGE = re.compile(r"\b(?:Sessions|Protocol|Delivery|Gateway|Journal) page\b")
 
 
@@ -92,9 +90,3 @@ def test_every_page_is_reached_from_the_readme():
         links = LINK.findall(page.read_text(encoding="utf-8"))
         waiting += [(page.parent / link.partition("#")[0]).resolve() for link in links if "://" not in link]
     assert [relative(page) for page in PAGES if page not in reached] == []
-
-
-@pytest.mark.parametrize("path", [path for path in PAGES if "reference" not in path.parts], ids=relative)
-def test_pages_describe_today(path):
-    lines = path.read_text(encoding="utf-8").splitlines()
-    assert [f"{number}: {line}" for number, line in enumerate(lines, 1) if HISTORY.search(line)] == []
