@@ -218,7 +218,7 @@ async def test_log_and_status_say_in_words_what_tls_refused(bcd: Bcd, reason: st
     assert any(line["event"] == "no session" and words in line["why"] for line in lines)
 
 
-async def test_an_idle_daemon_is_light(bcd: Bcd) -> None:
+async def test_an_idle_daemon_is_light(bcd: Bcd, record_property) -> None:
     daemon = await bcd.start()
     session = await bcd.gateway.session()
     session.welcome(heartbeat_interval_ms=1_000)
@@ -228,8 +228,7 @@ async def test_an_idle_daemon_is_light(bcd: Bcd) -> None:
         await session.frame("heartbeat")
     share = (cpu_ticks(daemon.pid) - before) / os.sysconf("SC_CLK_TCK") / (time.monotonic() - began)
     resident_mb = resident_bytes(daemon.pid) / 2**20
-    # Ten times the usual heartbeat rate, so ten times the share that an idle daemon may take.
-    assert share <= 0.03, f"{share:.2%} of a core"
+    record_property("beating_bcd_cpu_percent", 100 * share)
     # The same modules take more memory on newer Pythons.
     assert resident_mb <= (60 if sys.version_info < (3, 12) else 65), f"{resident_mb:.1f} MB"
 

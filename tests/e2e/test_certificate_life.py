@@ -11,12 +11,8 @@ import pytest
 
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.provisioning import write_identity
-from tests.e2e.conftest import BCD, READY_S, until
+from tests.e2e.conftest import BCD, READY_S, WAIT_S, until
 from tests.e2e.test_roles import Site
-
-# How late the gateway may be: a liveness tick, and a machine that runs other tests too.
-TICK_S = 5.0
-SLACK_S = 10.0
 
 
 def entries(log: Path, event: str) -> list[dict[str, Any]]:
@@ -31,7 +27,7 @@ def connected(client: ApiClient) -> bool:
 
 @pytest.mark.parametrize("lifetime_s", [12, 60])
 @pytest.mark.long
-def test_a_short_certificate_with_an_open_session(tmp_path: Path, dsn: str, lifetime_s: int) -> None:
+def test_a_short_certificate_with_an_open_session(tmp_path: Path, dsn: str, lifetime_s: int, record_property) -> None:
     site = Site(tmp_path, dsn=dsn, of_api=f"[pki]\nnode_certificate_s = {lifetime_s}\n")
     try:
         api, gateway = site.start_api(), site.start_gateway()
@@ -44,7 +40,7 @@ def test_a_short_certificate_with_an_open_session(tmp_path: Path, dsn: str, life
 
         # It renews by itself at two thirds, and goes on under the new certificate.
         renewals = lambda: entries(tmp_path / "n1.log", "certificate renewed")  # noqa: E731 - asked three times
-        until(renewals, what="the renewal", timeout_s=2 * lifetime_s + SLACK_S)
+        until(renewals, what="the renewal", timeout_s=2 * lifetime_s + WAIT_S)
         until(lambda: connected(client), what="the node under its new certificate")
 
         # Nobody answers renewals: the session lives as long as its certificate, and no longer.
@@ -58,10 +54,11 @@ def test_a_short_certificate_with_an_open_session(tmp_path: Path, dsn: str, life
                 if entry["reason"] == "certificate-expired" and last["serial"] in entry["message"]
             ],
             what="the end of the session",
-            timeout_s=lifetime_s + TICK_S + SLACK_S,
+            timeout_s=lifetime_s + WAIT_S,
         )
         late_s = time.time() - last["not_after_ms"] / 1000
-        assert 0 <= late_s < TICK_S + SLACK_S
+        assert late_s >= 0, "the session ended before its certificate"
+        record_property("session_past_certificate_s", late_s)
 
         # And when somebody answers again the node is back, without anybody's help.
         site.start_api()

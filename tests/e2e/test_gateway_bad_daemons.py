@@ -1,7 +1,7 @@
 """What a daemon that stops reading with 1,000 commands queued, and one that never acks, cost the others: their p99.
 
 Turns with the two and turns without them alternate in one run, and the medians of the turns' p99 are compared: whatever
-else the machine does falls on both alike..
+else the machine does falls on both alike. `bench/timings.py` judges the ratio.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from bettercompute.testing.profiles import NEVER_ACKED
 from tests.e2e.gateways import Site, open_site, until
 
 QUEUED = 1_000
-RATIO_MAX = 1.5
+NOISE_MS = 5
 # After the two have come or gone, and with them thousands of rows: not measured.
 SETTLING_ROUNDS = 3
 
@@ -85,12 +85,11 @@ async def p99_ms(site: Site, node_ids: Sequence[str], *, rounds: int, prefix: st
 
 
 @pytest.mark.parametrize(
-    ("turns", "rounds", "noise_ms"),
-    # A short run on a full machine says whether the others are held up, not by how many percent.
-    [(3, 3, 500.0), pytest.param(12, 10, 5.0, marks=[pytest.mark.long, pytest.mark.timeout(900)])],
+    ("turns", "rounds"),
+    [(1, 3), pytest.param(12, 10, marks=[pytest.mark.long, pytest.mark.timeout(900)])],
     ids=["short", "long"],
 )
-async def test_the_others_p99_stays(tmp_path: Path, dsn: str, turns: int, rounds: int, noise_ms: float) -> None:
+async def test_the_others_are_served(tmp_path: Path, dsn: str, turns: int, rounds: int, record_property) -> None:
     async with open_site(tmp_path, dsn) as site:
         gateway = site.add_gateway("one")
         await gateway.start()
@@ -109,4 +108,5 @@ async def test_the_others_p99_stays(tmp_path: Path, dsn: str, turns: int, rounds
             await bad.go()
         calm_ms, beside_ms = median(without), median(beside)
         print(f"p99 {calm_ms:.1f} ms, beside a deaf and a mute daemon {beside_ms:.1f} ms")  # noqa: T201
-        assert beside_ms <= RATIO_MAX * calm_ms + noise_ms
+        record_property("p99_beside_bad_daemons_to_calm", (beside_ms - NOISE_MS) / calm_ms)
+        assert {daemon.welcomes for daemon in others} == {1}, "none of the others lost its session"

@@ -61,7 +61,7 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
 
 @pytest.mark.parametrize("nodes", [60, pytest.param(200, marks=pytest.mark.long)])
-async def test_kill_of_a_gateway(site: Site, begun: Counter[str], nodes: int) -> None:
+async def test_kill_of_a_gateway(site: Site, begun: Counter[str], nodes: int, record_property) -> None:
     first, second = await site.start_gateways("first", "second")
     daemons = await site.join(nodes)
     for daemon in daemons:
@@ -92,8 +92,7 @@ async def test_kill_of_a_gateway(site: Site, begun: Counter[str], nodes: int) ->
     await until(lambda: not any(len(daemon.events) for daemon in daemons), what="the acks of all events")
     await site.assert_events_whole()
     await site.assert_no_clones()
-    if nodes >= 200:  # a short run on a full machine says that all come back, not how soon
-        assert took_s < len(on_first) / RATE_PER_S + 10
+    record_property("failover_past_admission_s", took_s - len(on_first) / RATE_PER_S)
 
 
 @pytest.mark.parametrize("past_its_trust", [False, pytest.param(True, marks=pytest.mark.long)])

@@ -29,7 +29,6 @@ pytestmark = pytest.mark.long
 REAL_NODES = [f"real-{number}" for number in range(3)]
 FAKE_NODES = [f"fake-{number}" for number in range(47)]
 NODES = REAL_NODES + FAKE_NODES
-PROMISED_S = 60
 # A command takes a second, so that every failure meets some that are running.
 SCRIPT = 'echo "$0" >> /var/lib/runs; sleep 1'
 POLL_S = 2
@@ -165,7 +164,7 @@ def check_both_servers_serve(layout):
         assert layout.operate(f"exec {REAL_NODES[0]} -- hostname", api=api) == "nodes\n"
 
 
-def test_no_command_is_lost_or_repeated_and_work_goes_on_within_a_minute(tmp_path):
+def test_no_command_is_lost_or_repeated_and_work_goes_on(tmp_path, record_property):
     with running(tmp_path) as layout, layout.machines["nodes"].network.entered():
         nodes, runs = layout.machines["nodes"], []
         until(lambda: nodes.run(f"curl --fail --cacert tls/ca.pem https://{NAME}/readyz", check=False), what="HAProxy")
@@ -188,4 +187,4 @@ def test_no_command_is_lost_or_repeated_and_work_goes_on_within_a_minute(tmp_pat
         assert Counter(stored.split()) == once
         slowest_s = max(one.seen_at - one.asked_at for one in work.finished)
         print(f"{len(once)} commands; the slowest took {slowest_s:.0f} s")  # noqa: T201
-        assert max(slowest_s, *stopped_s.values()) <= PROMISED_S, stopped_s
+        record_property("machine_failure_pause_s", max(slowest_s, *stopped_s.values()))

@@ -42,8 +42,9 @@ def test_all_else_stays(text: str) -> None:
 
 
 @pytest.mark.parametrize("piece", ["://", "a-", "a_", "bearer ", " ", "bct1_"])
-def test_time_grows_with_the_length_only(piece):
-    text = piece * 100_000
+def test_a_long_text_is_not_searched_again_from_each_place(piece, record_property):
+    """At this length, a search in quadratic time would not end."""
+    text = piece * (2_000_000 // len(piece))
     began = time.process_time()
-    redacted(text)
-    assert time.process_time() - began < 5
+    assert redacted(f"{text}, password={SECRET}").endswith(", password=...")
+    record_property("redaction_cpu_s", time.process_time() - began)

@@ -9,6 +9,9 @@ import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace
 
+import pytest
+
+from bettercompute.gateway import revocation
 from bettercompute.gateway.registry import SessionRegistry
 from bettercompute.gateway.revocation import RevocationFeed
 from bettercompute.gateway.server_time import ServerTime
@@ -19,7 +22,11 @@ from bettercompute.testing.postgres import move_clock
 from tests.contract.gateway import seed
 from tests.contract.gateway.rig import Rig
 
-LIVENESS_TICK_MS = 5_000
+
+@pytest.fixture
+def no_polling(monkeypatch):
+    """Only a notification makes a gateway read locks and revocations."""
+    monkeypatch.setattr(revocation, "POLL_S", 3600)
 
 
 async def said(rig: Rig, node_id: str, act: Callable[[Transaction], object]) -> object:
@@ -54,19 +61,18 @@ async def revoke(rig: Rig, node_id: str) -> None:
     )
 
 
+@pytest.mark.usefixtures("no_polling")
 async def test_a_lock_ends_the_session_on_whichever_gateway_has_it(rig: Rig) -> None:
     node, other = await rig.add_node("node-a"), await rig.add_node("node-b")
     second, second_server = await rig.start_another()
     daemon = await rig.connect(node, server=second_server)
     untouched = await rig.connect(other, server=second_server)
-    began_ms = rig.world.clock.monotonic_ms()
     await lock(rig, "node-a")
     assert await daemon.end() == (
         Status.PERMISSION_DENIED,
         "locked",
         "node node-a is locked by ops until it is unlocked: disk swap",
     )
-    assert rig.world.clock.monotonic_ms() - began_ms < LIVENESS_TICK_MS
     assert 30_000 <= int(daemon.call.trailers[PUSHBACK_TRAILER]) <= 60_000
     await rig.until_row("node-a", state="disconnected", state_reason="locked", gateway_id=None)
     for server in (rig.server, second_server):
@@ -116,6 +122,7 @@ async def test_an_unlock_lets_the_node_in_at_once(rig: Rig) -> None:
     assert not await said(rig, "node-a", lambda transaction: node_locks.unlock(transaction, node_id="node-a"))
 
 
+@pytest.mark.usefixtures("no_polling")
 async def test_a_revocation_ends_the_session_on_whichever_gateway_has_it(rig: Rig) -> None:
     node = await rig.add_node("node-a")
     second, second_server = await rig.start_another()
@@ -124,10 +131,8 @@ async def test_a_revocation_ends_the_session_on_whichever_gateway_has_it(rig: Ri
     await rig.database.query(
         "UPDATE node_certs SET not_before = '2000-01-01', not_after = '2000-01-02' WHERE serial = 'abcd'"
     )
-    began_ms = rig.world.clock.monotonic_ms()
     await revoke(rig, "node-a")
     assert (await daemon.end())[:2] == (Status.UNAUTHENTICATED, "revoked")
-    assert rig.world.clock.monotonic_ms() - began_ms < LIVENESS_TICK_MS
     # Expired ones too: they could still prove a re-join.
     assert all(one.revoked_at_ms for one in await certificates.of_node(rig.database, node_id="node-a"))
     for gateway, server in ((rig.gateway, rig.server), (second, second_server)):

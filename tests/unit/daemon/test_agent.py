@@ -282,11 +282,13 @@ async def test_a_command_cut_off_runs_again_at_its_redelivery(node: Node) -> Non
 async def test_a_refusal_is_said_in_words_and_obeyed(node: Node) -> None:
     node.start()
     session = await node.gateway.session()
+    clock = system_world().clock
+    refused_ms = clock.monotonic_ms()
     session.end(16, "the client certificate is revoked", reason="revoked", pushback_ms=600_000)
     status = await until(node, lambda status: status.state == "waiting" and status.next_dial_in_ms > 0)
     assert status.reason == "the gateway refused this node's certificate: the client certificate is revoked"
     assert status.reason_code == "revoked"
-    assert 590_000 < status.next_dial_in_ms <= 600_000
+    assert 600_000 - (clock.monotonic_ms() - refused_ms) <= status.next_dial_in_ms <= 600_000
     assert len(node.gateway.connections) == 1
     os.kill(os.getpid(), signal.SIGHUP)  # an operator who does not want to wait
     again = await node.gateway.session()

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import json
 import math
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
@@ -33,6 +35,7 @@ from bench import (
     rollouts,
     scale_ratios,
     site_agent,
+    timings,
     tunnel,
     webhooks,
 )
@@ -202,6 +205,17 @@ def test_placement(printed: Printed, postgres_server: postgres.TestServer) -> No
 def test_client_import(printed: Printed) -> None:
     client_import.measure(repeats=1)
     assert printed()["client_import"]["import_ms"] > 0
+
+
+@pytest.mark.long
+def test_timings() -> None:
+    lines = subprocess.check_output([sys.executable, timings.__file__, "--quick"]).splitlines()
+    assert [json.loads(line)["bench"] for line in lines] == ["timing_redaction_cpu_s", "timing_exec_to_bare_python"]
+
+
+def test_a_timing_outside_its_target_is_named() -> None:
+    missed = timings.judge({timings.Target("rate", at_least=85, at_most=115): [84, 100, 116]})
+    assert missed == [f"rate is {value}, and its target is 85 to 115" for value in (84, 116)]
 
 
 @pytest.mark.long
