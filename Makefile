@@ -10,19 +10,19 @@ export UV_SYSTEM_CERTS ?= 1
 # Many container images set it. Each process of the demo, the tests and the benches would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
-# Each prints one line a figure; together they take about 50 minutes on 2 quiet cores.
-BENCHES := scale_ratios database_growth gateway_streams commands events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel rollouts placement instances bookings booking_room backups gpu_calendar machine_list machine_rollout console caller_limit client_import herd herd_sim
+# Each prints one line a figure; together they take about an hour on 2 quiet cores.
+BENCHES := scale_ratios database_growth gateway_streams commands events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel rollouts placement instances bookings booking_room backups gpu_calendar machine_list machine_rollout console caller_limit client_import herd herd_sim timings
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 # One test process more than cores: tests often wait for other processes. The long runs only compute.
 TEST_JOBS ?= $(shell expr $(JOBS) + 1)
-# A file's tests stay on one worker, so that its fixtures are built once.
-PYTEST := $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile
+# A file's tests stay on one worker, so that its fixtures are built once. tests/schedule.py orders the files.
+PYTEST := $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder
 
 # What `make sim` runs: one seed or a range (1..200), a scenario's name or file.
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo terminal wheel release test test-system test-long test-tpm api-tools rack-setup test-rack sim check format golden proto fuzz mutation bench bench-peers docs pictures lock clean
+.PHONY: help setup demo terminal wheel release test test-system test-long durations test-tpm api-tools rack-setup test-rack sim check format golden proto fuzz mutation bench bench-peers docs pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -70,8 +70,11 @@ test: $(VENV)/.dev $(VENV)/.terminal  ## the tests that run in process, and a sm
 test-system: $(VENV)/.dev $(VENV)/.terminal build/schemathesis/.installed  ## real processes, kills, the browser, hosts and the linters
 	$(PYTEST) --suite system
 
-test-long: $(VENV)/.dev $(VENV)/.terminal api-tools build/peers/.installed  ## the exhaustive runs
-	$(BIN)/python -m pytest -n $(JOBS) -m long --timeout 3600
+test-long: $(VENV)/.dev $(VENV)/.terminal api-tools build/peers/.installed  ## the exhaustive runs; SLICE=1 to 10 runs a tenth of them
+	$(BIN)/python -m pytest -n $(JOBS) -m long --timeout 3600 $(if $(SLICE),--slice $(SLICE) --maxschedchunk 1)
+
+durations: $(VENV)/.dev  ## record how long the tests took that have run here; that orders the files and balances the slices
+	$(BIN)/python -m tests.durations
 
 test-tpm: $(VENV)/.dev  ## nodes whose keys are in a TPM, in a Debian 13 root that the first run makes; needs root
 	VENV=$(VENV) tests/tpm/run

@@ -16,6 +16,7 @@ from bettercompute.logs.libraries import LibraryLogHandler
 from bettercompute.store.database import Database
 from bettercompute.system import system_world
 from bettercompute.testing import postgres
+from tests import durations
 from tests.failures import (  # noqa: F401 - pytest finds them here
     pytest_runtest_call,
     pytest_runtest_protocol,
@@ -23,6 +24,7 @@ from tests.failures import (  # noqa: F401 - pytest finds them here
     pytest_timeout_set_timer,
 )
 from tests.home import pytest_configure  # noqa: F401
+from tests.schedule import pytest_collection_modifyitems  # noqa: F401
 from tests.sim import totals
 from tests.skips import pytest_make_collect_report, pytest_runtest_makereport  # noqa: F401
 from tests.suites import left_out, pytest_addoption, pytest_ignore_collect  # noqa: F401
@@ -50,8 +52,9 @@ def pytest_collection() -> Iterator[None]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print what the simulations of this run amounted to, and what it left out."""
+    """Note the durations of this run. Print what its simulations amounted to, and what it left out."""
     reports = [report for reports in terminalreporter.stats.values() for report in reports]
+    durations.note(terminalreporter.config, reports)
     calls = [report for report in reports if isinstance(report, pytest.TestReport) and report.when == "call"]
     told = [entry for report in calls for entry in report.user_properties]
     for line in (*totals.lines(told), *left_out(terminalreporter.config)):

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parent
+SLICES = 10
 # `make test` has five minutes on two cores. It runs every file that is not named here, or below a folder named here.
 SYSTEM = {
     TESTS / name
@@ -79,6 +80,7 @@ def suite_of(path: Path) -> str:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=("quick", "system"), help="run only the files of `make test` or `test-system`")
+    parser.addoption("--slice", type=int, choices=range(1, SLICES + 1), help="run only this part of the long tests")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -15,7 +15,7 @@ import pytest
 
 from bettercompute.errors import Refused
 from bettercompute.gateway.config import GatewayConfig
-from bettercompute.pki import certificates
+from bettercompute.pki.certificates import CertificateAuthority
 from bettercompute.store import migrations, roles, statements
 from bettercompute.store.database import Database, DedicatedConnection
 from bettercompute.store.errors import StatementFailed
@@ -43,7 +43,7 @@ async def granted(dsn: str) -> str:
 async def rig(
     granted: str,
     database: Database,
-    node_ca: certificates.CertificateAuthority,  # noqa: F811
+    node_ca: CertificateAuthority,  # noqa: F811
     config: GatewayConfig,  # noqa: F811
 ) -> AsyncIterator[Rig]:
     """A gateway whose every connection is under the role; the test itself looks with its own."""
