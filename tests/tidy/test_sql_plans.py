@@ -67,6 +67,7 @@ WHOLE = {
     "machines.occupants": "once for a plan, and once for the machines that start together",
     "doctor.not_told": "an operator's check of all connected nodes",
     "doctor.presence": "an operator's overview, counted over all nodes",
+    "identities.reliance": "it reads the machines only when a site agent joins",
     "identities.boots_machines": "once, when a site agent joins again; it stops at the site's first machine",
     "nodes.state_counts": "an operator's overview, counted over all nodes",
     "nodes.with_digits": "once, where an operator names a node that there is not",

@@ -238,7 +238,7 @@ POWERS: Mapping[str, Power] = MappingProxyType(
                     restraint=_TEN_AN_HOUR,
                 )
                 for name, does in (
-                    ("nodes.replace", "joins another machine in the place of a connected or locked node"),
+                    ("nodes.replace", "joins another machine in the place of a host, or of a connected or locked node"),
                     ("nodes.revoke", "revokes a node's certificates"),
                     ("nodes.forget", "removes a node"),
                 )

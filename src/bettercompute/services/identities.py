@@ -1,12 +1,17 @@
-"""Limit who may end the identity of a node that is in use. Only a visit to the machine undoes that."""
+"""Limit who may end the identity of a node that is in use, and who may inherit what was granted to its id.
+
+Only a visit to the machine brings an identity back.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
+from bettercompute.pki.identity import ROLE_NODE
 from bettercompute.protocol import messages
+from bettercompute.protocol.references import references_in
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.store import approvers, identities, nodes
+from bettercompute.store import approvers, identities, nodes, secrets, specs
 from bettercompute.store.database import Transaction
 
 __all__ = ["ENDINGS_PER_HOUR_MAX", "check_replacement", "count_ending"]
@@ -15,26 +20,59 @@ ENDINGS_PER_HOUR_MAX: Final = 10
 _HOUR_MS: Final = 3_600_000
 
 
-async def check_replacement(transaction: Transaction, *, node_id: str, granted_by: str) -> None:
+async def check_replacement(transaction: Transaction, *, node_id: str, granted_by: str, role: str = ROLE_NODE) -> None:
     """Refuse a join in the place of a connected or locked node, unless an administrator made its join token.
 
-    The same holds for the nodes that deployments rely on. `granted_by` is that of the attestor's `Grant`. A node that
-    proves its own identity replaces nobody.
+    The same holds where the machine would inherit, with the id, what the token's creator could not give it: guests,
+    machines or secrets. `granted_by` is that of the attestor's `Grant`. A node that proves its own identity replaces
+    nobody.
     """
-    if granted_by == f"node/{node_id}" or not await nodes.lock_session(transaction, node_id=node_id):
+    if granted_by == f"node/{node_id}":
         return
-    standing = await identities.standing(transaction, node_id=node_id, window_ms=_HOUR_MS)
-    assert standing is not None, "its session's row is locked"
-    if standing.discovered and granted_by.startswith("node/"):
-        return  # the machine has booted again, and its last ramdisk is gone, even if the session has not ended yet
-    state = await _protected_state(transaction, standing, node_id=node_id)
-    if state and not await identities.made_by_admin(transaction, token_id=granted_by.removeprefix("token/")):
+    token_id, state = granted_by.removeprefix("token/"), ""
+    if exists := await nodes.lock_session(transaction, node_id=node_id):
+        standing = await identities.standing(transaction, node_id=node_id, window_ms=_HOUR_MS)
+        assert standing is not None, "its session's row is locked"
+        if standing.discovered and granted_by.startswith("node/"):
+            return  # the machine has booted again, and its last ramdisk is gone, even if the session has not ended yet
+        state = await _protected_state(transaction, standing, node_id=node_id)
+        state = state or await _inherited_secrets(transaction, node_id=node_id, token_id=token_id)
+    state = state or await _inherited_duty(transaction, node_id=node_id, role=role)
+    if state and not await identities.made_by_admin(transaction, token_id=token_id):
         raise refuse(
             Reason.ACCESS_DENIED,
-            f"node {node_id} {state}, and joining in its place revokes its certificate: use a join token that an "
+            f"node {node_id} {state}, and this machine would take its place: use a join token that an "
             f"administrator made with `better-compute token create --node-id {node_id}`, or another node id",
         )
-    await count_ending(transaction, node_id=node_id)
+    if exists:
+        await count_ending(transaction, node_id=node_id)
+
+
+async def _inherited_duty(transaction: Transaction, *, node_id: str, role: str) -> str:
+    """Return what an administrator has entrusted to the id, or an empty text."""
+    reliance = await identities.reliance(transaction, node_id=node_id, role=role)
+    # A disabled host counts: it keeps its guests, and the instances in its reports are adopted, for any owner.
+    if reliance.host:
+        return "is or was enabled for instances and bookings"
+    return "is the agent of machines" if reliance.agent else ""
+
+
+async def _inherited_secrets(transaction: Transaction, *, node_id: str, token_id: str) -> str:
+    """Return how the id would bring the token's creator a secret that is otherwise out of reach, or an empty text."""
+    if await identities.made_with_login(transaction, token_id=token_id):
+        current = await approvers.current(transaction)
+        if current is None or not current.approvers.keys:
+            return ""  # such an operator may label any machine, and read the secret there
+        node = await nodes.get(transaction, node_id=node_id)
+        assert node is not None, "its session's row is locked"
+        if await secrets.limited_to_any(transaction, labels={**node.system_labels, **node.operator_labels}) is not None:
+            return "has a label that a secret is limited to"
+    newest = await specs.newest(transaction, node_id=node_id)
+    if newest is not None and references_in(messages.DesiredStateBody.FromString(newest.body).full.host):
+        return "gets a secret through its spec"
+    if await identities.awaits_secret(transaction, node_id=node_id):
+        return "gets a secret through an open command"
+    return ""
 
 
 async def _protected_state(transaction: Transaction, standing: identities.Standing, *, node_id: str) -> str:

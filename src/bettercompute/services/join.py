@@ -167,7 +167,9 @@ class JoinService:
             attestor=attestor,
             hardware_claims=hardware,
         )
-        await identities.check_replacement(transaction, node_id=grant.node_id, granted_by=grant.granted_by)
+        await identities.check_replacement(
+            transaction, node_id=grant.node_id, granted_by=grant.granted_by, role=grant.role
+        )
         issued = await self._issuer.admit(
             transaction,
             node,

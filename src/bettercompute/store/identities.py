@@ -6,7 +6,18 @@ from dataclasses import dataclass
 
 from bettercompute.store.database import Queries, Transaction
 
-__all__ = ["Standing", "agent_of_ramdisk", "boots_machines", "made_by_admin", "standing", "take_slot"]
+__all__ = [
+    "Reliance",
+    "Standing",
+    "agent_of_ramdisk",
+    "awaits_secret",
+    "boots_machines",
+    "made_by_admin",
+    "made_with_login",
+    "reliance",
+    "standing",
+    "take_slot",
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,6 +33,27 @@ class Standing:
     """It is a ramdisk that a site agent has vouched for."""
     overwritten: bool
     """An image was written to its machine after it had joined."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reliance:
+    """What an administrator has entrusted to a node's id, even if no node has that id any more."""
+
+    host: bool
+    """It is or was enabled, or lost instances name it."""
+    agent: bool
+    """Machines name it as their agent."""
+
+
+async def reliance(queries: Queries, *, node_id: str, role: str) -> Reliance:
+    """Return what a machine would be entrusted with if it joined under this id and role."""
+    [row] = await queries.fetch("identities.reliance", node_id=node_id, role=role)
+    return Reliance(host=row["host"], agent=row["agent"])
+
+
+async def awaits_secret(queries: Queries, *, node_id: str) -> bool:
+    """Return whether an open command of the node refers to a secret."""
+    return await queries.fetch_one("identities.awaits_secret", node_id=node_id) is not None
 
 
 async def standing(queries: Queries, *, node_id: str, window_ms: int) -> Standing | None:
@@ -44,6 +76,11 @@ async def boots_machines(queries: Queries, *, node_id: str) -> bool:
 async def made_by_admin(queries: Queries, *, token_id: str) -> bool:
     """Return whether an administrator created this join token."""
     return await queries.fetch_one("identities.made_by_admin", token_id=token_id) is not None
+
+
+async def made_with_login(queries: Queries, *, token_id: str) -> bool:
+    """Return whether the creator of this join token may run programs on nodes."""
+    return await queries.fetch_one("identities.made_with_login", token_id=token_id) is not None
 
 
 async def take_slot(transaction: Transaction, *, slots: int, window_ms: int) -> bool:

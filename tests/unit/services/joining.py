@@ -170,10 +170,11 @@ class Plane:
         assert held is not None
         return body
 
-    async def joined(self, node: Node, *, node_id: str | None = None) -> messages.JoinResponseBody:
+    async def joined(self, node: Node, *, node_id: str | None = None, role: str = "node") -> messages.JoinResponseBody:
         """Join a node by a new token."""
-        secret = await self.token(node_id=node_id)
-        return self.verified(await self.join.join(node.join_request(secret, self.keys), source="192.0.2.1"), node)
+        secret = await self.token(node_id=node_id, role=role)
+        request = node.join_request(secret, self.keys, role=role)
+        return self.verified(await self.join.join(request, source="192.0.2.1"), node)
 
 
 async def make_plane(database: Database, folder: Path, **trusted) -> Plane:

@@ -19,7 +19,7 @@ from bettercompute.protocol.envelopes import secret_request_input
 from bettercompute.protocol.references import DISCOVERY_REF, DISCOVERY_STEP
 from bettercompute.server.joining import join_endpoint
 from bettercompute.server.keys import worker_signing
-from bettercompute.services import site_section
+from bettercompute.services import identities, site_section
 from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue
 from bettercompute.services.commands.planned import PlannedCommand, send
 from bettercompute.services.context import ServiceContext
@@ -474,3 +474,14 @@ async def test_an_agent_gets_a_new_join_string_while_it_has_a_boot_entry(context
     assert (first.attestor, first.secret != second.secret) == ("discovery", True)
     assert {await value("expired"), await value("other"), await value("live", REFERENCE)} == {"not-bound"}
     assert await value("live", node_id="n2") == "not-bound"
+
+
+async def test_no_other_machine_takes_the_place_of_a_node_whose_command_names_a_secret(context):
+    async def replace(transaction):
+        await identities.check_replacement(transaction, node_id="n1", granted_by="token/without-a-login")
+
+    await running(context)
+    await context.database.retrying(replace)
+    await running(context, "env://NGC_KEY")
+    with pytest.raises(Refused, match="gets a secret through an open command"):
+        await context.database.retrying(replace)

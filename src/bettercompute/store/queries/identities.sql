@@ -24,6 +24,24 @@ SELECT agent_id FROM machines WHERE ramdisk_id = :ramdisk_id;
 SELECT n.node_id FROM nodes n
  WHERE n.node_id = :node_id AND CASE WHEN n.role = 'site' THEN EXISTS (SELECT FROM machines m WHERE m.site = n.site) END;
 
+-- name: identities.reliance
+-- other: read at every join; instances and machines go on naming a node that was forgotten
+SELECT EXISTS (SELECT FROM capacity WHERE node_id = :node_id)
+       OR EXISTS (SELECT FROM allocations a JOIN instances i USING (allocation_id)
+                   WHERE a.node_id = :node_id AND a.given_up AND i.state <> 'deleted') AS host,
+       CASE WHEN :role::text = 'site' THEN EXISTS (SELECT FROM machines WHERE agent_id = :node_id)
+            ELSE false END AS agent;
+
+-- name: identities.awaits_secret
+-- other: read when a node joins again; a reference is a field whose name ends in `_ref`, or `Ref` in camel case
+SELECT id FROM commands
+ WHERE node_id = :node_id AND (state = 1 OR state IN (2, 3, 4)) AND payload::text ~ '(_ref|Ref)": "[a-z]+://' LIMIT 1;
+
+-- name: identities.made_with_login
+-- other: read; like identities.made_by_admin
+SELECT j.token_id FROM join_tokens j JOIN callers t ON t.name = j.created_by
+ WHERE j.token_id = :token_id AND t.login <> 'none' AND t.created_at <= j.created_at;
+
 -- name: identities.made_by_admin
 -- other: read; a user who has become an administrator since was none when the join token was made
 SELECT j.token_id FROM join_tokens j JOIN callers t ON t.name = j.created_by
