@@ -19,12 +19,13 @@ from bettercompute.api.id_prefixes import BatchId
 from bettercompute.api.idempotent import OptionalOnce
 from bettercompute.api.paging import PAGE_ROWS, AfterId, IdCursor, Limit, Page
 from bettercompute.api.schemas import rfc3339
+from bettercompute.capacity.occupancy import summarize
 from bettercompute.models.commands import ApprovalState
 from bettercompute.models.fields import Body, Text
 from bettercompute.models.model import Model, Time
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
-from bettercompute.services import scripts
+from bettercompute.services import occupancy, scripts
 from bettercompute.services.approvals import approve as service
 from bettercompute.store import approvers as stored
 from bettercompute.store import rollouts
@@ -93,6 +94,11 @@ class ApprovalShape(Model):
     """The limits of its rollout. Null: it is a plain run."""
     expires_at: Time | None = None
     """Approvers must sign before this time. Null: it is decided."""
+    affects: str = ""
+    """The instances, bookings and tenants that it would disturb now. No signature covers this line.
+
+    Only `GET /v1/approvals/ID` has it, while the batch waits.
+    """
 
 
 class ScopeShape(Model):
@@ -151,7 +157,10 @@ async def get_approval(
     batch_id: BatchId, context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]
 ) -> ApprovalShape:
     """Return one batch."""
-    return await _read_approval(context.database, batch_id)
+    shape = await _read_approval(context.database, batch_id)
+    if shape.state == stored.WAITING:
+        shape.affects = summarize(await occupancy.of_batch(context.database, batch_id))
+    return shape
 
 
 @router.get("/{batch_id}/scope")

@@ -13,8 +13,10 @@ from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import CommandId, FilteredBatchId, FilteredNodeId
+from bettercompute.api.occupancy import occupancy_shape, visible_occupancy
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, SelectorQuery, command_state
 from bettercompute.api.schemas import command_shape, message_json, next_offset, output_shapes
+from bettercompute.capacity.occupancy import summarize
 from bettercompute.delivery import selectors
 from bettercompute.delivery.limits import ROLLOUT_NODES_MAX
 from bettercompute.models.commands import (
@@ -57,7 +59,11 @@ async def run(
 ) -> RunAnswer:
     """Enqueue a command for each node."""
     enqueue_request = await _enqueue_request(request, context, caller, idempotency_key=idempotency_key)
-    return RunAnswer.model_validate(await enqueue(context, enqueue_request), from_attributes=True)
+    answer = RunAnswer.model_validate(await enqueue(context, enqueue_request), from_attributes=True)
+    if KINDS[answer.kind].disturbs:
+        node_ids = [command.node_id for command in answer.commands]
+        answer.affects = summarize(await visible_occupancy(context.database, caller, node_ids))
+    return answer
 
 
 @router.post("/commands/preview")
@@ -65,19 +71,27 @@ async def preview(
     request: RunRequest,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
+    with_occupancy: Annotated[bool, Query(description="Fill `occupancy` whatever the kind.")] = False,
 ) -> Preview:
     """Check a run or a rollout and return its nodes, without making commands. A run takes at most 20,000 of them."""
     run = await _enqueue_request(request, context, caller)
     plan = await plan_run(context.database, replace(run, targets=replace(run.targets, nodes_max=ROLLOUT_NODES_MAX)))
     asked: list[Asked] = []
+    found, shapes = {}, {}
     for page in stored_rollouts.pages_of(plan.nodes):
         asked += [Asked(node_id=node.node_id, state=node.state) for node in page]
+        if plan.kind.disturbs or with_occupancy:
+            some = await visible_occupancy(context.database, caller, [node.node_id for node in page])
+            found.update(some)
+            shapes.update({node_id: occupancy_shape(one) for node_id, one in some.items()})
         await asyncio.sleep(0)
     return Preview(
         kind=plan.kind.name,
         nodes=asked,
         approvals_required=plan.approvals_required,
         destructive=plan.kind.destructive,
+        affects=summarize(found) if plan.kind.disturbs else "",
+        occupancy=shapes,
     )
 
 

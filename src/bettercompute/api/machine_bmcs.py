@@ -11,9 +11,12 @@ from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.machines import MachineName
+from bettercompute.api.occupancy import occupancy_shape
 from bettercompute.models.machines import BmcCommand, PowerRequest, RotateRequest
+from bettercompute.models.occupancy import OccupancyShape
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.machines import bmc_commands
+from bettercompute.services import occupancy
+from bettercompute.services.machines import bmc_commands, lookup
 from bettercompute.store.database import Transaction
 
 __all__ = ["router"]
@@ -22,6 +25,15 @@ _Operator = Annotated[Principal, Depends(require(Role.OPERATOR))]
 _Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
 
 router = APIRouter(prefix="/v1/machines", tags=["machines"])
+
+
+@router.get("/{name}/occupancy")
+async def get_machine_occupancy(
+    name: MachineName, context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER))]
+) -> OccupancyShape:
+    """Return who depends on a machine, and would notice if its power were cut."""
+    machine = await lookup.find(context.database, name)
+    return occupancy_shape((await occupancy.of_machines(context.database, [machine]))[machine.name])
 
 
 @router.post("/{name}/power", status_code=201)

@@ -14,6 +14,7 @@ from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.commands import IdempotencyKey
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.machines import disk_shapes
+from bettercompute.api.occupancy import occupancy_shape
 from bettercompute.capacity import entries
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
@@ -125,6 +126,7 @@ async def _answer(
                 message=one.message,
                 warning=one.warning,
                 tenant=one.machine.tenant or None,
+                occupancy=occupancy_shape(one.occupancy),
             )
             for one in planned
         ],

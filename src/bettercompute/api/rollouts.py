@@ -13,16 +13,19 @@ from bettercompute.api.batches import WAIT_MS_MAX
 from bettercompute.api.commands import IdempotencyKey
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import RolloutId
+from bettercompute.api.occupancy import visible_occupancy
 from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page
 from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import rfc3339
 from bettercompute.api.spec_json import read_parts
+from bettercompute.capacity.occupancy import summarize
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.models.fields import Text
 from bettercompute.models.model import OneOf
 from bettercompute.models.rollouts import ExcludeNode, NewRollout, NodeCounts, ResumeRollout, RolloutNode, RolloutShape
 from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import KINDS
 from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import OPEN, RolloutState
@@ -58,6 +61,8 @@ async def begin(
         raise refuse(
             Reason.BAD_REQUEST, "name the nodes in `nodes`, select them by `selector`, or set `all`; one of the three"
         )
+    if request.skip_occupied and request.kind is None:
+        raise refuse(Reason.BAD_REQUEST, "`skip_occupied` is for a command by `kind`: leave it out")
     await label_scopes.check_nodes(context.database, caller, request.nodes or ())
     requirements = () if request.selector is None else selectors.parse(request.selector)
     rollout_id = await services.begin(
@@ -89,9 +94,14 @@ async def begin(
             why=request.why,
             idempotency_key=idempotency_key,
             follow=request.follow,
+            skip_occupied=request.skip_occupied,
         ),
     )
-    return await read(context, rollout_id)
+    shape = await read(context, rollout_id)
+    if shape.kind in KINDS and KINDS[shape.kind].disturbs and not shape.skip_occupied:
+        node_ids = await rollouts.subjects(context.database, rollout_id=rollout_id)
+        shape.affects = summarize(await visible_occupancy(context.database, caller, node_ids))
+    return shape
 
 
 def _sections(sections: dict[str, Any]) -> messages.NodeSpec:
@@ -299,6 +309,7 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         changed_at=rfc3339(rollout.changed_at_ms),
         ended_at=rfc3339(rollout.ended_at_ms),
         revision=rollout.revision,
+        skip_occupied=rollout.skip_occupied,
     )
 
 

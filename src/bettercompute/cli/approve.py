@@ -1,7 +1,7 @@
 """`better-compute approve BATCH`: review what a batch would do, and sign it.
 
 Everything that is signed is computed here, from the bytes that the nodes will get, so the API cannot show one thing and
-have another signed. The pace is the control plane's word. See docs/approvals.md.
+have another signed. The pace and the affected customers are the control plane's word. See docs/approvals.md.
 """
 
 from __future__ import annotations
@@ -151,6 +151,8 @@ def _print_review(review: Review, pending: dict[str, Any], *, everything: bool) 
             output.note(printable(line))
     else:
         _print_nodes_and_payloads(review, everything=everything)
+    if affects := pending.get("affects"):
+        output.note(f"  affects    {printable(affects)}")
     output.note(f"  asked by   {printable(', '.join(review.issued_by))}, at {_format_time(review.issued_at_ms)}")
     begins = f"not before {_format_time(review.not_before_ms)}, and " if review.not_before_ms > 0 else ""
     output.note(f"  begins     {begins}until {_format_time(approval.not_after_ms)} at the latest")

@@ -56,6 +56,9 @@ Detach = Annotated[bool, typer.Option("--detach", help="Print the ids and do not
 Unbatched = Annotated[
     bool, typer.Option("--unbatched", help="Destructive: use the hourly allowance that needs no approval.")
 ]
+SkipOccupied = Annotated[
+    bool, typer.Option("--skip-occupied", help="Leave out nodes with instances, bookings or a tenant. Makes a rollout.")
+]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="List the nodes and run nothing.")]
 AllowedKinds = Annotated[
     list[str] | None,

@@ -166,6 +166,8 @@ class RolloutOutcome:
     """Nodes that failed without a command, grouped by error message."""
     results: BatchResults | None = None
     """Reads the commands for printing."""
+    occupied: tuple[str, ...] = ()
+    """Nodes that were skipped because customers depend on them."""
 
     @property
     def succeeded(self) -> bool:
@@ -176,6 +178,8 @@ class RolloutOutcome:
         """Print which nodes were not started, and how to continue."""
         for why, names in self.unable.items():
             output.note(f"{fold(names)}: {why}")
+        if self.occupied:
+            output.note(f"skipped, in use: {fold(self.occupied)}")
         if self.not_asked:
             open_count = sum(command["state"] not in TERMINAL for command in self.commands)
             failed = sum(command["state"] != "succeeded" for command in self.commands) - open_count
@@ -234,9 +238,12 @@ def read_outcome(client: ApiClient, rollout: dict[str, Any], *, successes: bool 
         node_by_command: dict[str, str] = {}
         succeeded: set[str] = set()
         not_asked: list[str] = []
+        occupied: list[str] = []
         unable: dict[str, list[str]] = {}
         for node in client.pages(f"{path_of('rollouts', rollout_id)}/nodes"):
-            if node["command_id"] is not None and node["state"] != "waiting":
+            if node["state"] == "skipped" and node["reason"] == "in-use":
+                occupied.append(node["node_id"])
+            elif node["command_id"] is not None and node["state"] != "waiting":
                 node_by_command[node["command_id"]] = node["node_id"]
                 if node["state"] == "succeeded":
                     succeeded.add(node["command_id"])
@@ -246,7 +253,7 @@ def read_outcome(client: ApiClient, rollout: dict[str, Any], *, successes: bool 
                 not_asked.append(node["node_id"])
         results = BatchResults(client=client, batch_id=rollout_id, node_by_command=node_by_command, succeeded=succeeded)
         commands = list(results.whole() if successes else results.unsuccessful())
-        return RolloutOutcome(rollout, commands, sorted(not_asked), unable, results)
+        return RolloutOutcome(rollout, commands, sorted(not_asked), unable, results, tuple(occupied))
 
     return retry_unavailable(read, until=time.monotonic() + RESTART_S)
 

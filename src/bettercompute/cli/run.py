@@ -78,12 +78,14 @@ class RunOptions:
     detach: bool = False
     yes: bool = False
     json: bool = False
+    skip_occupied: bool = False
 
     @property
     def is_rollout(self) -> bool:
         """Return whether the run needs a rollout, rather than starting all nodes at once."""
         limits = (self.max_concurrency, self.canary, self.soak, self.pause, self.watch, self.window)
-        return any(option is not None for option in limits)
+        # Only a rollout looks at a node again when its turn comes, which may be a day later.
+        return self.skip_occupied or any(option is not None for option in limits)
 
     @property
     def deadline(self) -> str:
@@ -141,6 +143,7 @@ def run(
     no_detach: Annotated[bool, typer.Option("--no-detach", hidden=True)] = False,  # the first release had it
     pause: options.Pause = None,
     watch: options.Watch = None,
+    skip_occupied: options.SkipOccupied = False,
 ) -> None:
     """Run a command on nodes and wait for all results. Exit code 0 only if all succeeded."""
     run_options = RunOptions(
@@ -158,6 +161,7 @@ def run(
         watch=watch,
         window=window,
         unbatched=unbatched,
+        skip_occupied=skip_occupied,
         dry_run=dry_run,
         detach=detach and not no_detach,
         yes=yes,
@@ -210,31 +214,34 @@ def begin(
     """
     client = output.run(lambda: ApiClient.from_environment(api))
     if run_options.dry_run:
-        _print_preview(_preview(client, body, run_options), json=run_options.json)
+        _print_preview(_preview(client, body, run_options), run_options)
         return None
-    if len(body.get("nodes", ())) != 1 and confirmation.should_prompt(yes=run_options.yes):
+    is_one_node = len(body.get("nodes", ())) == 1
+    # Most scripts disturb nobody, and their standard error belongs to their program.
+    names_customers = not body["kind"].startswith("script.")
+    if (names_customers or not is_one_node) and confirmation.should_prompt(yes=run_options.yes):
         preview = _preview(client, body, run_options)
-        # A run that needs approval needs no prompt: approvers review it before anything is sent.
-        if preview.get("destructive") and not preview["approvals_required"]:
-            nodes = [item["node_id"] for item in preview["nodes"]]
-            confirmation.confirm_nodes(
-                f"{preview['kind']} interrupts {output.pluralize(len(nodes), 'node')}: {_name_list(nodes)}", len(nodes)
-            )
+        if nodes := _confirm(preview, run_options, is_one_node=is_one_node):
+            names_customers = False
             # Run on the nodes that were shown, even if more match by now. If they are too many to name, refuse more.
             if len(nodes) > BATCH_NODES_MAX:
-                body = body | {"max_nodes": len(nodes)}
+                body = body | {"max_nodes": len(preview["nodes"])}
             else:
                 body = _without(body, "all", "selector") | {"nodes": nodes}
     if body.get("not_before_ms"):
         output.note(_delay_sentence(body["not_before_ms"]))
     if run_options.is_rollout:
         rollout = output.run(lambda: _if_rollouts_supported(lambda: begin_rollout(client, body, run_options)))
+        if names_customers and rollout is not None:
+            _note_affected(rollout)
         return (
             _begin_client_driven(client, body, run_options)
             if rollout is None
             else _announce_rollout(client, rollout, run_options)
         )
     batch = output.run(lambda: selector_hints.post(client, "/v1/commands", body))
+    if names_customers:
+        _note_affected(batch)
     state = Run(kind=body["kind"])
     state.add(batch)
     if batch["approvals_required"]:
@@ -248,9 +255,39 @@ def begin(
     return StartedRun(client=client, body=body, state=state)
 
 
+def _confirm(preview: dict[str, Any], run_options: RunOptions, *, is_one_node: bool) -> list[str]:
+    """Ask before a run that interrupts many nodes, or a customer. Return the nodes that were confirmed, if it asked."""
+    skipped = _skipped(preview, run_options)
+    nodes = [item["node_id"] for item in preview["nodes"] if item["node_id"] not in skipped]
+    hits_customers = preview.get("affects") and not run_options.skip_occupied
+    hits_many = nodes and preview.get("destructive") and not is_one_node
+    # A run that needs approval needs no prompt: approvers review it before anything is sent.
+    if not (hits_customers or hits_many) or preview["approvals_required"]:
+        return []
+    if skipped:
+        output.note(f"skipped, in use: {_name_list(sorted(skipped))}")
+    else:
+        _note_affected(preview)
+    confirmation.confirm_nodes(
+        f"{preview['kind']} interrupts {output.pluralize(len(nodes), 'node')}: {_name_list(nodes)}", len(nodes)
+    )
+    return nodes
+
+
+def _skipped(preview: dict[str, Any], run_options: RunOptions) -> set[str]:
+    found = preview.get("occupancy", {}) if run_options.skip_occupied else {}
+    return {node_id for node_id, one in found.items() if one["occupied"]}
+
+
+def _note_affected(answer: dict[str, Any]) -> None:
+    if affects := answer.get("affects"):
+        output.note(output.one_line(f"{answer['kind']} affects {affects}; --skip-occupied leaves such nodes out"))
+
+
 def _preview(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> dict[str, Any]:
     """Return the nodes that the request chooses. The API previews as many as a rollout takes, and a run takes fewer."""
-    preview: dict[str, Any] = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))
+    path = "/v1/commands/preview" + ("?with_occupancy=true" if run_options.skip_occupied else "")
+    preview: dict[str, Any] = output.run(lambda: selector_hints.post(client, path, body))
     if len(preview["nodes"]) > BATCH_NODES_MAX and not run_options.is_rollout:
         output.fail(describe_too_many(BATCH_NODES_MAX, is_command=True), code=output.EXIT_USAGE)
     return preview
@@ -262,6 +299,8 @@ def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptio
         "max_failures": run_options.max_failures or "0",
         "max_concurrency": run_options.max_concurrency or ("100%" if run_options.pause is None else "1"),
     }
+    if run_options.skip_occupied:
+        request["skip_occupied"] = True
     if run_options.not_after is None:
         request = _without(request, "not_after_ms")  # its default depends on the window
     request |= {
@@ -314,13 +353,14 @@ def _begin_client_driven(client: ApiClient, body: dict[str, Any], run_options: R
     """Start a rolling run that the CLI drives itself."""
     if (
         run_options.detach
+        or run_options.skip_occupied
         or run_options.max_concurrency is None
         or (run_options.canary, run_options.soak, run_options.window) != (None,) * 3
         or (run_options.pause, run_options.watch) != (None,) * 2
     ):
         output.fail(
             "the control plane runs an older release, which has no rollouts: upgrade it, or use --max-concurrency "
-            "without --canary, --soak, --pause, --watch, --window and --detach",
+            "without --canary, --soak, --pause, --watch, --window, --skip-occupied and --detach",
             code=output.EXIT_USAGE,
         )
     preview = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))
@@ -538,17 +578,22 @@ def _approval_sentence(batch: dict[str, Any], *, not_after: str) -> str:
     )
 
 
-def _print_preview(preview: dict[str, Any], *, json: bool) -> None:
-    if json:
+def _print_preview(preview: dict[str, Any], run_options: RunOptions) -> None:
+    found, skipped = preview.get("occupancy", {}), _skipped(preview, run_options)
+    if run_options.json:
         for node in preview["nodes"]:
-            output.print_json(node)
+            one = found.get(node["node_id"])
+            output.print_json(node | {"occupancy": one, "skipped": node["node_id"] in skipped} if one else node)
         return
-    output.print_table(
-        ("node", "state"), [(node["node_id"], node["state"]) for node in preview["nodes"]], empty="no nodes"
-    )
+    notes = {name: ("skipped: " if name in skipped else "") + one["message"] for name, one in found.items()}
+    columns = ("node", "state", "note") if notes else ("node", "state")
+    rows = ((node["node_id"], node["state"], notes.get(node["node_id"], "")) for node in preview["nodes"])
+    output.print_table(columns, (row[: len(columns)] for row in rows), wide=True, empty="no nodes")
+    if not skipped:
+        _note_affected(preview)
     signers = preview["approvals_required"]
     approvals = f"; {output.pluralize(signers, 'approver')} would have to sign" if signers else ""
-    nodes = output.pluralize(len(preview["nodes"]), "node")
+    nodes = output.pluralize(len(preview["nodes"]) - len(skipped), "node")
     output.note(f"{preview['kind']} would run on {nodes}; nothing was sent{approvals}")
 
 

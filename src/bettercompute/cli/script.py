@@ -116,6 +116,7 @@ def script(
     watch: options.Watch = None,
     user: Annotated[str | None, typer.Option("--user", "-u", metavar="NAME", help=USER_HELP)] = None,
     out: Out = None,
+    skip_occupied: options.SkipOccupied = False,
 ) -> None:
     """Run a program or a script on nodes, and print what it wrote; identical outputs are printed once.
 
@@ -148,6 +149,7 @@ def script(
         watch=watch,
         window=window,
         unbatched=unbatched,
+        skip_occupied=skip_occupied,
         dry_run=dry_run,
         detach=detach,
         yes=yes,

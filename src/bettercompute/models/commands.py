@@ -12,6 +12,7 @@ from bettercompute.models.fields import Body, Id, Text
 from bettercompute.models.messages import GivenPayload, Progress
 from bettercompute.models.model import Model, OneOf, Time
 from bettercompute.models.nodes import Attestation, NodeIds, NodeState, Selector
+from bettercompute.models.occupancy import OccupancyShape
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 
 __all__ = [
@@ -176,6 +177,8 @@ class RunAnswer(Model):
     """Nodes that were not connected at the request. Their commands wait for a connection until `not_after`."""
     approvals_required: int = 0
     """How many approvers must sign the batch before any command is sent. 0: it needs no approval."""
+    affects: str = ""
+    """The instances, bookings and tenants that it disturbs, in one line. Empty: none."""
 
 
 class Output(Model):
@@ -225,6 +228,10 @@ class Preview(Model):
     """How many approvers would have to sign. 0: it needs no approval."""
     destructive: bool = False
     """The kind interrupts a node, or destroys data."""
+    affects: str = ""
+    """The instances, bookings and tenants that it disturbs, in one line. Empty: none."""
+    occupancy: dict[str, OccupancyShape] = Field(default_factory=dict)
+    """The occupied and the enabled nodes, by id. Only for a kind that disturbs them, or with `with_occupancy`."""
 
 
 class BatchSummary(Model):

@@ -10,6 +10,7 @@ from bettercompute.metal.actions import Action, Start, WipeLevel
 from bettercompute.models.fields import AnyCase, Body, LowerText, NodeId, Storable, Text
 from bettercompute.models.model import Model, OneOf, Time
 from bettercompute.models.nodes import Selector
+from bettercompute.models.occupancy import OccupancyShape
 from bettercompute.models.rollouts import RolloutShape, Share
 
 __all__ = [
@@ -369,7 +370,7 @@ class PowerRequest(Body):
     accept_certificate: bool = False
     """Pin the certificate that the BMC shows now, and send it the password. Only for admins."""
     interrupt: bool = False
-    """Also switch off a machine that has instances or bookings, or that runs its own site agent."""
+    """Also switch off a machine that has instances or bookings, is unconfirmed, or runs its own site agent."""
 
 
 class RotateRequest(Body):
@@ -394,6 +395,8 @@ class BmcCommand(Model):
     """False: the command waits for the site agent."""
     gives_up_after_ms: int
     """The time until it has expired or timed out."""
+    affects: str = ""
+    """The instances, bookings and tenants that it disturbs, in one line. Empty: none."""
 
 
 _Lines = Annotated[str, Storable]
@@ -466,11 +469,13 @@ class PlannedShape(Model):
     skipped: str
     """The reason why it is left alone. Empty: it is not."""
     message: str
-    """A sentence about `skipped`."""
+    """Why it is skipped or in use."""
     warning: str
     """A consequence that the request does not show. Empty: none."""
     tenant: str | None = None
     """The customer who has it now. Null: none."""
+    occupancy: OccupancyShape | None = None
+    """Who depends on it now."""
 
 
 class PlannedImage(Model):

@@ -81,6 +81,8 @@ class NewRollout(Body):
     """With `sections`: do not end, and give a turn to each node that matches `selector` or `all` later."""
     max_nodes: Annotated[int, Field(ge=1, le=ROLLOUT_NODES_MAX)] = ROLLOUT_NODES_MAX
     """Refuse the request if `selector` or `all` selects more nodes than this."""
+    skip_occupied: bool = False
+    """With `kind`: skip each node that a customer depends on, now or when its turn comes."""
 
 
 class ResumeRollout(Body):
@@ -201,6 +203,10 @@ class RolloutShape(Model):
     """Up to 50 of its nodes. Only in lists."""
     follows: str | None = None
     """The selector that it follows, which is empty for all nodes. Null: its nodes were chosen once."""
+    skip_occupied: bool = False
+    """It skips the nodes that customers depend on."""
+    affects: str = ""
+    """The instances, bookings and tenants that its command disturbs. Only the answer to its start has this line."""
 
 
 class RolloutNode(Model):

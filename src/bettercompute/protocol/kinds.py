@@ -82,6 +82,8 @@ class CommandKind:
     destructive_tiers: frozenset[messages.DestructiveTier.ValueType] = frozenset()
     # Only the control plane's own workflows make it, because its payload must not be an operator's choice.
     internal: bool = False
+    # It can take a node or its GPUs from their users, or change its disks. Plans and approvers then name those users.
+    disturbs: bool = False
 
     def __post_init__(self) -> None:
         if self.destructive_tier:
@@ -148,6 +150,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 destructive_tier=messages.DESTRUCTIVE_TIER_NODE,
                 cancel_ends_program=False,
                 capability=capabilities.REBOOT,
+                disturbs=True,
             ),
             CommandKind(
                 name="gpu.reset",
@@ -162,6 +165,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 timeout_ms=5 * MINUTE_MS,
                 destructive_tier=messages.DESTRUCTIVE_TIER_NODE,
                 cancel_ends_program=False,
+                disturbs=True,
             ),
             CommandKind(
                 name=UPGRADE_KIND,
@@ -238,6 +242,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 timeout_ms=15 * MINUTE_MS,
                 destructive_tiers=EVERY_TIER,
                 capability=capabilities.SCRIPT,
+                disturbs=True,
             ),
             # Not attested, because the script's own result has the hash of each piece.
             CommandKind(
@@ -308,6 +313,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 timeout_ms=15 * MINUTE_MS,
                 destructive_tiers=EVERY_TIER,
                 capability=capabilities.SCRIPT,
+                disturbs=True,
             ),
             CommandKind(
                 name="diag.dcgm",
@@ -320,6 +326,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 payload=messages.DiagDcgmPayload,
                 result=messages.DiagDcgmResult,
                 timeout_ms=2 * HOUR_MS,
+                disturbs=True,
             ),
             CommandKind(
                 name=PREPARE_KIND,
@@ -347,6 +354,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 timeout_ms=6 * HOUR_MS,
                 destructive_tier=messages.DESTRUCTIVE_TIER_DISK,
                 internal=True,
+                disturbs=True,
             ),
             CommandKind(
                 name=IMAGE_KIND,
@@ -361,6 +369,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 timeout_ms=2 * HOUR_MS,
                 destructive_tier=messages.DESTRUCTIVE_TIER_DISK,
                 internal=True,
+                disturbs=True,
             ),
             # The ramdisk is left only after the gateway has acknowledged the result, so no later Hello must prove it.
             CommandKind(
@@ -415,6 +424,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 timeout_ms=5 * MINUTE_MS,
                 destructive_tiers=frozenset({messages.DESTRUCTIVE_TIER_NODE, messages.DESTRUCTIVE_TIER_FLEET}),
                 internal=True,
+                disturbs=True,
             ),
             CommandKind(
                 name=BMC_ROTATE_KIND,

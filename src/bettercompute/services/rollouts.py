@@ -25,7 +25,6 @@ from bettercompute.rollouts.windows import earliest_start, parse_window
 from bettercompute.rollouts.workflows import (
     EXCLUDED,
     ON_MACHINES,
-    UNCHANGED,
     WorkflowState,
     WorkflowType,
 )
@@ -309,7 +308,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     older = await work.lock_older(transaction, request)
     plan = await work.plan(context, transaction, request)
     if plan.needs_approval:
-        approved_pace.check_approvable(len(plan.nodes) - len(plan.unchanged))
+        approved_pace.check_approvable(len(plan.nodes) - len(plan.unchanged) - len(plan.occupied))
     now_ms = await controller_runs.now_ms(transaction)
     not_after_in_ms = _offline_wait_ms(request)
     _check_window(request, timeout_ms=plan.timeout_ms, now_ms=now_ms)
@@ -338,6 +337,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         soak_ms=request.soak_ms,
         watch_ms=_watch_ms(request, plan),
         pause_ms=request.pause_ms,
+        skip_occupied=request.skip_occupied,
         hours=str(parse_window(request.window)) if request.window else "",
         timeout_ms=plan.timeout_ms,
         not_before_ms=now_ms + request.not_before_in_ms if request.not_before_in_ms else None,
@@ -361,10 +361,10 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     )
     first_page = next(pages, [])
     await work.insert(context, transaction, request, plan, rollout=rollout, workflows=first_page)
-    await _skip_unchanged(transaction, rollout, first_page, plan)
+    await _skip_at_once(transaction, rollout, first_page, plan)
     for page in pages:
         await rollouts.insert_workflows(transaction, rollout, page)
-        await _skip_unchanged(transaction, rollout, page, plan)
+        await _skip_at_once(transaction, rollout, page, plan)
     if total > rollouts.PAGE_NODES:
         await rollouts.update_statistics(transaction)
     if rollout.held:
@@ -388,14 +388,13 @@ def _watch_ms(request: RolloutRequest, plan: Plan) -> int:
     return 0 if only_reads else WATCH_MS
 
 
-async def _skip_unchanged(
+async def _skip_at_once(
     transaction: Transaction, rollout: RolloutInsert, workflows: Sequence[NewWorkflow], plan: Plan
 ) -> None:
-    message = plan.unchanged_message
     if ended := [
-        EndedNode(workflow_id=workflow.workflow_id, state=WorkflowState.SKIPPED, reason=UNCHANGED, message=message)
+        EndedNode(workflow_id=workflow.workflow_id, state=WorkflowState.SKIPPED, reason=why[0], message=why[1])
         for workflow in workflows
-        if workflow.subject in plan.unchanged
+        if (why := plan.why_skipped(workflow.subject))
     ]:
         await rollouts.end_workflows(transaction, await find(transaction, rollout.rollout_id), ended)
 
@@ -417,7 +416,7 @@ async def _hold_commands(
         payload=plan.allow or request.payload,
         payloads_by_node=plan.payloads,
         unbatched=False,
-        targets=Targets(node_ids=[node.node_id for node in plan.nodes if node.node_id not in plan.unchanged]),
+        targets=Targets(node_ids=[node.node_id for node in plan.nodes if not plan.why_skipped(node.node_id)]),
         not_before_in_ms=request.not_before_in_ms,
         # Sign the latest possible deadline: it cannot be extended later, and connected nodes must still get their turn.
         # The controller cancels the commands of offline nodes, and unapproved ones, at the rollout's own deadline.
@@ -634,5 +633,6 @@ def _request_sha256(request: RolloutRequest) -> bytes:
         *([request.watch_ms, request.pause_ms] if request.watch_ms is not None or request.pause_ms else []),
         *([repr(request.machines), request.machines.user_data.hex()] if request.machines is not None else []),
         *(["follow"] if request.follow else []),
+        *(["skip_occupied"] if request.skip_occupied else []),
     ]
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).digest()

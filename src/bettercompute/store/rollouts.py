@@ -66,6 +66,8 @@ class RolloutTerms:
     """A node that disconnects within this time of its change keeps its place."""
     pause_ms: int = 0
     """A node keeps its place for this long after its change."""
+    skip_occupied: bool = False
+    """A node that a customer depends on is skipped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,9 +17,9 @@ from bettercompute.cli.batch_run import Run
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.machines.adding import read_password
 from bettercompute.cli.options import Api, Json
-from bettercompute.cli.run import StartedRun, proceed
+from bettercompute.cli.run import NO_ROUTE, StartedRun, proceed
 from bettercompute.cli.signals import interrupt_by_signals
-from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.errors import BetterComputeError, Refused, Unavailable
 
 __all__ = ["console", "power", "rotate"]
 
@@ -49,7 +49,10 @@ def power(
         bool, typer.Option("--accept-certificate", help="Trust the certificate that the BMC shows now. For admins.")
     ] = False,
     interrupt: Annotated[
-        bool, typer.Option("--interrupt", help="Also if it has instances, or runs its own site agent.")
+        bool,
+        typer.Option(
+            "--interrupt", help="Also if it has instances or bookings, is unconfirmed, or runs its site agent."
+        ),
     ] = False,
     detach: _Detach = False,
     yes: confirmation.Yes = False,
@@ -59,8 +62,7 @@ def power(
     """Show whether a machine is on, or switch it by its BMC."""
     name, client = machine.lower(), ApiClient.from_environment(api)
     if action in _WARNINGS and confirmation.should_prompt(yes=yes):
-        tenant = client.get(path_of("machines", name)).get("tenant")
-        confirmation.confirm(_WARNINGS[action].format(f"{name} (rented to {tenant})" if tenant else name))
+        _confirm(client, name, action)
     body = {"action": action.value, "accept_certificate": accept_certificate, "interrupt": interrupt}
     command = _carry_out(client, name, "power", body, detach=detach, json=json)
     contact = _contact(command)
@@ -74,6 +76,19 @@ def power(
         else:
             output.console.print(output.one_line(f"{name}: {contact.get('power', 'unknown')}"))
     _end(name, command, json=json)
+
+
+def _confirm(client: ApiClient, name: str, action: _Action) -> None:
+    try:
+        found = client.get(path_of("machines", name, "occupancy"))
+    except Refused as refusal:
+        if refusal.reason != NO_ROUTE:
+            raise
+        found = client.get(path_of("machines", name))  # an older release tells only the tenant
+    sentence = _WARNINGS[action].format(f"{name} (rented to {found['tenant']})" if found.get("tenant") else name)
+    if any(found.get(key) for key in ("instances", "bookings", "enabled", "unconfirmed")):
+        sentence += f"; {found['message']}"
+    confirmation.confirm(output.one_line(sentence))
 
 
 def rotate(
@@ -161,6 +176,8 @@ def _carry_out(
 
 def _send(client: ApiClient, name: str, route: str, body: dict[str, Any]) -> dict[str, Any]:
     sent: dict[str, Any] = client.post(path_of("machines", name, route), body)
+    if affects := sent.get("affects"):
+        output.note(output.one_line(f"this affects {affects}"))
     if required := sent["approvals_required"]:
         output.note(
             f"APPROVAL_REQUIRED: {output.pluralize(required, 'approver')} must sign this within 24h: "

@@ -338,8 +338,8 @@ def _note_plan(machines: Sequence[dict[str, Any]]) -> None:
     for machine in machines:
         if machine["skipped"]:
             skipped.setdefault(_why_skipped(machine), []).append(machine["name"])
-        elif machine["disks"]:
-            output.note(output.one_line(f"{machine['name']}: {_describe_disks(machine)}"))
+        elif facts := "; ".join(filter(None, (_describe_disks(machine), _describe_use(machine)))):
+            output.note(output.one_line(f"{machine['name']}: {facts}"))
     for why, names in skipped.items():
         output.note(output.one_line(f"{node_names.fold(names)}: {why}"))
     _note_warnings(machines)
@@ -362,7 +362,7 @@ def _print_dry_run(plan: dict[str, Any], *, action: str, json: bool) -> None:
             (
                 machine["name"],
                 _describe_disks(machine),
-                _why_skipped(machine) if machine["skipped"] else "in use" if machine["in_use"] else "",
+                _why_skipped(machine) if machine["skipped"] else _describe_use(machine),
             )
             for machine in plan["machines"]
         ),
@@ -376,6 +376,10 @@ def _print_dry_run(plan: dict[str, Any], *, action: str, json: bool) -> None:
     signers = plan["approvals_required"]
     approvals = f"; {output.pluralize(signers, 'approver')} would have to sign" if signers else ""
     output.note(f"{action} would run on {count}; nothing was changed{approvals}")
+
+
+def _describe_use(machine: dict[str, Any]) -> str:
+    return f"in use: {machine['message']}" if machine["in_use"] else ""
 
 
 def _why_skipped(machine: dict[str, Any]) -> str:

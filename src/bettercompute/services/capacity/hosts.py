@@ -7,10 +7,11 @@ from dataclasses import replace
 from typing import Any, Final
 
 from bettercompute.capacity import calendar
+from bettercompute.capacity.occupancy import Occupancy
 from bettercompute.capacity.placement import LABEL_KEYS
 from bettercompute.capacity.room import Host, Terms, check_terms
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import spec_decisions
+from bettercompute.services import occupancy, spec_decisions
 from bettercompute.services.capacity import room
 from bettercompute.services.commands.targets import Targets, choose_by_role
 from bettercompute.services.context import ServiceContext
@@ -86,20 +87,13 @@ async def check_empty(transaction: Transaction, node_id: str) -> None:
     # A row that is inserted only to be locked goes with the node, or with the rollback.
     await capacity.insert(transaction, node_ids=[node_id])
     await room.lock_host(transaction, node_id, mark=False)
-    for host in await capacity.hosts(transaction, node_ids=[node_id]):
-        if host.allocations:
+    found = (await occupancy.of_nodes(transaction, [node_id])).get(node_id, Occupancy()).anonymous()
+    for sold, noun, cure in ((found.instances, "instance", "delete"), (found.bookings, "booking", "end or repair")):
+        if sold.count:
             raise refuse(
                 Reason.CONFLICT,
-                f"node {node_id} has {host.allocations} instance{'' if host.allocations == 1 else 's'}: delete what "
-                f"`better-compute instances list --node {node_id}` shows. If the machine is destroyed, first run "
-                f"`better-compute capacity lost {node_id} --why REASON`",
-            )
-        if host.bookings:
-            raise refuse(
-                Reason.CONFLICT,
-                f"node {node_id} has {host.bookings} booking{'' if host.bookings == 1 else 's'}: end or repair what "
-                f"`better-compute bookings list --node {node_id}` shows. If the machine is destroyed, first run "
-                f"`better-compute capacity lost {node_id} --why REASON`",
+                f"node {node_id} has {sold.describe(noun)}: {cure} what `better-compute {noun}s list --node {node_id}` "
+                f"shows. If the machine is destroyed, first run `better-compute capacity lost {node_id} --why REASON`",
             )
 
 

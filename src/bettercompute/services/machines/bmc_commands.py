@@ -8,11 +8,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from bettercompute.capacity.occupancy import Occupancy, summarize
 from bettercompute.delivery.commands import IN_FLIGHT, TERMINAL
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import BMC_CONSOLE_KIND, BMC_POWER_KIND, BMC_ROTATE_KIND, BMC_STATUS_KIND, MINUTE_MS
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import occupancy
 from bettercompute.services.commands import planned
 from bettercompute.services.commands.cancel import cancel_commands
 from bettercompute.services.commands.planned import PlannedCommand
@@ -55,6 +57,8 @@ class Sent:
     agent: str
     agent_connected: bool
     gives_up_after_ms: int
+    affects: str = ""
+    """The customers whom it interrupts."""
 
 
 async def power(
@@ -69,8 +73,10 @@ async def power(
 ) -> Sent:
     """Read or switch a machine's power. `action` is `status`, `on`, `off`, `soft-off` or `cycle`."""
     machine = await _locked(transaction, name)
+    affected = {}
     if action not in {"status", "on"}:
-        await _check_may_go_down(transaction, machine, interrupt=interrupt)
+        affected = await occupancy.of_machines(transaction, [machine])
+        await _check_may_go_down(transaction, machine, affected[machine.name], interrupt=interrupt)
     target = _target(machine)
     if accept_certificate:
         target.ClearField("certificate_sha256")
@@ -83,7 +89,7 @@ async def power(
     sent = await _send(context, transaction, machine, kind, payload, asked_by=asked_by, accepts=accept_certificate)
     details = {"action": action, "accept_certificate": accept_certificate, "command_id": sent.command_id}
     await context.record(transaction, actor=asked_by, action="machine.power", target=f"machine/{name}", details=details)
-    return sent
+    return replace(sent, affects=summarize(affected))
 
 
 async def console(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> Sent:
@@ -214,17 +220,16 @@ def _target(machine: Machine) -> messages.site.BmcTarget:
     return target
 
 
-async def _check_may_go_down(queries: Queries, machine: Machine, *, interrupt: bool) -> None:
+async def _check_may_go_down(queries: Queries, machine: Machine, found: Occupancy, *, interrupt: bool) -> None:
     name = machine.name
     if await stored_bmcs.is_in_workflow(queries, name=name):
         await lookup.check_idle(queries, [name])
-    node_ids = [occupant.node_id for occupant in await machines.occupants(queries, names=[name])]
-    problems = {}
-    if machine.agent_id in node_ids:
-        problems[name] = f"it runs its own site agent {machine.agent_id}, so nothing could switch it on again"
-    elif hosts := await machines.hosting(queries, node_ids=node_ids):
-        problems[name] = f"its node {min(hosts)} has instances or bookings"
-    refuse_each("in-use", {} if interrupt else problems, cure="add --interrupt to switch it all the same")
+    # A known tenant is named and is no obstacle: the BMC is how a provider restarts or suspends a rented machine.
+    problems = [found.describe()] if found.is_hosting or found.unconfirmed else []
+    if machine.agent_id in found.node_ids:
+        problems.append(f"it runs its own site agent {machine.agent_id}, so nothing could switch it on again")
+    if problems and not interrupt:
+        refuse_each("in-use", {name: "; ".join(problems)}, cure="add --interrupt to switch it all the same")
 
 
 async def _send(

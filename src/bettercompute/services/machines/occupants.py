@@ -6,11 +6,12 @@ from collections.abc import Mapping, Sequence
 
 from bettercompute.pki.identity import ROLE_NODE
 from bettercompute.protocol import messages
+from bettercompute.services import occupancy
 from bettercompute.services.machines.lookup import refuse_each
 from bettercompute.store import machines as stored_machines
 from bettercompute.store import nodes
 from bettercompute.store.database import Queries
-from bettercompute.store.machines import MachineState, MachineSummary, NewMachine
+from bettercompute.store.machines import MachineSummary, NewMachine
 from bettercompute.store.nodes import Node
 
 __all__ = ["check_names", "in_use"]
@@ -41,14 +42,8 @@ async def check_names(
 
 async def in_use(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, str]:
     """Return, by name, why those of the machines are in use that are."""
-    found = {}
-    # The state alone does not tell: a machine may be installed by hand, or removed and added again.
-    for node in await stored_machines.occupants(queries, names=[machine.name for machine in machines]):
-        which = "connected node" if node.connected else "deployed machine" if node.deployed else "disconnected node"
-        claim = f"the {which} {node.node_id} has its hardware address"
-        found[node.name] = "it is a node" if node.node_id == node.name else claim
-    found |= {machine.name: "it is deployed" for machine in machines if machine.state is MachineState.DEPLOYED}
-    return found | {machine.name: f"it is rented to {machine.tenant}" for machine in machines if machine.tenant}
+    found = await occupancy.of_machines(queries, machines)
+    return {name: one.describe() for name, one in found.items() if one.is_in_use}
 
 
 def _is_on(node: Node, machine: NewMachine, inspection: messages.NodeInventory | None) -> bool:

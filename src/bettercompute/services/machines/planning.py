@@ -5,21 +5,23 @@ All that can be known in advance is refused here, for all machines, before the f
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from bettercompute.capacity import entries
+from bettercompute.capacity.occupancy import Occupancy
 from bettercompute.errors import Refused
 from bettercompute.metal import disk_choice, network_config
 from bettercompute.metal.disk_choice import DiskRefused
 from bettercompute.metal.network_config import Template
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, Status, refuse
+from bettercompute.services import occupancy
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.machines import lookup, tenants
 from bettercompute.services.machines.agents import agent_of, why_none
 from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
-from bettercompute.services.machines.occupants import check_names, in_use
+from bettercompute.services.machines.occupants import check_names
 from bettercompute.services.machines.requests import (
     IN_USE,
     RAMDISK_IMAGE,
@@ -55,7 +57,8 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
     chosen = await _choose(transaction, request)
     await _hold_ramdisk(transaction)
     image = await _hold_image(transaction, request) if request.action is Action.DEPLOY else None
-    used = await in_use(transaction, chosen)
+    occupancies = await occupancy.of_machines(transaction, chosen)
+    used = {name: one.describe() for name, one in occupancies.items() if one.is_in_use}
     skipped = {} if request.interrupt else used
     machines = [machine for machine in chosen if machine.name not in skipped]
     if request.action is Action.DEPLOY:
@@ -65,15 +68,19 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         await lookup.check_idle(transaction, list(skipped))
         loses = "restart it" if request.action is Action.INSPECT else "restart it and destroy what its disks hold"
         refuse_each(IN_USE, skipped, cure=f"add --interrupt to {loses}")
-    claimed = await _claimed(transaction, machines)
-    await _check_machines(transaction, request.action, machines, claimed)
-    agent_ids = await _agents(transaction, machines, claimed)
+    await _check_machines(transaction, request.action, machines, occupancies)
+    agent_ids = await _agents(transaction, machines, occupancies)
     disks = {} if request.action is Action.INSPECT else _disks(request, machines)
     if image is not None:
         _check_fit(image, disks)
     configs = _network_configs(template, machines)
     planned = [
-        PlannedMachine(machine=machine, in_use=machine.name in used, message=used.get(machine.name, ""))
+        PlannedMachine(
+            machine=machine,
+            in_use=machine.name in used,
+            message=used.get(machine.name, ""),
+            occupancy=occupancies[machine.name],
+        )
         for machine in chosen
     ]
     planned = [
@@ -175,15 +182,8 @@ async def _hold(transaction: Transaction, name: str) -> Image | None:
     return await images.get(transaction, name) if await images.hold(transaction, name) else None
 
 
-async def _claimed(queries: Queries, machines: Sequence[Machine]) -> set[tuple[str, str]]:
-    """Return each machine's name with the id of each node that has its hardware address."""
-    names = {machine.mac_address: machine.name for machine in machines}
-    claimants = await stored_machines.claimants(queries, mac_addresses=list(names))
-    return {(names[node.mac_address], node.node_id) for node in claimants}
-
-
 async def _check_machines(
-    queries: Queries, action: Action, machines: Sequence[Machine], claimed: set[tuple[str, str]]
+    queries: Queries, action: Action, machines: Sequence[Machine], occupancies: Mapping[str, Occupancy]
 ) -> None:
     names = [machine.name for machine in machines]
     await lookup.check_idle(queries, names)
@@ -196,19 +196,16 @@ async def _check_machines(
         {name: "nobody has looked at its disks yet" for name in names if name not in inspections},
         cure="run `better-compute machines inspect NAME` first",
     )
-    # A node that was installed by hand may have another name than its machine.
-    machine_of = {name: name for name in names} | {node_id: name for name, node_id in claimed}
     refuse_each(
         "has-instances",
-        {
-            machine_of[node_id]: f"its node {node_id} has instances or bookings"
-            for node_id in await stored_machines.hosting(queries, node_ids=list(machine_of))
-        },
+        {name: occupancies[name].describe() for name in names if occupancies[name].is_hosting},
         cure="move them away with `better-compute capacity drain NODE`, or give them up with `capacity lost NODE`",
     )
 
 
-async def _agents(queries: Queries, machines: Sequence[Machine], claimed: set[tuple[str, str]]) -> dict[str, str]:
+async def _agents(
+    queries: Queries, machines: Sequence[Machine], occupancies: Mapping[str, Occupancy]
+) -> dict[str, str]:
     agents = await stored_machines.agents(queries)
     found = {machine.name: agent.node_id for machine in machines if (agent := agent_of(machine, agents))}
     refuse_each("no-agent", {one.name: why_none(one, agents) for one in machines if one.name not in found})
@@ -216,7 +213,8 @@ async def _agents(queries: Queries, machines: Sequence[Machine], claimed: set[tu
         "own-agent",
         {
             name: f"it is the host of its own site agent {agent_id}, so nothing would boot it"
-            for name, agent_id in found.items() & claimed
+            for name, agent_id in found.items()
+            if agent_id in occupancies[name].node_ids
         },
         cure="give it an agent on another host with `machines add --agent`",
     )

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from bettercompute.capacity.occupancy import Occupancy
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.metal.actions import Action, Start, WipeLevel
 from bettercompute.protocol import messages
@@ -71,3 +72,4 @@ class PlannedMachine:
     warning: str = ""
     wipe_level: WipeLevel | None = None
     """Its disks are wiped at this level, whatever the request says."""
+    occupancy: Occupancy = field(default_factory=Occupancy)

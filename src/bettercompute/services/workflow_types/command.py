@@ -12,6 +12,7 @@ from bettercompute.rollouts.workflows import (
     SENT_WITHIN_MS,
     WorkflowState,
 )
+from bettercompute.services import occupancy
 from bettercompute.services.commands.enqueue import (
     EnqueueRequest,
     enqueue_in,
@@ -20,6 +21,7 @@ from bettercompute.services.commands.enqueue import (
 )
 from bettercompute.services.commands.targets import Targets
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines.requests import IN_USE
 from bettercompute.services.secrets.rules import check_references
 from bettercompute.services.superseding import supersede_upgrades
 from bettercompute.services.workflow_types.work import ACTOR, Plan, RolloutRequest, Work, cancel_commands
@@ -50,11 +52,13 @@ class CommandWork(Work):
         run = await plan_run(transaction, command)
         node_ids = [node.node_id for node in run.nodes]
         await check_references(context, transaction, run.payload, node_ids=node_ids, caller=command)
+        occupied = await _occupied(transaction, node_ids) if request.skip_occupied else {}
         return Plan(
             kind=run.kind.name,
             nodes=run.nodes,
             timeout_ms=request.timeout_ms or run.kind.timeout_ms,
-            needs_approval=run.approvers is not None,
+            needs_approval=run.approvers is not None and len(occupied) < len(node_ids),
+            occupied=occupied,
         )
 
     async def supersede(
@@ -83,6 +87,8 @@ class CommandWork(Work):
         self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
     ) -> list[StartedNode]:
         """Queue the commands, or release those that approvers have signed."""
+        if rollout.skip_occupied and await _skip_occupied(context, transaction, rollout, nodes):
+            return []  # the next step fills their places
         if await _fail_incapable(context, transaction, rollout, nodes):
             return []  # the next step decides whether these failures halt the rollout
         if rollout.held:  # the commands exist already: they were created up front for approval
@@ -91,6 +97,28 @@ class CommandWork(Work):
             return [StartedNode(workflow_id=node.workflow_id, command_id=node.command_id) for node in nodes]
         payload, _ = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
         return await _enqueue(context, transaction, rollout, nodes, payload)
+
+
+async def _occupied(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, str]:
+    """Return the message for each occupied node. It names nobody, because tokens with a scope read it too."""
+    found = await occupancy.of_nodes(transaction, node_ids)
+    return {node_id: one.anonymous().describe() for node_id, one in found.items() if one.is_occupied}
+
+
+async def _skip_occupied(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+) -> bool:
+    """Skip the nodes that have got a customer since the rollout began. Return whether there were any."""
+    why = await _occupied(transaction, [node.subject for node in nodes])
+    occupied = [node for node in nodes if node.subject in why]
+    skipped = [
+        EndedNode(workflow_id=node.workflow_id, state=WorkflowState.SKIPPED, reason=IN_USE, message=why[node.subject])
+        for node in occupied
+    ]
+    await rollouts.end_workflows(transaction, rollout, skipped)
+    held_command_ids = [node.command_id for node in occupied if node.command_id is not None]
+    await cancel_commands(context, transaction, held_command_ids, asked_by=ACTOR, why="its node is in use")
+    return bool(occupied)
 
 
 async def _fail_incapable(

@@ -14,6 +14,7 @@ from bettercompute.pki.identity import ROLE_NODE
 from bettercompute.protocol.kinds import BMC_POWER_KIND, IMAGE_KIND, KINDS, PREPARE_KIND, WIPE_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import ON_MACHINES, SUPERSEDED, WorkflowState, WorkflowType
+from bettercompute.services import occupancy
 from bettercompute.services.commands import planned
 from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
@@ -299,7 +300,7 @@ async def _overtaken(
     in_use = {} if terms.interrupt else await occupants.in_use(queries, list(present.values()))
     taken = await _names_taken(queries, list(present.values()))
     node_ids = [workflow.target.node_id for workflow in workflows]
-    hosting = await machines.hosting(queries, node_ids=node_ids) if terms.writing_kinds else set()
+    hosts = await occupancy.of_nodes(queries, node_ids if terms.writing_kinds else ())
     held_ids = [command_id for workflow in workflows for command_id in workflow.target.held.values()]
     spent = {
         command.command_id
@@ -324,9 +325,9 @@ async def _overtaken(
             reason, message = "hardware-changed", "it was inspected after this was planned: begin again"
         elif workflow.name in in_use:
             reason, message = IN_USE, f"{in_use[workflow.name]}: --interrupt takes it down"
-        elif workflow.target.node_id in hosting:
+        elif (host := hosts.get(workflow.target.node_id)) and host.is_hosting:
             reason = "has-instances"
-            message = f"its node has instances or bookings by now: `better-compute capacity drain {workflow.name}`"
+            message = f"by now {host.describe()}: `better-compute capacity drain {workflow.target.node_id}`"
         elif refused := taken.get(workflow.name):
             reason, message = refused.reason, refused.message
         elif not spent.isdisjoint(workflow.target.held.values()):

@@ -16,6 +16,7 @@ from bettercompute.protocol.references import references_in
 from bettercompute.protocol.statuses import Reason
 from bettercompute.rollouts.workflows import (
     ATTEMPTS_MIN,
+    UNCHANGED,
     CommandSnapshot,
     WorkflowSnapshot,
     WorkflowType,
@@ -29,7 +30,7 @@ from bettercompute.services.commands.enqueue import (
 )
 from bettercompute.services.commands.targets import Targets, choose_by_role
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines.requests import MachineRequest, PlannedMachine
+from bettercompute.services.machines.requests import IN_USE, MachineRequest, PlannedMachine
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.store import rollouts
 from bettercompute.store.api_tokens import Login
@@ -90,6 +91,8 @@ class RolloutRequest:
     """Where the user data of `machines` is kept."""
     follow: bool = False
     """Also give `spec` to the nodes that match `targets` later."""
+    skip_occupied: bool = False
+    """With `kind`: skip each node that a customer depends on, now or when its turn comes."""
 
     @property
     def type(self) -> WorkflowType:
@@ -144,6 +147,14 @@ class Plan:
     unchanged_message: str = ""
     machines: Sequence[PlannedMachine] = ()
     """What `nodes` names, if the subjects are machines."""
+    occupied: Mapping[str, str] = field(default_factory=dict)
+    """The nodes that are skipped because customers depend on them, each with its message."""
+
+    def why_skipped(self, node_id: str) -> tuple[str, str] | None:
+        """Return the reason and the message, if the node is skipped at once."""
+        if node_id in self.occupied:
+            return IN_USE, self.occupied[node_id]
+        return (UNCHANGED, self.unchanged_message) if node_id in self.unchanged else None
 
 
 class Work(ABC):

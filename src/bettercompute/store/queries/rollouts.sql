@@ -4,10 +4,10 @@
 -- other: in the transaction that chooses the nodes
 INSERT INTO rollouts (rollout_id, type, kind, payload, spec, sections, at_once, failures_max, canaries, canaries_chosen,
                       soak_ms, hours, timeout_ms, not_before, not_after, held, begun, unbatched, why, created_by,
-                      version, canaries_named, watch_ms, pause_ms)
+                      version, canaries_named, watch_ms, pause_ms, skip_occupied)
 VALUES (:rollout_id, :type, :kind, :payload::jsonb, :spec, :sections::text[], :at_once, :failures_max, :canaries,
         :canaries_chosen, :soak_ms, :hours, :timeout_ms, at_ms(:not_before_ms::bigint), at_ms(:not_after_ms::bigint),
-        :held, :held, :unbatched, :why, :created_by, :version, :canaries_named, :watch_ms, :pause_ms);
+        :held, :held, :unbatched, :why, :created_by, :version, :canaries_named, :watch_ms, :pause_ms, :skip_occupied);
 
 -- name: rollouts.insert_workflows
 -- other: in the same transaction
@@ -48,7 +48,8 @@ SELECT rollout_id FROM rollouts WHERE rollout_id = :rollout_id FOR NO KEY UPDATE
 
 -- name: rollouts.get
 -- other: read; `leader` is the operator who last started, paused or resumed it
-SELECT r.rollout_id, r.type, r.kind, r.sections, r.at_once, r.failures_max, r.canaries, r.canaries_chosen, r.soak_ms,
+SELECT r.rollout_id, r.type, r.kind, r.sections, r.skip_occupied,
+       r.at_once, r.failures_max, r.canaries, r.canaries_chosen, r.soak_ms,
        r.hours, r.timeout_ms, to_ms(r.not_before) AS not_before_ms, to_ms(r.not_after) AS not_after_ms, r.held, r.begun,
        r.unbatched, r.state, r.waits_for, to_ms(r.waits_until) AS waits_until_ms, r.reason, r.message, r.why,
        r.created_by, to_ms(r.created_at) AS created_at_ms, to_ms(r.changed_at) AS changed_at_ms, l.leader,

@@ -1,0 +1,33 @@
+"""Show who depends on nodes, as far as the caller may know it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from bettercompute.api.auth import Principal
+from bettercompute.capacity.occupancy import Occupancy
+from bettercompute.models.occupancy import OccupancyShape
+from bettercompute.services import occupancy
+from bettercompute.store.database import Queries
+
+__all__ = ["occupancy_shape", "visible_occupancy"]
+
+
+async def visible_occupancy(queries: Queries, caller: Principal, node_ids: Sequence[str]) -> dict[str, Occupancy]:
+    """Return the occupancy of nodes that are in the caller's scope."""
+    found = await occupancy.of_nodes(queries, node_ids)
+    # A scope shows no machines, and no booking that reaches beyond it.
+    return found if caller.labels is None else {node_id: one.anonymous() for node_id, one in found.items()}
+
+
+def occupancy_shape(found: Occupancy) -> OccupancyShape:
+    """Return an occupancy as the API shows it."""
+    return OccupancyShape(
+        occupied=found.is_occupied,
+        instances=found.instances.count,
+        bookings=found.bookings.count,
+        tenant=found.tenant or None,
+        enabled=found.enabled,
+        unconfirmed=found.unconfirmed,
+        message=found.describe(),
+    )

@@ -1,0 +1,119 @@
+"""Who depends on a node or a machine, and the words in which plans and refusals say it. See docs/in-use.md."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+__all__ = ["NAMED_MAX", "Occupancy", "Sold", "summarize"]
+
+NAMED_MAX: Final = 3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sold:
+    """Instances, or bookings, that have not ended."""
+
+    count: int = 0
+    names: tuple[str, ...] = ()
+    """The first `NAMED_MAX`. Bookings have none."""
+    owners: tuple[str, ...] = ()
+    """One more than `NAMED_MAX` at most, which tells that there are others."""
+    shared_ids: frozenset[str] = frozenset()
+    """The ids of those that other nodes may have too, so that a sum counts each once."""
+
+    @classmethod
+    def total(cls, parts: Collection[Sold]) -> Sold:
+        """Return the sum over several nodes."""
+        shared_ids = frozenset(one for part in parts for one in part.shared_ids)
+        return cls(
+            count=sum(part.count - len(part.shared_ids) for part in parts) + len(shared_ids),
+            names=tuple(heapq.nsmallest(NAMED_MAX, {name for part in parts for name in part.names})),
+            owners=tuple(heapq.nsmallest(NAMED_MAX + 1, {owner for part in parts for owner in part.owners})),
+            shared_ids=shared_ids,
+        )
+
+    def describe(self, noun: str) -> str:
+        """Return words such as `2 instances (db, shop) of acme`."""
+        more = ", ..." if self.count > len(self.names) else ""
+        names = f" ({', '.join(self.names)}{more})" if self.names else ""
+        owners = f" of {_first(self.owners)}" if self.owners else ""
+        return f"{self.count:,} {noun}{'' if self.count == 1 else 's'}{names}{owners}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Occupancy:
+    """All that depends on one node, or on one machine and its nodes."""
+
+    instances: Sold = Sold()
+    bookings: Sold = Sold()
+    rented: bool = False
+    tenant: str = ""
+    """Empty also if the tenant's name is unknown or withheld."""
+    enabled: bool = False
+    """It may get instances and bookings at any moment."""
+    unconfirmed: bool = False
+    """The database was restored, and may have forgotten its customers."""
+    node_ids: tuple[str, ...] = ()
+    """Of a machine: the nodes with its name or its hardware address."""
+    host: str = ""
+    """Of a machine: the first of those that has instances or bookings."""
+    system: str = ""
+    """Of a machine: how we know that it has a system. Empty: it has none."""
+
+    @property
+    def is_hosting(self) -> bool:
+        """Whether it has instances or bookings."""
+        return bool(self.instances.count or self.bookings.count)
+
+    @property
+    def is_occupied(self) -> bool:
+        """Whether a customer depends on it, or may."""
+        return self.is_hosting or self.rented or self.unconfirmed
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a customer or a system of the provider's depends on it."""
+        return self.is_occupied or bool(self.system)
+
+    def anonymous(self) -> Occupancy:
+        """Return it without the names of customers and of their instances."""
+        instances, bookings = (replace(sold, names=(), owners=()) for sold in (self.instances, self.bookings))
+        return replace(self, instances=instances, bookings=bookings, tenant="")
+
+    def describe(self) -> str:
+        """Return a clause for each thing that depends on it, or "" if nothing does."""
+        has = f"its node {self.host} has instances or bookings:" if self.host else "it has"
+        clauses = (
+            (self.rented, f"it is rented to {self.tenant or 'a tenant'}"),
+            (self.is_hosting, f"{has} {' and '.join(_sold(self.instances, self.bookings))}"),
+            (self.system and not (self.rented or self.is_hosting), self.system),
+            (self.enabled and not self.is_hosting, "it is enabled as a host"),
+            (self.unconfirmed, "its use is unknown since a restore"),
+        )
+        return "; ".join(clause for holds, clause in clauses if holds)
+
+
+def summarize(by_name: Mapping[str, Occupancy]) -> str:
+    """Return one line of bounded length about the customers of many nodes or machines, or "" if they have none."""
+    occupied = {name: one for name, one in by_name.items() if one.is_occupied}
+    if not occupied:
+        return ""
+    each = occupied.values()
+    parts = _sold(Sold.total([one.instances for one in each]), Sold.total([one.bookings for one in each]))
+    if rented := [one.tenant for one in each if one.rented]:
+        parts.append(Sold(count=len(rented), owners=tuple(set(rented) - {""})).describe("rented machine"))
+    if unconfirmed := sum(one.unconfirmed for one in each):
+        parts.append(f"{Sold(count=unconfirmed).describe('machine')} whose use is unknown since a restore")
+    return f"{'; '.join(parts)} (on {_first(occupied, rest=f'{len(occupied) - NAMED_MAX:,} more')})"
+
+
+def _sold(instances: Sold, bookings: Sold) -> list[str]:
+    return [sold.describe(noun) for sold, noun in ((instances, "instance"), (bookings, "booking")) if sold.count]
+
+
+def _first(names: Iterable[str], *, rest: str = "others") -> str:
+    first = heapq.nsmallest(NAMED_MAX + 1, names)
+    return ", ".join(first[:NAMED_MAX]) + (f" and {rest}" if first[NAMED_MAX:] else "")

@@ -1,0 +1,60 @@
+"""The one answer to who depends on nodes, on machines, and on the targets of a batch. See docs/in-use.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from bettercompute.capacity.occupancy import Occupancy, Sold
+from bettercompute.protocol.kinds import KINDS
+from bettercompute.store import machines as stored_machines
+from bettercompute.store.database import Queries
+from bettercompute.store.machines import MachineState, MachineSummary
+from bettercompute.store.occupancy import of_nodes, subjects_of_batch
+
+__all__ = ["of_batch", "of_machines", "of_nodes"]
+
+
+async def of_machines(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, Occupancy]:
+    """Return the occupancy of each machine, by name."""
+    if not machines:
+        return {}
+    # A node that was installed by hand may have another name than its machine. The guests of a revoked one run on.
+    node_ids = {machine.mac_address: {machine.name} for machine in machines}
+    for node in await stored_machines.claimants(queries, mac_addresses=list(node_ids)):
+        node_ids[node.mac_address].add(node.node_id)
+    by_node = await of_nodes(queries, [node_id for some in node_ids.values() for node_id in some])
+    systems = await _systems(queries, machines)
+    found = {}
+    for machine in machines:
+        own = {node_id: by_node.get(node_id, Occupancy()) for node_id in sorted(node_ids[machine.mac_address])}
+        found[machine.name] = Occupancy(
+            instances=Sold.total([one.instances for one in own.values()]),
+            bookings=Sold.total([one.bookings for one in own.values()]),
+            rented=bool(machine.tenant),
+            tenant=machine.tenant,
+            enabled=any(one.enabled for one in own.values()),
+            unconfirmed=any(one.unconfirmed for one in own.values()),
+            node_ids=tuple(own),
+            host=next((node_id for node_id, one in own.items() if one.is_hosting), ""),
+            system=systems.get(machine.name, ""),
+        )
+    return found
+
+
+async def of_batch(queries: Queries, batch_id: str) -> dict[str, Occupancy]:
+    """Return the occupancy of the nodes and machines that a batch's commands disturb."""
+    kinds = [kind.name for kind in KINDS.values() if kind.disturbs]
+    node_ids, names = await subjects_of_batch(queries, batch_id=batch_id, kinds=kinds)
+    found = await of_machines(queries, await stored_machines.summaries(queries, names=sorted(names)))
+    counted = {node_id for one in found.values() for node_id in one.node_ids}
+    return found | await of_nodes(queries, sorted(node_ids - counted))
+
+
+async def _systems(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, str]:
+    found = {}
+    # The state alone does not tell: a machine may be installed by hand, or removed and added again.
+    for node in await stored_machines.occupants(queries, names=[machine.name for machine in machines]):
+        which = "connected node" if node.connected else "deployed machine" if node.deployed else "disconnected node"
+        claim = f"the {which} {node.node_id} has its hardware address"
+        found[node.name] = "it is a node" if node.node_id == node.name else claim
+    return found | {machine.name: "it is deployed" for machine in machines if machine.state is MachineState.DEPLOYED}

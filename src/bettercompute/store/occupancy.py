@@ -1,0 +1,43 @@
+"""Read who depends on nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from bettercompute.capacity.occupancy import NAMED_MAX, Occupancy, Sold
+from bettercompute.store.database import Queries, Row
+from bettercompute.store.slices import slices
+
+__all__ = ["of_nodes", "subjects_of_batch"]
+
+_PAGE_NODES: Final = 1_000
+
+
+async def of_nodes(queries: Queries, node_ids: Sequence[str]) -> dict[str, Occupancy]:
+    """Return the occupancy of those nodes that are occupied or enabled."""
+    found = {}
+    for page in slices(node_ids, _PAGE_NODES):
+        for row in await queries.fetch("occupancy.of_nodes", node_ids=list(page), named_max=NAMED_MAX):
+            found[row["node_id"]] = _occupancy(row)
+    return found
+
+
+async def subjects_of_batch(queries: Queries, *, batch_id: str, kinds: Sequence[str]) -> tuple[set[str], set[str]]:
+    """Return the nodes, and the machines, that a batch's commands of these kinds act on."""
+    rows = await queries.fetch("occupancy.subjects_of_batch", batch_id=batch_id, kinds=list(kinds))
+    return {row["node_id"] for row in rows if not row["machine"]}, {row["machine"] for row in rows if row["machine"]}
+
+
+def _occupancy(row: Row) -> Occupancy:
+    booking_ids = frozenset(row["booking_ids"] or ())
+    return Occupancy(
+        instances=Sold(
+            count=row["instances"], names=tuple(row["instance_names"] or ()), owners=tuple(row["instance_owners"] or ())
+        ),
+        bookings=Sold(count=len(booking_ids), owners=tuple(row["booking_owners"] or ()), shared_ids=booking_ids),
+        rented=row["rented"],
+        tenant=row["tenant"],
+        enabled=row["enabled"],
+        unconfirmed=row["unconfirmed"],
+    )
