@@ -61,6 +61,8 @@ WHOLE = {
     "fleet_metrics.instances": "one worker counts them for the metrics",
     "fleet_metrics.machines": "the same",
     "fleet_metrics.open_commands": "the planner prefers that to the partial index while one in 100 commands waits",
+    "machines.mark_unconfirmed": "at a restore, and for machines that are added just after it",
+    "bmc_passwords.begin_searches": "the same",
     "machines.half_written": "an operator's check of all machines",
     "bmcs.addresses": "once for a list that changes the address of a BMC",
     "machines.claimants": "once for a plan",

@@ -187,6 +187,9 @@ def sentence_for(entry: Entry, caller: Principal) -> str:
         said = f"set {', '.join(details.get('values') or details.get('changed') or ['the spec'])} on {name}"
     elif entry.action == "request.refused":
         said = f"tried {details['request']}"
+    elif entry.action == "machine.confirm":
+        holds = f"rented to {details['tenant']}" if details.get("tenant") else "without a tenant"
+        said = f"confirmed machine {name} as {holds}"
     elif entry.action == "machine.power" and details.get("action") in _POWER_PHRASES:
         said = _POWER_PHRASES[details["action"]].format(name)
     elif entry.action in _PHRASES:

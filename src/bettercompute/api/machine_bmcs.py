@@ -47,7 +47,9 @@ async def power_machine(
         )
 
     async def work(transaction: Transaction) -> BmcCommand:
-        sent = await bmc_commands.power(context, transaction, name, **request.model_dump(), asked_by=caller.name)
+        sent = await bmc_commands.power(
+            context, transaction, name, **request.model_dump(), asked_by=caller.name, secrets=context.secrets
+        )
         return BmcCommand(**asdict(sent))
 
     return await once(BmcCommand, work)
@@ -74,6 +76,7 @@ async def open_machine_console(name: MachineName, context: Context, caller: _Adm
     """Begin a command whose output is the machine's serial console, for 10 minutes or until it is cancelled."""
 
     async def work(transaction: Transaction) -> BmcCommand:
-        return BmcCommand(**asdict(await bmc_commands.console(context, transaction, name, asked_by=caller.name)))
+        sent = await bmc_commands.console(context, transaction, name, asked_by=caller.name, secrets=context.secrets)
+        return BmcCommand(**asdict(sent))
 
     return await once(BmcCommand, work)

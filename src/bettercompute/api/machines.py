@@ -22,6 +22,9 @@ from bettercompute.models.fields import Id, LowerText, NodeId, Text
 from bettercompute.models.machines import (
     AddAnswer,
     AddRequest,
+    ConfirmAnswer,
+    ConfirmedShape,
+    ConfirmRequest,
     DiskShape,
     ErasedDisk,
     ErasureShape,
@@ -40,7 +43,7 @@ from bettercompute.models.nodes import Selector
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services.machines import agents, erasures, lookup, registry
+from bettercompute.services.machines import agents, bmc_passwords, confirmations, erasures, lookup, registry
 from bettercompute.services.machines.registry import Entry
 from bettercompute.services.workflow_types.machine_steps import cancel_work
 from bettercompute.store import erasures as stored_erasures
@@ -86,6 +89,34 @@ async def add_machines(request: AddRequest, context: Context, caller: _Admin, on
         return AddAnswer(**asdict(added))
 
     return await once(AddAnswer, work)
+
+
+@router.post("/machine-confirmations")
+async def confirm_machines(request: ConfirmRequest, context: Context, caller: _Admin, once: Once) -> ConfirmAnswer:
+    """Record whose data machines hold, after a restore of the database. No disk is written, and no machine is freed."""
+
+    async def work(transaction: Transaction) -> ConfirmAnswer:
+        confirmed = await confirmations.confirm(
+            context,
+            transaction,
+            request.machines,
+            asked_by=caller.name,
+            secrets=context.secrets,
+            tenant=request.tenant or "",
+            own=request.own,
+            why=request.why,
+            dry_run=request.dry_run,
+        )
+        return ConfirmAnswer(
+            machines=[
+                ConfirmedShape(
+                    **asdict(one) | {"tenant": one.tenant or None, "former_tenant": one.former_tenant or None}
+                )
+                for one in confirmed
+            ]
+        )
+
+    return await once(ConfirmAnswer, work)
 
 
 @router.post("/machine-lists")
@@ -255,6 +286,7 @@ async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[Mac
                 step=latest.step if latest and is_running else "",
                 boot_step=latest.boot_step if latest and (is_running or boot_failed) else "",
                 workflow=None if latest is None else _workflow(latest),
+                unconfirmed=machine.unconfirmed,
             )
         )
     return shapes
@@ -284,6 +316,7 @@ async def _details(queries: Queries, name: str) -> MachineDetails:
         has_password=bool(machine.bmc_password_ref),
         bmc_certificate_sha256=machine.bmc_certificate_sha256.hex(),
         rotation_open=bool(machine.bmc_next_password_ref),
+        password_sought=bool(await bmc_passwords.sought(queries, [machine])),
         ramdisk_node=machine.ramdisk_id,
         created_at=rfc3339(machine.created_at_ms),
         created_by=machine.created_by,

@@ -10,6 +10,7 @@ from bettercompute.client.session import Transport, given, path_of
 from bettercompute.models.machines import (
     AddAnswer,
     BmcCommand,
+    ConfirmAnswer,
     ErasureShape,
     MachineDetails,
     MachineRolloutAnswer,
@@ -38,6 +39,11 @@ class Machines(Area[Transport]):
     async def get(self, name: str) -> MachineDetails:
         """Return a machine with its hardware."""
         return await self._session.get(MachineDetails, path_of("machines", name))
+
+    @call
+    async def confirm(self, /, machines: Sequence[str], **fields: Any) -> ConfirmAnswer:
+        """Record whose data machines hold after a restore. `fields` are the others of `ConfirmRequest`."""
+        return await self._session.once(ConfirmAnswer, "/v1/machine-confirmations", given(machines=machines, **fields))
 
     @call
     async def power(

@@ -17,6 +17,9 @@ __all__ = [
     "AddAnswer",
     "AddRequest",
     "BmcCommand",
+    "ConfirmAnswer",
+    "ConfirmRequest",
+    "ConfirmedShape",
     "DiskShape",
     "ErasedDisk",
     "ErasureShape",
@@ -107,6 +110,45 @@ class AddAnswer(Model):
     """Updated ones that lose their inspection, because it did not see their new hardware address or serial."""
     kept_passwords: list[str] = Field(default_factory=list)
     """Those whose stored password stays in place of the one given, because `replace_passwords` is not set."""
+    unconfirmed: list[str] = Field(default_factory=list)
+    """Added ones that an admin must confirm, because a restored database may have lost them with their tenants."""
+
+
+class ConfirmRequest(Body):
+    """Whose data machines hold. Without `tenant` and `own`, each is as it is listed. All are confirmed, or none."""
+
+    machines: list[NodeId]
+    """The names of up to 5,000 machines."""
+    tenant: Annotated[str, StringConstraints(min_length=1), Storable] | None = None
+    """The customer who has them. It replaces another only on a machine that is unconfirmed."""
+    own: bool = False
+    """A system of yours was deployed on them."""
+    why: Text = ""
+    """The reason, for the audit log."""
+    dry_run: bool = False
+    """Only say what would be recorded."""
+
+
+class ConfirmedShape(Model):
+    """A machine after its confirmation."""
+
+    name: str
+    """The machine's name."""
+    state: Annotated[str, OneOf("store.machines:MachineState")]
+    """What is known of its disks."""
+    tenant: str | None
+    """The customer who has it. Null: none."""
+    former_tenant: str | None
+    """The customer who was listed before. Null: none."""
+    changed: bool
+    """False: it was confirmed as this already."""
+
+
+class ConfirmAnswer(Model):
+    """What a confirmation has recorded."""
+
+    machines: list[ConfirmedShape]
+    """Each machine of the request, by name."""
 
 
 class ListedShape(Model):
@@ -218,6 +260,8 @@ class MachineShape(Model):
     """What it has fetched last from its site agent, while its workflow runs or after its boot has failed."""
     workflow: MachineWorkflow | None
     """What is being done with it, or was done last. Null: nothing lately."""
+    unconfirmed: bool = False
+    """The database was restored, so `state` and `tenant` may be wrong. No workflow runs until an admin confirms it."""
 
 
 class DiskShape(Model):
@@ -291,6 +335,8 @@ class MachineDetails(MachineShape):
     """What the last inspection found. Empty: it was not inspected."""
     hardware: HardwareSummary | None
     """The rest of what the last inspection found. Null: it was not inspected."""
+    password_sought: bool = False
+    """The database was restored, and no login has shown yet which password its BMC has."""
 
 
 class UnknownMachineShape(Model):
@@ -377,7 +423,7 @@ class RotateRequest(Body):
     """The password that a BMC is to take."""
 
     password: str | None = Field(default=None, repr=False)
-    """Default: a random one, which nobody is shown."""
+    """Default: a derived one, which nobody is shown."""
 
 
 class BmcCommand(Model):

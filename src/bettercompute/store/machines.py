@@ -10,7 +10,7 @@ from typing import Any
 
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol import messages
-from bettercompute.store import json_columns
+from bettercompute.store import bmc_passwords, json_columns
 from bettercompute.store.database import Queries, Row, Transaction
 
 __all__ = [
@@ -26,6 +26,7 @@ __all__ = [
     "agents",
     "choose",
     "claimants",
+    "confirm",
     "delete",
     "forget_hardware",
     "get",
@@ -43,6 +44,7 @@ __all__ = [
     "set_tenant",
     "summaries",
     "unconfirmed",
+    "unconfirmed_in_rollout",
     "with_addresses",
     "without_agent",
 ]
@@ -100,6 +102,8 @@ class MachineSummary(NewMachine):
     """The customer whose data its disks may hold."""
     unconfirmed: bool = False
     """The database was restored, so `tenant` and `state` may be out of date. An admin has to confirm them."""
+    bmc_candidate_ref: str = ""
+    """The password that a rotation may have set after the backup. Empty: none is being tried."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -282,9 +286,20 @@ async def half_written(queries: Queries, *, limit: int) -> list[str]:
     return [row["name"] for row in await queries.fetch("machines.half_written", page_size=limit)]
 
 
-async def mark_unconfirmed(queries: Queries) -> None:
-    """Note that every machine may have changed hands since its row was written."""
-    await queries.execute("machines.mark_unconfirmed")
+async def mark_unconfirmed(queries: Queries, *, names: Sequence[str] | None = None) -> None:
+    """Note that these machines, or all, may have a tenant and a BMC password that the database has lost."""
+    await queries.execute("machines.mark_unconfirmed", names=names)
+    await bmc_passwords.begin_searches(queries, names=names)
+
+
+async def confirm(transaction: Transaction, *, names: Sequence[str]) -> None:
+    """Store that an admin has vouched for the states and tenants of these machines."""
+    await transaction.execute("machines.confirm", names=list(names))
+
+
+async def unconfirmed_in_rollout(queries: Queries, *, rollout_id: str) -> list[str]:
+    """Return the names of the unconfirmed machines that a rollout could still work on."""
+    return [row["name"] for row in await queries.fetch("machines.unconfirmed_in_rollout", rollout_id=rollout_id)]
 
 
 async def unconfirmed(queries: Queries, *, limit: int) -> list[MachineSummary]:

@@ -14,13 +14,13 @@ _Disks = Sequence[messages.Disk]
 
 
 async def add(transaction: Transaction, disks: _Disks, *, machine: str, tenant: str) -> None:
-    """Store that the tenant could write to these disks."""
+    """Store that the tenant could write to these disks. Empty: a system of ours could."""
     await transaction.execute("tenant_disks.add", machine=machine, tenant=tenant, **_columns(disks))
 
 
-async def owed(queries: Queries, *, machine: str) -> list[messages.Disk]:
+async def owed(queries: Queries, *, machine: str, except_tenant: str | None = None) -> list[messages.Disk]:
     """Return a machine's stored disks that are neither erased nor written off."""
-    return _disks(await queries.fetch("tenant_disks.owed", machine=machine))
+    return _disks(await queries.fetch("tenant_disks.owed", machine=machine, except_tenant=except_tenant))
 
 
 async def write_off(transaction: Transaction, *, machine: str) -> list[messages.Disk]:

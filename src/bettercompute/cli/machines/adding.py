@@ -119,7 +119,12 @@ def add(
             f"warning: {fold(names)}: the inspection did not see this MAC address or serial, so it "
             f"{'would be' if dry_run else 'was'} dropped: check both, and run `better-compute machines inspect`"
         )
-    if answer["added"] and not dry_run:
+    if (names := answer.get("unconfirmed")) and not dry_run:
+        output.note(
+            "the database was restored, and these may have been in use. Next, with --tenant for those that are rented: "
+            f"better-compute machines confirm '{fold(names).replace(', ', ',')}'"
+        )
+    elif answer["added"] and not dry_run:
         output.note(f"next: better-compute machines inspect '{fold(answer['added']).replace(', ', ',')}'")
 
 

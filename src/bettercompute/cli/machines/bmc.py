@@ -66,6 +66,8 @@ def power(
     body = {"action": action.value, "accept_certificate": accept_certificate, "interrupt": interrupt}
     command = _carry_out(client, name, "power", body, detach=detach, json=json)
     contact = _contact(command)
+    if command["reason"] == "bmc-auth" and client.get(path_of("machines", name)).get("password_sought"):
+        output.note("the database was restored: ask again in 10 minutes, to try the password of a later rotation")
     if accept_certificate and (pin := contact.get("certificate_sha256")):
         output.note(f"the BMC's certificate has the SHA-256 {base64.b64decode(pin).hex()}")
     if command["state"] == "succeeded" and not json:
@@ -97,7 +99,7 @@ def rotate(
     api: Api = None,
     json: Json = False,
     password_file: Annotated[
-        str | None, typer.Option(metavar="FILE", help="Set the password in this file. Default: a random one.")
+        str | None, typer.Option(metavar="FILE", help="Set the password in this file. Default: a derived one.")
     ] = None,
 ) -> None:
     """Give the account on a machine's BMC a new password. It is stored, and nobody is shown it."""

@@ -12,7 +12,7 @@ from bettercompute.cli import confirmation, output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances.changes import remove_each, send_each
 from bettercompute.cli.instances.options import expand, given
-from bettercompute.cli.machines import adding, bmc, workflows
+from bettercompute.cli.machines import adding, bmc, confirming, workflows
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Csv, Json, Wide
 from bettercompute.cli.rollout_watch import describe_step
@@ -90,7 +90,7 @@ def _print_machines(machines: Iterable[dict[str, Any]], *, wide: bool, csv: bool
                 "ramdisk" if machine["in_ramdisk"] else machine["node_state"],
                 _step(machine),
                 machine["boot_step"],
-                (machine["workflow"] or {}).get("reason"),
+                "unconfirmed" if machine.get("unconfirmed") else (machine["workflow"] or {}).get("reason"),
                 _pairs(machine["labels"]),
             )
             for machine in machines
@@ -146,6 +146,9 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
             "machine": found["name"],
             "state": found["state"],
             "tenant": found.get("tenant"),
+            "unconfirmed": f"since a restore: better-compute machines confirm {found['name']}"
+            if found.get("unconfirmed")
+            else None,
             "power": f"{found['power']}, {dated(found['power_at'])}" if found.get("power") else None,
             "image": found["image"],
             "node": found["node_state"],
@@ -178,6 +181,8 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
 
 
 def _password_state(machine: dict[str, Any]) -> str | None:
+    if machine.get("password_sought"):
+        return f"in doubt since a restore, until this succeeds: better-compute machines power {machine['name']} status"
     if machine.get("rotation_open"):
         return f"two are stored, until this succeeds: better-compute machines rotate {machine['name']}"
     return "stored" if machine["has_password"] else None
@@ -217,6 +222,7 @@ def _pairs(values: Mapping[str, str]) -> str:
 app.command()(workflows.inspect)
 app.command()(workflows.deploy)
 app.command()(workflows.wipe)
+app.command()(confirming.confirm)
 app.command()(bmc.power)
 app.command()(bmc.console)
 app.command()(bmc.rotate)

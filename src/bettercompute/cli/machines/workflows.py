@@ -19,7 +19,7 @@ from bettercompute.cli.rollout_watch import follow_own_rollout
 from bettercompute.system import system_world
 from bettercompute.text.quantities import format_size
 
-__all__ = ["deploy", "inspect", "wipe"]
+__all__ = ["deploy", "inspect", "which_machines", "wipe"]
 
 _PATH: Final = "/v1/rollouts/machines"
 _LEVELS: Final = "signatures|clear|purge"
@@ -259,20 +259,21 @@ def _choice(value: str | None, *, option: str, choices: str) -> str | None:
     return value and value.lower()
 
 
-def _which(options: _Options) -> dict[str, Any]:
+def which_machines(texts: Sequence[str] | None, *, selector: str | None, all_machines: bool) -> dict[str, Any]:
+    """Return the one field of a request that chooses its machines."""
     try:
-        names = [name for text in options.names or () for name in node_names.unfold(text.lower())]
+        names = [name for text in texts or () for name in node_names.unfold(text.lower())]
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
-    if [bool(names), options.selector is not None, options.all_machines].count(True) != 1:
+    if [bool(names), selector is not None, all_machines].count(True) != 1:
         raise typer.BadParameter("name the machines: NAME..., --selector LABELS or --all; one of the three")
     if names:
         return {"machines": list(dict.fromkeys(names))}
-    return {"all": True} if options.all_machines else {"selector": options.selector}
+    return {"all": True} if all_machines else {"selector": selector}
 
 
 def _run(work: dict[str, Any], options: _Options) -> None:
-    which = _which(options)
+    which = which_machines(options.names, selector=options.selector, all_machines=options.all_machines)
     pace = {"max_concurrency": options.max_concurrency, "max_failures": options.max_failures, "canary": options.canary}
     request = given(work | pace | {"interrupt": options.interrupt, "why": options.why})
     action, client = work["action"], ApiClient.from_environment(options.api)

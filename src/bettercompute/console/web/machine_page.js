@@ -1,7 +1,7 @@
 // @ts-check
 /** One machine: what it does, how far its boot has come, its hardware, and the records of its wipes. */
 import { ask, read } from "./api.js";
-import { formDialog } from "./dialog.js";
+import { choice, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { go, offer } from "./frame.js";
 import { facts, mark, missing, nodeLink, pages, quiet, section, table, time, top, withCode } from "./lists.js";
@@ -34,10 +34,16 @@ export function machinePage(name) {
     top(
       [mark(state), h("b", null, name), ` ${state}`, image && ` with ${image}`, in_ramdisk && ", in the ramdisk"],
       machine.bmc && offer("Power…", OPERATOR, () => powerDialog(machine)),
-      workflowButtons([machine]),
+      machine.unconfirmed ? offer("Confirm…", ADMIN, () => confirmDialog(machine)) : workflowButtons([machine]),
       isBusy(machine)
         ? ["", "prepare", "boot"].includes(machine.step) && offer("Cancel…", OPERATOR, () => cancelDialog(name))
         : offer("Remove…", ADMIN, () => removeDialog(name)),
+    ),
+    machine.unconfirmed &&
+    h(
+      "p",
+      { key: "unconfirmed", class: "alarm" },
+      "Unconfirmed: the database was restored, and does not know who has got this machine since the backup.",
     ),
     workflow && workflowView(workflow, machine.boot_step),
     overview(machine),
@@ -147,6 +153,36 @@ const erasures = (path) =>
         }),
       )),
   );
+
+/** @param {Detail} machine */
+function confirmDialog({ name, state, tenant }) {
+  const values = { holder: "listed", tenant: "" };
+  const isRented = () => values.holder === "tenant", isOwn = () => values.holder === "own";
+  formDialog(`Confirm ${name}`, {
+    button: "Confirm",
+    content: () => [
+      choice("By your own records, it is", values, "holder", [
+        { value: "listed", text: tenant ? `still rented to ${tenant}` : `still ${state}, without a tenant` },
+        { value: "tenant", text: "rented out since the backup" },
+        { value: "own", text: "deployed for yourself since the backup", disabled: Boolean(tenant) },
+      ]),
+      isRented() && field("Tenant", values, "tenant"),
+      h("p", null, "No disk is written. Only a wipe ends a tenant."),
+    ],
+    isReady: () => !isRented() || values.tenant.trim() !== "",
+    command: () =>
+      shellLine([
+        ...["better-compute", "machines", "confirm", name],
+        ...isRented() ? ["--tenant", values.tenant.trim()] : isOwn() ? ["--own"] : [],
+      ]),
+    submit: (key) =>
+      ask("/v1/machine-confirmations", {
+        method: "POST",
+        body: { machines: [name], own: isOwn(), tenant: isRented() ? values.tenant.trim() : null },
+        key,
+      }),
+  });
+}
 
 /** @param {string} name */
 const cancelDialog = (name) =>

@@ -43,7 +43,7 @@ function find(text) {
     const asNode = { ...one, since_ms: 0, role: "", address: one.mac, flags: 0 };
     return meets(asNode, { requirements, words: [], names }) &&
       words.every((word) =>
-        meets(asNode, { requirements: [], words: [word] }) ||
+        meets(asNode, { requirements: [], words: [word] }) || (one.unconfirmed && word === "unconfirmed") ||
         [one.mac, one.serial.toLowerCase(), one.state, one.image, one.tenant?.toLowerCase() ?? ""].some((fact) =>
           fact.includes(word)
         )
@@ -114,7 +114,8 @@ const COLUMNS = {
     [mark(one.workflow.state), `${one.workflow.type}: ${standing(one.workflow, one.boot_step)}`],
   node: ({ name, node_state, in_ramdisk }) =>
     in_ramdisk ? "in the ramdisk" : node_state && h("a", { href: `/console/nodes/${name}` }, marked(node_state)),
-  tenant: ({ tenant }) => tenant,
+  tenant: ({ tenant, unconfirmed }) =>
+    unconfirmed ? [tenant && `${tenant}, `, h("span", { class: "alarm" }, "unconfirmed")] : tenant,
   power: powerView,
   image: ({ image }) => image,
   "hardware address": ({ mac }) => h("code", null, mac),

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -19,7 +17,7 @@ from bettercompute.services.commands import planned
 from bettercompute.services.commands.cancel import cancel_commands
 from bettercompute.services.commands.planned import PlannedCommand
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import agents, bmcs, lookup
+from bettercompute.services.machines import agents, bmc_passwords, bmcs, lookup
 from bettercompute.services.machines.lookup import refuse_each
 from bettercompute.services.secrets import machines as machine_secrets
 from bettercompute.services.secrets.references import STORED_SCHEME
@@ -40,11 +38,9 @@ _ACTIONS: Final[Mapping[str, messages.site.PowerAction.ValueType]] = {
 }
 # An agent that comes back tomorrow must not switch a machine off then.
 _NOT_AFTER_MS: Final = 10 * MINUTE_MS
-# What the password rules of BMCs ask for: each kind of character, a letter first, and no character twice in a row.
-_PASSWORD: Final = re.compile(r"(?=.*[a-z])(?=.*[A-Z])(?=.*[0-9])(?=.*[_-])(?!.*(.)\1)[A-Za-z].*")
 _PASSWORD_CHARACTERS_MAX: Final = 256
 # The name of a secret tells whether a person knows the password. Approvers see it.
-_DRAWN, _CHOSEN = "bmc-rotated.", "bmc-chosen."
+_DRAWN, _CHOSEN = bmc_passwords.DERIVED, "bmc-chosen."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,9 +66,10 @@ async def power(
     accept_certificate: bool,
     interrupt: bool,
     asked_by: str,
+    secrets: SecretStore | None = None,
 ) -> Sent:
     """Read or switch a machine's power. `action` is `status`, `on`, `off`, `soft-off` or `cycle`."""
-    machine = await _locked(transaction, name)
+    machine = await _for_login(context, transaction, name, secrets)
     affected = {}
     if action not in {"status", "on"}:
         affected = await occupancy.of_machines(transaction, [machine])
@@ -92,9 +89,11 @@ async def power(
     return replace(sent, affects=summarize(affected))
 
 
-async def console(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> Sent:
+async def console(
+    context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str, secrets: SecretStore | None = None
+) -> Sent:
     """Begin a command whose live output is the machine's serial console."""
-    machine = await _locked(transaction, name)
+    machine = await _for_login(context, transaction, name, secrets)
     payload = messages.site.BmcConsolePayload(bmc=_target(machine))
     sent = await _send(context, transaction, machine, BMC_CONSOLE_KIND, payload, asked_by=asked_by)
     await _record(context, transaction, "machine.console", name, sent, asked_by=asked_by)
@@ -126,9 +125,12 @@ async def rotate(
     if password and machine.bmc_next_password_ref:
         problem = "its BMC may have the password of a rotation that was cut short"
         refuse_each("rotation-open", {name: problem}, cure="first finish it with `better-compute machines rotate NAME`")
-    prefix, value = (_CHOSEN, password.encode()) if password else (_DRAWN, _new_password(context))
+    await bmc_passwords.check_found(transaction, machine)
     reference = machine.bmc_next_password_ref or await machine_secrets.put(
-        transaction, secrets, name=prefix + context.world.ids.uuid7(), value=value
+        transaction,
+        secrets,
+        name=(_CHOSEN if password else _DRAWN) + context.world.ids.uuid7(),
+        value=password.encode() if password else await bmc_passwords.derive_next(transaction, secrets, name=name),
     )
     await stored_bmcs.set_passwords(
         transaction, name=name, password_ref=machine.bmc_password_ref, next_password_ref=reference
@@ -182,6 +184,15 @@ async def withdraw(context: ServiceContext, transaction: Transaction, names: Seq
 async def _locked(transaction: Transaction, name: str) -> Machine:
     await machines.lock(transaction)
     await note_ended(transaction, [name])  # the controller may be a moment behind the client
+    return await lookup.find(transaction, name)
+
+
+async def _for_login(
+    context: ServiceContext, transaction: Transaction, name: str, secrets: SecretStore | None
+) -> Machine:
+    machine = await _locked(transaction, name)
+    await bmc_passwords.check_pause(transaction, machine)
+    await bmc_passwords.offer_candidates(context, transaction, secrets, [machine])
     return await lookup.find(transaction, name)
 
 
@@ -270,11 +281,3 @@ async def _record(
 ) -> None:
     details = {"command_id": sent.command_id}
     await context.record(transaction, actor=asked_by, action=action, target=f"machine/{name}", details=details)
-
-
-def _new_password(context: ServiceContext) -> bytes:
-    """Return 16 characters, the most that every BMC takes."""
-    while True:
-        password = base64.urlsafe_b64encode(context.world.ids.random_bytes(12))
-        if _PASSWORD.fullmatch(password.decode()):
-            return password

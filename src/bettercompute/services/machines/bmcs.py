@@ -10,6 +10,7 @@ from bettercompute.metal import bmc_address
 from bettercompute.pki import attestation
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import BMC_ROTATE_KIND, KINDS
+from bettercompute.services.machines import bmc_passwords
 from bettercompute.services.secrets import machines as machine_secrets
 from bettercompute.store import bmcs, certificates, commands, machines
 from bettercompute.store.commands import Command
@@ -38,7 +39,9 @@ def target_of(machine: Machine) -> messages.site.BmcTarget | None:
     ports = {port.permanent_mac_address for port in hardware.network.interfaces if port.pci_address}
     # The agent tries `next_password_ref` first. A BMC counts wrong logins, so that is the one that worked last.
     first, second = machine.bmc_next_password_ref, machine.bmc_password_ref
-    if first and machine.bmc_next_password_refused:
+    if machine.bmc_candidate_ref:
+        first, second = second, machine.bmc_candidate_ref
+    elif first and machine.bmc_next_password_refused:
         first, second = second, first
     return messages.site.BmcTarget(
         url=address.url,
@@ -90,11 +93,14 @@ async def _note_login(transaction: Transaction, machine: Machine, command: Comma
     """
     old, new = machine.bmc_password_ref, machine.bmc_next_password_ref
     tried = {command.payload["bmc"].get(field, "") for field in ("password_ref", "next_password_ref")}
+    if command.kind != BMC_ROTATE_KIND and (worked or command.reason == "bmc-auth"):
+        await bmc_passwords.note_login(transaction, machine, tried=tried, worked=worked)
     if not new or tried != {old, new} or worked not in tried:
         return
     if worked == new and command.kind == BMC_ROTATE_KIND and await _is_signed(transaction, command):
         await bmcs.set_passwords(transaction, name=machine.name, password_ref=new, next_password_ref="")
         await machine_secrets.delete_referenced(transaction, [old])
+        await bmc_passwords.end_search(transaction, machine)
     else:
         await bmcs.set_next_refused(transaction, name=machine.name, reference=new, refused=worked == old)
 

@@ -18,7 +18,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, Status, refuse
 from bettercompute.services import occupancy
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import lookup, tenants
+from bettercompute.services.machines import bmc_passwords, lookup, tenants
 from bettercompute.services.machines.agents import agent_of, why_none
 from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
 from bettercompute.services.machines.occupants import check_names
@@ -54,7 +54,10 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
             "this installation does not sign commands, and machines take only signed ones: set `command_signing = "
             "true` in [pki] of the configuration of every api and worker process, and restart them",
         )
-    chosen = await _choose(transaction, request)
+    found = await _choose(transaction, request)
+    chosen = [machine for machine in found if not machine.unconfirmed]
+    if request.names is not None or not chosen:
+        tenants.check_confirmed(machine.name for machine in found if machine.unconfirmed)
     await _hold_ramdisk(transaction)
     image = await _hold_image(transaction, request) if request.action is Action.DEPLOY else None
     occupancies = await occupancy.of_machines(transaction, chosen)
@@ -69,6 +72,7 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         loses = "restart it" if request.action is Action.INSPECT else "restart it and destroy what its disks hold"
         refuse_each(IN_USE, skipped, cure=f"add --interrupt to {loses}")
     await _check_machines(transaction, request.action, machines, occupancies)
+    await bmc_passwords.check_not_refused(transaction, machines)
     agent_ids = await _agents(transaction, machines, occupancies)
     disks = {} if request.action is Action.INSPECT else _disks(request, machines)
     if image is not None:
@@ -95,6 +99,12 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         )
         for one in planned
     ]
+    planned += [
+        PlannedMachine(machine=machine, in_use=True, skipped=tenants.UNCONFIRMED, message=tenants.why_unconfirmed())
+        for machine in found
+        if machine.unconfirmed
+    ]
+    planned.sort(key=lambda one: one.machine.name)
     return [await tenants.amend(transaction, request, one) for one in planned]
 
 

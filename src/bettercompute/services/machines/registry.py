@@ -16,14 +16,14 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.attestors.discovery import discovered_node_id
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import bmc_commands, bmcs, lookup, write_offs
+from bettercompute.services.machines import bmc_commands, bmc_passwords, bmcs, lookup, tenants, write_offs
 from bettercompute.services.machines.agents import agent_of, why_none
 from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
 from bettercompute.services.machines.occupants import check_names
 from bettercompute.services.secrets import machines as machine_secrets
 from bettercompute.services.secrets.references import check_allowed
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.store import audit, machines, tenant_disks
+from bettercompute.store import audit, machines, recovery, tenant_disks
 from bettercompute.store import bmcs as stored_bmcs
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.machines import Agent, MachineSummary, NewMachine
@@ -82,6 +82,7 @@ class Added:
     unchanged: Sequence[str]
     needs_inspection: Sequence[str]
     kept_passwords: Sequence[str] = ()
+    unconfirmed: Sequence[str] = ()
 
 
 async def add(
@@ -132,12 +133,17 @@ async def add(
     # Commands that exist already name the BMC as it was.
     outdated = [one.name for one in changed if one.name in stored and changes[one.name].keys() & {*_BMC, *_IDENTITY}]
     await lookup.check_idle(transaction, outdated)
+    # A machine that was added after the backup comes back as a new one, whoever has it by now.
+    unconfirmed = sorted(changes.keys() - stored.keys()) if await _is_recovering(transaction) else []
     if not dry_run:
         replaced = [name for name in passwords if name in stored]
         await bmc_commands.withdraw(context, transaction, [*outdated, *replaced], asked_by=asked_by)
         await machines.put(transaction, changed, created_by=asked_by)
         await stored_bmcs.forget(transaction, names=[*(machine.name for machine in readdressed), *exchanged])
         await machines.forget_hardware(transaction, names=exchanged)
+        if unconfirmed:
+            await machines.mark_unconfirmed(transaction, names=unconfirmed)
+        await bmc_passwords.restart_searches(transaction, [stored[name] for name in replaced])
         await _store_passwords(transaction, secrets, passwords, stored)
         for action, is_known in (("machine.add", False), ("machine.update", True)):
             details = {
@@ -155,6 +161,7 @@ async def add(
         unchanged=sorted(stored.keys() - names),
         needs_inspection=sorted(exchanged),
         kept_passwords=sorted(entry.name for entry in entries if entry.bmc_password and entry.name not in passwords),
+        unconfirmed=unconfirmed,
     )
 
 
@@ -167,6 +174,7 @@ async def remove(
         await bmc_commands.note_ended(transaction, [name])
         machine = await lookup.find(transaction, name)
         await lookup.check_idle(transaction, [name])
+        tenants.check_confirmed([name] if machine.unconfirmed else [])
         await write_offs.remember(transaction, machine)
         owed = await tenant_disks.owed(transaction, machine=name)
         write_offs.check_named(machine, owed, write_off, cure=_WIPE_OR_WRITE_OFF)
@@ -176,6 +184,7 @@ async def remove(
         if not forget_password:
             bmc_commands.check_passwords_known([machine], cure=_CHOOSE_OR_FORGET)
         await write_offs.write_off_rest(context, transaction, machine, actor=asked_by)
+        await bmc_passwords.restart_searches(transaction, [machine])
         await machines.delete(transaction, name=name)
         await machine_secrets.delete_referenced(transaction, [machine.bmc_password_ref, machine.bmc_next_password_ref])
         await context.record(
@@ -186,6 +195,12 @@ async def remove(
             details={"mac_address": machine.mac_address, "serial": machine.serial, "state": machine.state}
             | ({"forget_password": True} if forget_password else {}),
         )
+
+
+async def _is_recovering(queries: Queries) -> bool:
+    return recovery.Topic.CHANGES in await recovery.doubts(queries) or bool(
+        await machines.unconfirmed(queries, limit=1)
+    )
 
 
 def _check_list(entries: Sequence[Entry]) -> None:

@@ -15,11 +15,23 @@ from bettercompute.services.machines.lookup import refuse_each
 from bettercompute.services.machines.requests import ERASING, Action, MachineRequest, PlannedMachine, WipeLevel
 from bettercompute.store import erasures as stored_erasures
 from bettercompute.store import tenant_disks
-from bettercompute.store.database import Queries
+from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.machines import Machine, MachineState
 from bettercompute.text.quoting import shown
 
-__all__ = ["amend", "check_machines", "check_request", "obstacle"]
+__all__ = [
+    "UNCONFIRMED",
+    "amend",
+    "check_confirmed",
+    "check_machines",
+    "check_name",
+    "check_request",
+    "obstacle",
+    "remember_our_data",
+    "why_unconfirmed",
+]
+
+UNCONFIRMED: Final = "unconfirmed"
 
 _TENANT: Final = re.compile(r"[A-Za-z0-9._:/@+~-]{1,256}")
 _NOT_WIPED: Final = "not-wiped"
@@ -28,6 +40,10 @@ _CURES: Final = {
     _NOT_WIPED: "first erase all its disks with `better-compute machines wipe NAME --interrupt`",
     _NO_BMC: "give it one with `better-compute machines add NAME --bmc HOST --bmc-user USER --bmc-password-file FILE`",
 }
+_RESTORED: Final = "the database was restored, and does not know who has got it since the backup"
+_CONFIRM: Final = (
+    "check your records, and run `better-compute machines confirm NAME`, with --tenant if it was rented since"
+)
 _FIND_OR_WRITE_OFF: Final = (
     "the last inspection did not find that among the built-in disks: bring it back and run `better-compute machines "
     "inspect NAME --interrupt`, or, if it was destroyed or replaced, add --write-off SERIAL"
@@ -36,15 +52,30 @@ _FIND_OR_WRITE_OFF: Final = (
 
 def check_request(request: MachineRequest) -> None:
     """Refuse a bad name, and `with_bcd` alone: whoever forgot the tenant would give a customer one of our nodes."""
-    if request.tenant and not _TENANT.fullmatch(request.tenant):
-        raise refuse(
-            Reason.BAD_REQUEST,
-            f"{shown(request.tenant)} cannot name a tenant: use up to 256 letters, digits and any of . _ : / @ + ~ -",
-        )
+    check_name(request.tenant)
     if request.with_bcd and not request.tenant:
         raise refuse(Reason.BAD_REQUEST, "--with-bcd needs --tenant; your own machines always get bcd")
     if request.write_off and len(set(request.names or ())) != 1:
         raise refuse(Reason.BAD_REQUEST, "--write-off is for the disks of one machine: name that machine alone")
+
+
+def check_name(tenant: str) -> None:
+    """Refuse a text that is neither empty nor the name of a tenant."""
+    if tenant and not _TENANT.fullmatch(tenant):
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"{shown(tenant)} cannot name a tenant: use up to 256 letters, digits and any of . _ : / @ + ~ -",
+        )
+
+
+def check_confirmed(unconfirmed: Iterable[str]) -> None:
+    """Refuse if there are any of these machines. `--interrupt` does not help: nobody could say whom it interrupts."""
+    refuse_each(UNCONFIRMED, dict.fromkeys(unconfirmed, _RESTORED), cure=_CONFIRM)
+
+
+def why_unconfirmed() -> str:
+    """Return why an unconfirmed machine is left alone, with the cure."""
+    return f"{_RESTORED}: {_CONFIRM}"
 
 
 def check_machines(machines: Sequence[Machine], *, tenant: str) -> None:
@@ -81,6 +112,11 @@ async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachi
     if request.tenant and (back := await tenant_disks.returned(queries, disks, tenant=request.tenant)):
         readable = f"it has {write_offs.described(back)} again, written off with another tenant's data"
         refuse_each(_NOT_WIPED, {machine.name: readable}, cure=_CURES[_NOT_WIPED])
+    if machine.tenant and (
+        earlier := await tenant_disks.owed(queries, machine=machine.name, except_tenant=machine.tenant)
+    ):
+        unproven = f"no record shows that {write_offs.described(earlier)} was erased before {machine.tenant} got it"
+        refuse_each(_NOT_WIPED, {machine.name: unproven}, cure=_CURES[_NOT_WIPED])
     if not request.tenant or machine.tenant:
         return planned
     ours = await _with_our_data(queries, planned, disks)
@@ -92,6 +128,14 @@ async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachi
         clearing = replace(planned, wipe_level=WipeLevel.CLEAR)
         planned = _warned(clearing, f"your system's data is first cleared from {_names(planned.disks)}")
     return planned
+
+
+async def remember_our_data(transaction: Transaction, machine: Machine, *, in_use: bool) -> None:
+    """Keep the disks that may have our data, for a machine that gets a tenant without a deployment."""
+    disks = [] if machine.hardware is None else disk_choice.built_in(machine.hardware.disks.disks)
+    named = [disk for disk in disks if disk.serial or disk.wwn]
+    ours = await _with_our_data(transaction, PlannedMachine(machine=machine, in_use=in_use), named)
+    await tenant_disks.add(transaction, ours, machine=machine.name, tenant="")
 
 
 def _problem(machine: Machine, tenant: str) -> tuple[str, str] | None:

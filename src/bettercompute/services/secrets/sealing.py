@@ -7,6 +7,7 @@ remove the old line once no row needs it. Fernet is AES-128-CBC with HMAC-SHA256
 from __future__ import annotations
 
 import hashlib
+import hmac
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -27,6 +28,12 @@ class SealingKey:
     key_id: str
     """A digest of the key. It is stored with each secret."""
     cipher: Fernet = field(repr=False)
+    line: bytes = field(default=b"", repr=False)
+
+    def derive(self, purpose: str) -> bytes:
+        """Return 32 secret bytes, which tell nothing of the key or of the bytes for another purpose."""
+        assert self.line, "the key was read from the file"
+        return hmac.digest(self.line, purpose.encode(), "sha256")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,7 +121,7 @@ class SecretKeyFile:
                 Reason.INVALID_CONFIG,
                 f"{self.path}, line {number}, is not a key: a key has 32 bytes in base64url, 44 characters",
             ) from None
-        return SealingKey(hashlib.sha256(line).hexdigest()[:16], cipher)
+        return SealingKey(hashlib.sha256(line).hexdigest()[:16], cipher, line)
 
 
 def key_ids(keys: Sequence[SealingKey]) -> frozenset[str]:

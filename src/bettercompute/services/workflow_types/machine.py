@@ -118,10 +118,11 @@ class MachineWork(Work):
         await rollouts.end_workflows(transaction, stored, skipped)
 
     async def check_may_resume(self, queries: Queries, rollout: StoredRollout, operator: Operator) -> None:
-        """Refuse a token that could not have begun the rollout, and a deployment whose user data is gone."""
+        """Refuse a token that could not have begun the rollout, unconfirmed machines, and user data that is gone."""
         terms = await Terms.of(queries, rollout.rollout_id)
         if (terms.writing_kinds or terms.stay) and not operator.admin:
             raise refuse(Reason.ACCESS_DENIED, f"this {rollout.type} needed the role admin, and so does resuming it")
+        tenants.check_confirmed(await machines.unconfirmed_in_rollout(queries, rollout_id=rollout.rollout_id))
         if terms.user_data_ref and rollout.ended_at_ms is not None:
             raise refuse(
                 Reason.CONFLICT,
@@ -314,6 +315,8 @@ async def _overtaken(
             state, reason, message = WorkflowState.CANCELLED, SUPERSEDED, workflow.superseded_by
         elif machine is None or machine.ramdisk_id != workflow.target.ramdisk_id:
             state, reason, message = WorkflowState.CANCELLED, "machine-removed", REMOVED
+        elif machine.unconfirmed:
+            reason, message = tenants.UNCONFIRMED, tenants.why_unconfirmed()
         elif machine.hardware is None and terms.writing_kinds:
             reason, message = "not-inspected", f"run `better-compute machines inspect {workflow.name}` first"
         elif terms.image and (obstacle := tenants.obstacle(machine, tenant=terms.tenant)):

@@ -6,15 +6,15 @@ SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc
        variables::text AS variables, state, image, hardware, to_ms(inspected_at) AS inspected_at_ms,
        to_ms(created_at) AS created_at_ms, created_by, image_disks::text AS image_disks,
        bmc_certificate_sha256, bmc_next_password_ref, bmc_next_password_refused, power,
-       to_ms(power_at) AS power_at_ms, tenant, unconfirmed
+       to_ms(power_at) AS power_at_ms, tenant, unconfirmed, bmc_candidate_ref
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.set_state
--- other: by the machine's one running workflow
+-- other: by the machine's one running workflow, or under machines.lock if it has none
 UPDATE machines SET state = :state, image = :image, image_disks = :image_disks::text::jsonb WHERE name = :name;
 
 -- name: machines.set_tenant
--- other: by the machine's one running workflow
+-- other: by the machine's one running workflow, or under machines.lock if it has none
 UPDATE machines SET tenant = :tenant WHERE name = :name;
 
 -- name: machines.set_hardware
@@ -31,7 +31,7 @@ SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc
        variables::text AS variables, state, image, to_ms(inspected_at) AS inspected_at_ms,
        to_ms(created_at) AS created_at_ms, created_by,
        bmc_certificate_sha256, bmc_next_password_ref, bmc_next_password_refused, power,
-       to_ms(power_at) AS power_at_ms, tenant, unconfirmed
+       to_ms(power_at) AS power_at_ms, tenant, unconfirmed, bmc_candidate_ref
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.choose
@@ -142,8 +142,17 @@ SELECT m.name FROM machines m
  ORDER BY m.name LIMIT :page_size;
 
 -- name: machines.mark_unconfirmed
--- other: by a restore, while no process runs
-UPDATE machines SET unconfirmed = true;
+-- other: by a restore, or under machines.lock
+UPDATE machines SET unconfirmed = true WHERE :names::text[] IS NULL OR name = ANY (:names::text[]);
+
+-- name: machines.confirm
+-- other: under machines.lock
+UPDATE machines SET unconfirmed = false WHERE name = ANY (:names::text[]);
+
+-- name: machines.unconfirmed_in_rollout
+-- other: read when a person resumes a rollout
+SELECT m.name FROM workflows w JOIN machines m ON m.name = w.subject
+ WHERE w.rollout_id = :rollout_id AND w.state IN ('waiting', 'running', 'failed') AND m.unconfirmed;
 
 -- name: machines.unconfirmed
 -- other: read

@@ -9,7 +9,8 @@ ON CONFLICT (serial, wwn, size_bytes, machine, tenant) DO UPDATE SET written_off
 
 -- name: tenant_disks.owed
 -- other: read
-SELECT serial, wwn, size_bytes FROM tenant_disks WHERE machine = :machine AND NOT written_off
+SELECT DISTINCT serial, wwn, size_bytes FROM tenant_disks
+ WHERE machine = :machine AND NOT written_off AND tenant IS DISTINCT FROM :except_tenant::text
  ORDER BY serial, wwn, size_bytes;
 
 -- name: tenant_disks.write_off

@@ -1,0 +1,94 @@
+"""`better-compute machines confirm`: say whose data machines hold after a restore. See docs/tenants.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.cli import confirmation, node_names, output
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.instances.options import given
+from bettercompute.cli.machines.workflows import which_machines
+from bettercompute.cli.options import Api, Json
+
+__all__ = ["confirm"]
+
+_NAMES_PER_REQUEST: Final = 1_000
+
+
+def confirm(
+    names: Annotated[
+        list[str] | None, typer.Argument(metavar="[NAME]...", help="One, several, or rack7-u[1-40].")
+    ] = None,
+    selector: Annotated[str | None, typer.Option(help="The unconfirmed machines with these labels: rack=7.")] = None,
+    all_machines: Annotated[bool, typer.Option("--all", help="Every unconfirmed machine.")] = False,
+    tenant: Annotated[str | None, typer.Option(metavar="NAME", help="They are rented to this customer.")] = None,
+    own: Annotated[bool, typer.Option("--own", help="A system of yours was deployed on them.")] = False,
+    why: Annotated[str | None, typer.Option(help="The reason, for the audit log.")] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Say what would be recorded, and change nothing.")] = False,
+    yes: confirmation.Yes = False,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Say whose data machines hold after a restore of the database. No disk is written.
+
+    Without --tenant and --own, each machine is as `machines list` shows it. So confirm those first that have changed
+    since the backup.
+
+    \b
+    Examples:
+      better-compute machines confirm 'rack7-u[1-4]' --tenant acme
+      better-compute machines confirm --all
+    """
+    # An unset shell variable must not confirm a customer's machine as empty.
+    if tenant == "":
+        raise typer.BadParameter("--tenant is empty: give the customer's name")
+    if selector is not None and not selector.strip():
+        raise typer.BadParameter("--selector is empty: give labels such as rack=7, or --all")
+    which = which_machines(names, selector=selector, all_machines=all_machines)
+    client = ApiClient.from_environment(api)
+    chosen = which.get("machines") or [
+        machine["name"] for machine in client.pages("/v1/machines", selector=selector) if machine.get("unconfirmed")
+    ]
+    if not chosen:
+        output.note("no machine is unconfirmed" if all_machines else "no unconfirmed machine matches")
+        return
+    request = given({"tenant": tenant, "own": own, "why": why})
+    machines = _send(client, chosen, request | {"dry_run": True})
+    if not dry_run:
+        if confirmation.should_prompt(yes=yes):
+            for line in _lines(machines, verb="will be confirmed"):
+                output.note(line)
+            warning = "the next deployment may overwrite a machine without a tenant, and only a wipe ends a tenant"
+            confirmation.confirm_nodes(
+                f"{output.pluralize(len(machines), 'machine')}: {warning}", len(machines), what="machines"
+            )
+        machines = _send(client, chosen, request)
+    if json:
+        for machine in machines:
+            output.print_json(machine)
+    else:
+        for line in _lines(machines, verb="would be confirmed" if dry_run else "confirmed"):
+            output.console.print(line, markup=False)
+
+
+def _send(client: ApiClient, names: Sequence[str], request: dict[str, Any]) -> list[dict[str, Any]]:
+    machines = []
+    for start in range(0, len(names), _NAMES_PER_REQUEST):
+        body = request | {"machines": names[start : start + _NAMES_PER_REQUEST]}
+        machines += client.post("/v1/machine-confirmations", body)["machines"]
+    return machines
+
+
+def _lines(machines: Sequence[dict[str, Any]], *, verb: str) -> list[str]:
+    names: dict[str, list[str]] = {}
+    for machine in machines:
+        tenant, former = machine["tenant"], machine["former_tenant"]
+        holds = f"rented to {tenant}" if tenant else f"{machine['state']}, without a tenant"
+        holds += f", in place of {former}" if former not in {None, tenant} else ""
+        names.setdefault(f"{verb if machine['changed'] else 'already confirmed'} as {holds}", []).append(
+            machine["name"]
+        )
+    return [output.one_line(f"{node_names.fold(some)}: {said}") for said, some in names.items()]

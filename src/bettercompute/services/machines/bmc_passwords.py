@@ -1,0 +1,168 @@
+"""Derive the passwords of BMCs, and find one again whose rotation a restored database has lost. See docs/bmc.md.
+
+A password follows from a key of `secrets.key`, the machine's name and a number that only grows. After a restore, each
+command offers the BMC the stored password and one candidate. Its result is not signed, so it deletes no password that
+could not be derived again.
+"""
+
+from __future__ import annotations
+
+import base64
+import itertools
+import re
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from bettercompute.protocol.kinds import MINUTE_MS
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines.lookup import refuse_each
+from bettercompute.services.secrets import machines as machine_secrets
+from bettercompute.services.secrets.references import STORED_SCHEME
+from bettercompute.services.secrets.sealing import SealingKey
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.store import bmc_passwords, bmcs
+from bettercompute.store.bmc_passwords import Candidate, Search
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.machines import MachineSummary
+from bettercompute.text.quantities import format_duration
+
+__all__ = [
+    "DERIVED",
+    "check_found",
+    "check_not_refused",
+    "check_pause",
+    "derive_next",
+    "end_search",
+    "note_login",
+    "offer_candidates",
+    "restart_searches",
+    "sought",
+]
+
+DERIVED: Final = "bmc-rotated."
+"""How the names of these secrets begin."""
+
+# What the password rules of BMCs ask for: each kind of character, a letter first, and no character twice in a row.
+# A change of this rule changes the derived passwords, so that those of an earlier release are not found.
+_PASSWORD: Final = re.compile(rb"(?=.*[a-z])(?=.*[A-Z])(?=.*[0-9])(?=.*[_-])(?!.*(.)\1)[A-Za-z].*")
+# An iDRAC blocks at the third wrong login, and forgets the others after this time.
+_PAUSE_MS: Final = 10 * MINUTE_MS
+_REASON: Final = "password-sought"
+_ASK_STATUS: Final = "first run `better-compute machines power NAME status` until it succeeds"
+
+
+async def derive_next(transaction: Transaction, secrets: SecretStore, *, name: str) -> bytes:
+    """Return a password that this machine's BMC has never been sent."""
+    return _derive(_keys(secrets)[0], name, await bmc_passwords.next_number(transaction, machine=name))
+
+
+async def sought(queries: Queries, machines: Sequence[MachineSummary]) -> dict[str, Search]:
+    """Return, by name, the searches that have not found a password. One in Vault is never rotated."""
+    names = [one.name for one in machines if one.bmc and one.bmc_password_ref.startswith(STORED_SCHEME)]
+    return {name: one for name, one in (await bmc_passwords.searches(queries, names=names)).items() if not one.found}
+
+
+async def check_pause(queries: Queries, machine: MachineSummary) -> None:
+    """Refuse a login that could lock the account. A locked BMC would refuse the right password too."""
+    search = (await sought(queries, [machine])).get(machine.name)
+    if search is not None and search.refused_ago_ms is not None and search.refused_ago_ms < _PAUSE_MS:
+        left = format_duration(_PAUSE_MS - search.refused_ago_ms // MINUTE_MS * MINUTE_MS)
+        refuse_each(
+            _REASON,
+            {machine.name: "its BMC has refused a login since a restore, and one more could lock the account"},
+            cure=f"ask again in {left} to try the next derived password, or store one that you know with "
+            "`better-compute machines add NAME --bmc-password-file FILE --replace-passwords`",
+        )
+
+
+async def check_not_refused(queries: Queries, machines: Sequence[MachineSummary]) -> None:
+    """Refuse a workflow that would only repeat a wrong login."""
+    names = [name for name, one in (await sought(queries, machines)).items() if one.refused_ago_ms is not None]
+    refuse_each(_REASON, dict.fromkeys(names, "its BMC has refused a login since a restore"), cure=_ASK_STATUS)
+
+
+async def check_found(queries: Queries, machine: MachineSummary) -> None:
+    """Refuse a rotation, whose command has no room for a candidate, until the present password is known."""
+    problem = "its BMC may have got another password after the backup that was restored"
+    refuse_each(_REASON, dict.fromkeys(await sought(queries, [machine]), problem), cure=_ASK_STATUS)
+
+
+async def offer_candidates(
+    context: ServiceContext, transaction: Transaction, secrets: SecretStore | None, machines: Sequence[MachineSummary]
+) -> None:
+    """Store the next candidate of each machine that needs one. The caller holds `machines.lock`."""
+    searches = await sought(transaction, [one for one in machines if not one.bmc_candidate_ref])
+    if secrets is None or not searches:
+        return
+    keys = _keys(secrets)
+    candidates, values = [], {}
+    for machine in (one for one in machines if one.name in searches):
+        choice = _next_choice(machine, searches[machine.name], keys)
+        if isinstance(choice, str):
+            candidates.append(Candidate(machine=machine.name, reference=choice))
+            continue
+        number, key = choice
+        secret = DERIVED + context.world.ids.uuid7()
+        values[secret] = _derive(key, machine.name, number)
+        candidates.append(Candidate(machine=machine.name, reference=machine_secrets.reference(secret), number=number))
+    await machine_secrets.put_many(transaction, secrets, values)
+    await bmc_passwords.set_candidates(transaction, candidates)
+
+
+async def note_login(transaction: Transaction, machine: MachineSummary, *, tried: Collection[str], worked: str) -> None:
+    """Store which of the `tried` references has logged in. Empty: the BMC has refused them all."""
+    name, candidate = machine.name, machine.bmc_candidate_ref
+    search = (await bmc_passwords.searches(transaction, names=[name])).get(name)
+    second = candidate or machine.bmc_next_password_ref
+    if search is None or set(tried) != {machine.bmc_password_ref, second} or (worked and worked not in tried):
+        return
+    if not await bmc_passwords.drop_candidate(transaction, name=name, reference=candidate):
+        return
+    kept = set(search.kept_refs)
+    if candidate and worked == candidate:
+        kept = (kept | {machine.bmc_password_ref, machine.bmc_next_password_ref}) - {candidate, ""}
+        await bmcs.set_passwords(transaction, name=name, password_ref=candidate, next_password_ref="")
+    elif candidate not in kept:
+        await machine_secrets.delete_referenced(transaction, [candidate])
+    refusals = 0 if worked else search.refusals + bool(second)
+    await bmc_passwords.note_login(
+        transaction, machine=name, found=bool(worked), refusals=refusals, kept_refs=sorted(kept)
+    )
+
+
+async def restart_searches(transaction: Transaction, machines: Sequence[MachineSummary]) -> None:
+    """Delete what the searches have stored, because the passwords of these machines are replaced or removed."""
+    searches = await bmc_passwords.searches(transaction, names=[one.name for one in machines])
+    if not searches:
+        return
+    kept = [reference for search in searches.values() for reference in search.kept_refs]
+    await bmc_passwords.set_candidates(transaction, [Candidate(machine=name, reference="") for name in searches])
+    await machine_secrets.delete_referenced(transaction, [*kept, *(one.bmc_candidate_ref for one in machines)])
+    await bmc_passwords.restart_searches(transaction, names=list(searches))
+
+
+async def end_search(transaction: Transaction, machine: MachineSummary) -> None:
+    """End a machine's search, because a signed result has named its password."""
+    await restart_searches(transaction, [machine])
+    await bmc_passwords.end_search(transaction, machine=machine.name)
+
+
+def _next_choice(machine: MachineSummary, search: Search, keys: Sequence[SealingKey]) -> str | tuple[int, SealingKey]:
+    """Return a reference, or what to derive. After the last the first comes again: the BMC may have been locked."""
+    # Without a candidate, a command tries both passwords of an open rotation.
+    choices: list[str | tuple[int, SealingKey]] = [""] if machine.bmc_next_password_ref else []
+    choices += itertools.product(range(search.first_number, search.last_number + 1), keys)
+    choices += search.kept_refs
+    return choices[search.refusals % len(choices)]
+
+
+def _keys(secrets: SecretStore) -> Sequence[SealingKey]:
+    if not (keys := secrets.keys.keys()):
+        raise secrets.keys.missing_key_error()
+    return keys
+
+
+def _derive(key: SealingKey, name: str, number: int) -> bytes:
+    """Return 16 characters, the most that every BMC takes."""
+    digests = (key.derive(f"bmc-password {name} {number} {attempt}") for attempt in itertools.count())
+    return next(filter(_PASSWORD.fullmatch, (base64.urlsafe_b64encode(digest[:12]) for digest in digests)))

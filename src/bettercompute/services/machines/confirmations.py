@@ -1,0 +1,131 @@
+"""Let an admin say whose data a machine holds, when a restored database cannot know. See docs/tenants.md.
+
+No approver signs a confirmation. So it can add to what must be erased, and never takes from it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.workflows import ON_MACHINES
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines import bmc_passwords, lookup, occupants, tenants, write_offs
+from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.store import audit, machine_workflows, machines, nodes
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.machines import MachineState, MachineSummary
+
+__all__ = ["Confirmed", "confirm"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Confirmed:
+    """What holds for a machine after a confirmation."""
+
+    name: str
+    state: MachineState
+    tenant: str
+    former_tenant: str
+    changed: bool
+    """False: it was confirmed as this already."""
+
+
+async def confirm(
+    context: ServiceContext,
+    transaction: Transaction,
+    names: Sequence[str],
+    *,
+    asked_by: str,
+    secrets: SecretStore | None,
+    tenant: str = "",
+    own: bool = False,
+    why: str = "",
+    dry_run: bool = False,
+) -> list[Confirmed]:
+    """Confirm all of the machines or none: as stored, as rented to `tenant`, or as running our `own` system."""
+    if not 0 < len(names) <= MACHINES_MAX:
+        raise refuse(Reason.BAD_REQUEST, f"there are {len(names):,} machines: confirm 1 to {MACHINES_MAX:,} at a time")
+    if tenant and own:
+        raise refuse(Reason.BAD_REQUEST, "a machine is a tenant's or your own: give --tenant or --own, not both")
+    tenants.check_name(tenant)
+    await machines.lock(transaction)
+    found = await machines.summaries(transaction, names=names)
+    if unknown := sorted(set(names) - {one.name for one in found}):
+        raise lookup.no_machine(unknown)
+    taken = {
+        one.name: one
+        for one in found
+        if ((tenant or own) and one.tenant != tenant) or (own and one.state is not MachineState.DEPLOYED)
+    }
+    await _check_taken(transaction, list(taken.values()), tenant=tenant)
+    confirmed = [
+        Confirmed(
+            name=one.name,
+            state=MachineState.DEPLOYED if one.name in taken else one.state,
+            tenant=tenant or one.tenant,
+            former_tenant=one.tenant,
+            changed=one.unconfirmed or one.name in taken,
+        )
+        for one in found
+    ]
+    if dry_run:
+        return confirmed
+    await machines.confirm(transaction, names=names)
+    await _record_taken(transaction, list(taken), tenant=tenant, asked_by=asked_by)
+    # Workflows log in to BMCs too, and the processes that run them have no key to derive a password with.
+    await bmc_passwords.offer_candidates(context, transaction, secrets, found)
+    details = {
+        f"machine/{one.name}": {"state": one.state, "tenant": one.tenant, "former_tenant": one.former_tenant}
+        for one in confirmed
+        if one.changed
+    }
+    await audit.record_each(
+        transaction, details, actor=asked_by, action="machine.confirm", why=why, draw_id=context.world.ids.uuid7
+    )
+    return confirmed
+
+
+async def _check_taken(queries: Queries, taken: Sequence[MachineSummary], *, tenant: str) -> None:
+    """Check the machines that have gone to another party than the stored one."""
+    refuse_each(
+        "not-wiped",
+        {
+            one.name: f"its disks may hold data of {one.tenant}, and only a wipe ends that"
+            for one in taken
+            if one.tenant and not (tenant and one.unconfirmed)
+        },
+        cure="confirm it as it is listed, then run `better-compute machines wipe NAME --interrupt`",
+    )
+    names = [one.name for one in taken]
+    # Open work was planned, and perhaps signed, for the former party.
+    await lookup.check_idle(queries, names)
+    if tenant:
+        running = {one.node_id: one.name for one in await machines.occupants(queries, names=names) if one.connected}
+        refuse_each(
+            "in-use",
+            {
+                running[node.node_id]: f"your node {node.node_id} is connected from it"
+                for node in await nodes.get_many(queries, node_ids=list(running))
+                if not node.tenant_controlled
+            },
+            cure="confirm it without --tenant, or first revoke that node",
+        )
+
+
+async def _record_taken(transaction: Transaction, names: Sequence[str], *, tenant: str, asked_by: str) -> None:
+    message = f"{asked_by} has confirmed that the machine has another system by now"
+    await machine_workflows.supersede(transaction, names=names, types=sorted(ON_MACHINES), message=message)
+    found = await machines.named(transaction, names=names)
+    in_use = await occupants.in_use(transaction, found)
+    for machine in found:
+        # The record of the wipe between the two parties is lost, if there was one.
+        if machine.tenant:
+            await write_offs.remember(transaction, machine)
+        elif tenant:
+            await tenants.remember_our_data(transaction, machine, in_use=machine.name in in_use)
+        await machine_workflows.revoke_credentials(transaction, name=machine.name, revoked_by=asked_by)
+        await machines.set_tenant(transaction, name=machine.name, tenant=tenant)
+        await machines.set_state(transaction, name=machine.name, state=MachineState.DEPLOYED)
