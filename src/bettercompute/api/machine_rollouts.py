@@ -121,6 +121,7 @@ async def _answer(
             PlannedShape(
                 name=one.machine.name,
                 disks=disk_shapes(one.machine, one.disks),
+                left_out=disk_shapes(one.machine, one.left_out),
                 in_use=one.in_use,
                 skipped=one.skipped,
                 message=one.message,

@@ -13,6 +13,7 @@ from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import printable, shown
 
 __all__ = [
+    "ALL",
     "MIRROR",
     "SMALLEST",
     "DiskRefused",
@@ -21,11 +22,15 @@ __all__ = [
     "find",
     "for_image",
     "for_wipe",
+    "local",
+    "on_usb",
     "target_of",
+    "writable",
 ]
 
 SMALLEST: Final = "smallest"
 MIRROR: Final = "mirror"
+ALL: Final = "all"
 
 # A BMC's virtual media and a technician's stick come and go, and a volume on the network may be another machine's too.
 _VISITORS: Final = frozenset({"usb", "iscsi", "fc", "nvme-tcp", "nvme-rdma", "nvme-fc"})
@@ -43,20 +48,40 @@ class DiskRefused(Exception):
 
 def built_in(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     """Return the disks that count without being named: the smallest first, and the lower serial among equals."""
-    fixed = [disk for disk in _physical(disks) if not disk.removable and disk.transport not in _VISITORS]
+    # `removable` alone tells nothing: aacraid sets it on RAID volumes, and AHCI on disks in hot-plug bays.
+    fixed = [
+        disk
+        for disk in _physical(disks)
+        if disk.transport not in _VISITORS and not _is_optical(disk) and not (disk.removable and disk.read_only)
+    ]
     return sorted(fixed, key=lambda disk: (disk.size_bytes, disk.serial, disk.wwn))
+
+
+def writable(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
+    """Return the disks that a system on the machine can write, however they are attached."""
+    return [disk for disk in _physical(disks) if not disk.read_only and not _is_optical(disk)]
+
+
+def on_usb(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
+    """Return the writable USB disks. Nothing tells an internal SD module from a technician's stick."""
+    return [disk for disk in writable(disks) if disk.transport == "usb"]
+
+
+def local(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
+    """Return the disks that could carry data from one user of the machine to the next."""
+    return [*built_in(disks), *on_usb(disks)]
 
 
 def for_image(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[messages.Disk]:
     """Return the disk for an image, or the two of a mirror. `wanted` is empty, one rule, or serials and WWNs."""
-    writable = [disk for disk in built_in(disks) if not disk.read_only]
+    candidates = _for_rules(writable(built_in(disks)))
     if len(wanted) > 2:
         raise DiskRefused("which-disk", f"{len(wanted)} disks are named: name one, or two for a mirror")
-    if not wanted and len(writable) > 1:
+    if not wanted and len(candidates) > 1:
         raise DiskRefused(
-            "which-disk", f"it has {_listed(writable)}: choose with --disk SERIAL, {SMALLEST} or {MIRROR}"
+            "which-disk", f"it has {_listed(candidates)}: choose with --disk SERIAL, {SMALLEST} or {MIRROR}"
         )
-    return _choose(disks, wanted or [SMALLEST], candidates=writable)
+    return _choose(disks, wanted or [SMALLEST], candidates=candidates)
 
 
 def for_wipe(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[messages.Disk]:
@@ -65,7 +90,9 @@ def for_wipe(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[mess
     fixed = built_in(disks)
     if fixed and not wanted:
         return _distinguishable(disks, fixed)
-    return _choose(disks, wanted or [SMALLEST], candidates=fixed)
+    if list(wanted) == [ALL] and local(disks):
+        return _distinguishable(disks, local(disks))
+    return _choose(disks, wanted or [SMALLEST], candidates=_for_rules(fixed))
 
 
 def target_of(disk: messages.Disk) -> messages.DiskTarget:
@@ -92,6 +119,15 @@ def describe(disk: messages.Disk | messages.DiskTarget) -> str:
 
 def _physical(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     return [disk for disk in disks if disk.transport != "md"]
+
+
+def _is_optical(disk: messages.Disk) -> bool:
+    return disk.name.rstrip("0123456789") == "sr"
+
+
+def _for_rules(disks: Sequence[messages.Disk]) -> Sequence[messages.Disk]:
+    """A removable disk may be a memory card, so it gets a system only if there is no other."""
+    return [disk for disk in disks if not disk.removable] or disks
 
 
 def _matches(disks: Sequence[messages.Disk], target: messages.DiskTarget) -> list[messages.Disk]:

@@ -11,7 +11,7 @@ from bettercompute.protocol import messages
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import printable
 
-__all__ = ["SECTIONS", "differences", "guard_of"]
+__all__ = ["SECTIONS", "differences", "guard_of", "new_usb_disks"]
 
 SECTIONS: Final = ("system", "cpu", "memory", "disks", "network", "pci", "gpus")
 """The sections of an inventory that an inspection keeps."""
@@ -31,6 +31,12 @@ def differences(before: messages.NodeInventory, now: messages.NodeInventory) -> 
         if value and new[name][fact] not in {"", value}
     ]
     return [printable(sentence) for sentence in found]
+
+
+def new_usb_disks(before: messages.NodeInventory, now: messages.NodeInventory) -> list[str]:
+    """Return a sentence for each writable USB disk that the inspection has not seen. A tenant may have used it."""
+    old, new = (Counter(map(disk_choice.describe, disk_choice.on_usb(each.disks.disks))) for each in (before, now))
+    return [f"USB disk {name} is new" for name in new - old]
 
 
 def guard_of(hardware: messages.NodeInventory, *, workflow_id: str, mac_address: str) -> messages.MachineGuard:

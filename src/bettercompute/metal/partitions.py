@@ -12,7 +12,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-__all__ = ["MIB", "DiskFull", "Layout", "Partition", "Read", "Table", "TableFull", "lay_out", "read_table", "uuid_text"]
+__all__ = [
+    "MIB",
+    "DiskFull",
+    "Layout",
+    "Partition",
+    "Read",
+    "Table",
+    "TableFull",
+    "has_free_entry",
+    "lay_out",
+    "read_table",
+    "uuid_text",
+]
 
 Read: TypeAlias = Callable[[int, int], bytes]
 """Returns so many bytes from an offset, or fewer at the end of the disk."""
@@ -103,6 +115,14 @@ def read_table(read: Read) -> Table | None:
     if (gpt := _read_gpt(read)) is None:
         return None
     return Table(sector_bytes=gpt.sector_bytes, has_boot_code=has_boot_code, partitions=_gpt_partitions(gpt))
+
+
+def has_free_entry(head: bytes) -> bool:
+    """Return whether `lay_out` could add a partition to the table in an image's first MiB."""
+    if not _is_protective(head):
+        return any(not head[slot + 4] for slot in _MBR_SLOTS)
+    gpt = _read_gpt(lambda offset, length: head[offset : offset + length])
+    return gpt is not None and any(not any(gpt.entries[slot : slot + 16]) for slot in gpt.slots())
 
 
 def lay_out(head: bytes, *, image_bytes: int, disk_bytes: int, added_bytes: int, name: str, guid: bytes) -> Layout:

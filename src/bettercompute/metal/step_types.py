@@ -199,6 +199,8 @@ class Seen:
     cancellation: str = ""
     void: tuple[str, str] | None = None
     """The reason and the message why the order no longer holds."""
+    misfit: tuple[str, str] | None = None
+    """The reason and the message why the prepared image would not boot, by what is known of the machine."""
 
 
 class Effect(Enum):

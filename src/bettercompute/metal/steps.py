@@ -47,7 +47,10 @@ _START_MS: Final = 30 * MINUTE_MS
 _DIFFERENCES_NAMED_MAX: Final = 5
 
 # A wipe gives these reasons before it has written a byte. Any other failure may have left a disk half written.
-_NOTHING_WIPED: Final = frozenset({"wrong-boot", "wrong-machine", "wrong-disk", "erase-not-supported"})
+_NOTHING_WIPED: Final = frozenset(
+    {"wrong-boot", "wrong-machine", "wrong-disk", "erase-not-supported"}
+    | {"not-bootable", "sector-size", "duplicate-root", "too-small", "image-unavailable", "image-damaged"}
+)
 # `deploy.image` gives the first for all that fails after its first write. The others do not tell how far it got.
 _MAYBE_WRITTEN: Final = frozenset({"write-failed", "timeout", "handler-fault", JOURNAL_LOST, INTERRUPTED})
 
@@ -100,6 +103,8 @@ def _prepare(order: Order, progress: Progress, seen: Seen) -> Decision:
     if command.image_bytes > order.disk_bytes:
         sizes = f"the image has {format_size(command.image_bytes)}, and the disk {format_size(order.disk_bytes)}"
         return _fail(order, progress, seen, "too-small", f"{sizes}: name a larger disk")
+    if seen.misfit is not None:
+        return _fail(order, progress, seen, *seen.misfit)
     return GoTo(_enter(Step.BOOT, progress, seen))
 
 

@@ -465,7 +465,8 @@ class NewMachineRollout(Body):
     image_sha256: Annotated[str, StringConstraints(pattern="^([0-9a-fA-F]{64})?$")] = ""
     """Refuse an image with another hash, which somebody has replaced since the dry run."""
     disks: _Disks = Field(default_factory=list)
-    """Serials or WWNs, or one of `smallest` and `mirror`. Default: the only disk for an image, and all for a wipe."""
+    """Serials or WWNs, or one of `smallest` and `mirror`. Default: the only disk for an image, and the built-in ones
+    for a wipe, to which `all` adds those on USB."""
     disks_by_machine: dict[NodeId, _Disks] = Field(default_factory=dict)
     """Takes the place of `disks` for the machines that it names."""
     wipe: Annotated[WipeLevel | None, AnyCase] = None
@@ -510,6 +511,8 @@ class PlannedShape(Model):
     """The machine's name."""
     disks: list[DiskShape]
     """The disks that are written or wiped."""
+    left_out: list[DiskShape] = Field(default_factory=list)
+    """The other writable disks, which keep their data. Empty for an inspection."""
     in_use: bool
     """It is in use, so only `interrupt` includes it."""
     skipped: str

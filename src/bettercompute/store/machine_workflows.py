@@ -28,6 +28,7 @@ __all__ = [
     "failures",
     "get",
     "is_credential",
+    "last_in_ramdisk",
     "latest",
     "leases",
     "new_data",
@@ -288,6 +289,12 @@ async def latest(queries: Queries, *, names: Sequence[str]) -> dict[str, LatestW
             wipes=bool(data["target"].get("wipe_level")),
         )
     return found
+
+
+async def last_in_ramdisk(queries: Queries, *, name: str) -> str:
+    """Return the type of the last workflow that reached a machine's disks. Empty: nobody knows how it left them."""
+    row = await queries.fetch_one("machine_workflows.last_in_ramdisk", name=name)
+    return str(row["type"]) if row is not None and row["conclusive"] else ""
 
 
 async def is_credential(queries: Queries, secret_sha256: bytes) -> bool:

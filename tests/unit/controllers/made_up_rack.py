@@ -62,6 +62,8 @@ class MadeUpMachine:
     key: object = None
     story: list[str] = field(default_factory=list)
     """The kinds that it has carried out."""
+    odd_disks: list[dict] = field(default_factory=list)
+    """The fields of further disks."""
 
     @property
     def ramdisk_id(self):
@@ -74,6 +76,8 @@ class MadeUpMachine:
         found.disks.mounts.add(mount_point="/", source=self.root)
         for number, serial in enumerate(self.disks, 1):
             found.disks.disks.add(name=f"nvme{number}n1", serial=serial, size_bytes=number * GIB, transport="nvme")
+        for number, facts in enumerate(self.odd_disks):
+            found.disks.disks.add(name=f"odd{number}", size_bytes=8 * GIB, **facts)
         return found
 
 
@@ -90,6 +94,8 @@ class MadeUpRack:
         self.fails = {}
         """The reason with which a kind fails, once."""
         self.signs = True
+        self.image_facts = None
+        """What the agent says of an image. None: nothing, like an agent of an earlier release."""
         self.payloads = {}
         """The last payload of each kind."""
         self.controller = RolloutController(context)
@@ -356,6 +362,8 @@ class MadeUpRack:
 
     async def _succeed(self, command, payload):
         kind, result, key = command["kind"], b"", None
+        if kind == "boot.prepareRamdisk" and payload.HasField("image"):
+            result = messages.site.BootPrepareRamdiskResult(image=self.image_facts).SerializeToString()
         if hasattr(payload, "bmc"):
             return await self._end(command, SUCCEEDED, result=await self._ask_bmc(kind, payload))
         for machine in self.machines.values():

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from bettercompute.daemon.config import DaemonConfig
-from bettercompute.daemon.handlers import boot_kexec, deploy_image
+from bettercompute.daemon.handlers import boot_kexec, deploy_image, disk_wipe
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.inventory.system import DMI
 from bettercompute.daemon.ramdisk import disk_writer, image_stream
@@ -165,7 +165,7 @@ class Host:
 
     async def run(self, kind, payload, *, user_data=b""):
         machine = Machine(root=HostRoot(self.folder, HostRoot.live().calls), boot=self.boot, pretend=True)
-        module = deploy_image if kind == "deploy.image" else boot_kexec
+        module = {"deploy.image": deploy_image, "disk.wipe": disk_wipe, "boot.kexec": boot_kexec}[kind]
         async with handler_bench(
             self.folder,
             DaemonConfig(),
@@ -385,6 +385,26 @@ async def test_duplicate_root_writes_nothing(host, image):
         assert await host.refusal("A") == "duplicate-root"
     tool("mkfs.vfat", "-n", "EFI", host.disk("B"))
     await host.succeed("A")
+
+
+async def test_the_wipe_of_a_deployment_waits_for_an_image_that_fits(host, image):
+    async def wipe():
+        before, named = host.hashes(), host.payload("A")
+        payload = messages.DiskWipePayload(machine=named.machine, disks=named.disks, level=messages.WIPE_LEVEL_CLEAR)
+        return (await host.run("disk.wipe", payload)).reason, host.hashes() == before
+
+    host.add("A", sector_bytes=4096)
+    assert await wipe() == ("sector-size", True)
+    host.add("A", size_bytes=len(image) + MIB)
+    assert await wipe() == ("too-small", True)
+    host.add("A")
+    host.put("B", 0, image[:MIB])
+    assert await wipe() == ("duplicate-root", True)
+    host.add("B")
+    host.agent.offer(bytes(440) + image[440:])
+    assert await wipe() == ("not-bootable", True)
+    host.agent.offer(image)
+    assert await wipe() == ("", False)
 
 
 async def test_another_image_or_none_writes_nothing(host):

@@ -43,7 +43,8 @@ def test_an_image_goes_to_the_disks_of_a_rule_or_to_those_named(wanted, expected
 
 def test_without_a_choice_an_image_needs_exactly_one_built_in_disk():
     assert serials(for_image(DISKS[2:], [])) == ["C3"]
-    for disks in (DISKS, DISKS[3:]):
+    assert serials(for_image(DISKS[3:], [])) == ["CARD"], "a removable one, for want of another"
+    for disks in (DISKS, [DISKS[3], *DISKS[5:]]):
         with pytest.raises(DiskRefused, match="which-disk"):
             for_image(disks, [])
 
@@ -56,7 +57,8 @@ def test_a_choice_that_is_not_one_or_two_disks_is_refused(wanted):
 
 def test_a_wipe_takes_every_built_in_disk_even_one_that_no_image_could_go_to():
     worn = disk("sdf", "WORN", 240, read_only=True)
-    assert serials(for_wipe([*DISKS, worn], [])) == ["WORN", "A1", "B2", "C3"]
+    assert serials(for_wipe([*DISKS, worn, disk("sr0", "DVD", 4)], [])) == ["CARD", "WORN", "A1", "B2", "C3"]
+    assert serials(for_wipe(DISKS, ["all"])) == ["CARD", "A1", "B2", "C3", "STICK"]
     assert serials(for_image([*DISKS, worn], ["smallest"])) == ["A1"]
 
 

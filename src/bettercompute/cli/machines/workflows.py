@@ -198,7 +198,9 @@ def wipe(
     all_machines: _All = False,
     disks: Annotated[
         list[str] | None,
-        typer.Option("--disk", metavar="SERIAL", help="May be repeated. Default: all but removable and USB disks."),
+        typer.Option(
+            "--disk", metavar="SERIAL|all", help="May be repeated. Default: the built-in disks; `all` adds USB."
+        ),
     ] = None,
     level: Annotated[
         str | None,
@@ -392,7 +394,10 @@ def _describe_image(image: dict[str, Any]) -> str:
 
 
 def _describe_disks(machine: dict[str, Any]) -> str:
-    return ", ".join(
-        f"{disk['id']} ({' '.join(filter(None, (format_size(disk['size_bytes']), disk['model'])))})"
-        for disk in machine["disks"]
-    )
+    taken, left = (", ".join(map(_describe_disk, machine.get(field, ()))) for field in ("disks", "left_out"))
+    return f"{taken}; leaves out {left}" if left else taken
+
+
+def _describe_disk(disk: dict[str, Any]) -> str:
+    facts = " ".join(filter(None, (format_size(disk["size_bytes"]), disk["model"])))
+    return f"{disk['id'] or 'a disk without a serial'} ({facts})"

@@ -14,7 +14,8 @@ import { shellLine } from "./run_request.js";
 import { counted, number, size } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine} Machine */
-/** @typedef {{name: string, in_use: boolean, warning: string, disks: {id: string, size_bytes: number, model: string}[]}} Planned */
+/** @typedef {{id: string, size_bytes: number, model: string}} Disk */
+/** @typedef {{name: string, in_use: boolean, warning: string, disks: Disk[], left_out: Disk[]}} Planned */
 
 const PATH = "/v1/rollouts/machines";
 const MACHINES_MAX = 1_000;
@@ -177,7 +178,9 @@ class WorkflowForm {
           draw();
         };
         const warning = planned.get(name)?.warning, tenant = this.tenants.get(name);
-        const disks = planned.get(name)?.disks.map(({ id, size_bytes }) => `${id} (${size(size_bytes)})`) ?? [];
+        const [disks, leftOut] = [planned.get(name)?.disks, planned.get(name)?.left_out].map((some) =>
+          some?.map(({ id, size_bytes }) => `${id || "a disk without a serial"} (${size(size_bytes)})`).join(", ")
+        );
         return h(
           "div",
           { key: name },
@@ -187,7 +190,13 @@ class WorkflowForm {
             h("input", { type: "checkbox", checked: this.ticked.has(name), oninput }),
             tenant ? `${name} (rented to ${tenant})` : name,
           ),
-          h("span", null, disks.join(", "), warning && h("p", { class: "alarm" }, withCode(warning))),
+          h(
+            "span",
+            null,
+            disks,
+            leftOut && `; leaves out ${leftOut}`,
+            warning && h("p", { class: "alarm" }, withCode(warning)),
+          ),
         );
       }),
     );
@@ -203,7 +212,7 @@ class WorkflowForm {
       ];
     }
     const rules = action === "wipe"
-      ? { "": "all" }
+      ? { "": "all built in", all: "also those on USB" }
       : { "": "the only one", smallest: "the smallest", mirror: "a mirror" };
     const options = Object.entries({ ...rules, serials: "by serial" }).map(([value, text]) => ({ value, text }));
     const disks = choice("Disks", values, "disk", options);

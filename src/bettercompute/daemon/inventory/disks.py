@@ -24,6 +24,8 @@ _NO_MEDIUM = ("sr", 0x1FFFFF)
 # With native multipath, `nvme0n1` is a namespace of subsystem 0 and `nvme0c1n1` the path to it by controller 1.
 _NVME_NAMESPACE = re.compile(r"nvme(\d+)n(\d+)")
 _NVME_CONTROLLER = re.compile(r"nvme\d+")
+# What follows a USB device in the path of its disk: the interface, and the SCSI address.
+_USB_DISK = re.compile(r"/[\d.-]+:\d+\.\d+/host\d+/target[\d:]+/\d+:\d+:\d+:(?P<lun>\d+)")
 # Maps a part of the sysfs device path to the disk's transport. The first match wins.
 _TRANSPORTS = (
     ("/usb", "usb"),
@@ -109,6 +111,8 @@ def _disk(findings: Findings, name: str, *, sysfs_path: str, size_bytes: int) ->
         pci_address=pci_address(sysfs_path),
         numa_node=numa_node(findings, sysfs_path),
     )
+    if disk.transport == "usb" and not (disk.serial or disk.wwn):
+        disk.serial = _usb_serial(findings, sysfs_path)
     level = findings.optional(f"{folder}/md/level")
     if level:
         disk.model, disk.transport = f"software {level}", "md"
@@ -135,6 +139,13 @@ def _serial(findings: Findings, name: str) -> str:
     except Unreadable as error:
         findings.state(error)
         return ""
+
+
+def _usb_serial(findings: Findings, sysfs_path: str) -> str:
+    """Return the USB device's serial: usb-storage reads no vital product data. A reader's slots differ by LUN."""
+    place = _USB_DISK.search(sysfs_path)
+    serial = findings.optional(f"{sysfs_path[: place.start()]}/serial") if place else ""
+    return f"{serial}-{place['lun']}" if place and serial and place["lun"] != "0" else serial
 
 
 def _transport(findings: Findings, name: str, sysfs_path: str) -> str:

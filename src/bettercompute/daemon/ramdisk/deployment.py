@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,17 +22,17 @@ from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, Hand
 from bettercompute.daemon.ramdisk import image_checks, kexec
 from bettercompute.daemon.ramdisk.boot_entries import set_boot_entries
 from bettercompute.daemon.ramdisk.disk_writer import DiskWriter, reading
-from bettercompute.daemon.ramdisk.first_boot import first_boot_files, make_file_system
+from bettercompute.daemon.ramdisk.first_boot import first_boot_files, largest_file_system_bytes, make_file_system
 from bettercompute.daemon.ramdisk.image_stream import ImageStream, fetch_manifest, open_image
 from bettercompute.daemon.ramdisk.machine import FoundDisk, Machine
 from bettercompute.daemon.ramdisk.mirror import make_mirror, usable_bytes
 from bettercompute.metal.image_manifest import ImageManifest
-from bettercompute.metal.partitions import MIB, Layout
+from bettercompute.metal.partitions import MIB, Layout, Table
 from bettercompute.metal.volumes import loader_partition, volume_names
 from bettercompute.pki.join_token import SECRET_BYTES
 from bettercompute.protocol import messages
 
-__all__ = ["deploy"]
+__all__ = ["check_image", "deploy"]
 
 log = structlog.get_logger("bcd.deploy")
 
@@ -61,13 +61,11 @@ async def deploy(
     credential = ids.random_bytes(SECRET_BYTES)
     user_data = await context.secret(payload.user_data_ref) if payload.user_data_ref else b""
     files = first_boot_files(machine, payload, instance_id=ids.uuid7(), user_data=user_data, credential=credential)
-    other_disks = await run_blocking(lambda: {str(disk): _volumes(disk) for disk in machine.other_disks(disks)})
+    other_disks = await _other_volumes(machine, disks)
     with tempfile.TemporaryDirectory(dir=context.state_dir) as scratch:
         async with open_image(machine.boot.image_url, manifest) as image:
             head = bytes(await image.read(MIB)).ljust(MIB, b"\0")
-            table = image_checks.bootable_table(head, manifest, uefi=machine.uefi)
-            image_checks.check_sectors(table, disks)
-            image_checks.check_unique(manifest, other_disks)
+            table = _checked_table(machine, head, manifest, disks, other_disks)
             cidata = Path(scratch, "cidata")
             cidata_bytes = await make_file_system(context, files, sector_bytes=table.sector_bytes, to=cidata)
             layout = image_checks.fitting_layout(
@@ -89,6 +87,33 @@ async def deploy(
         credential_sha256=hashlib.sha256(credential).digest() if payload.with_bcd else b"",
         written_bytes=manifest.raw_bytes,
     )
+
+
+async def check_image(machine: Machine, targets: Sequence[messages.DiskTarget]) -> None:
+    """Raise what `deploy` would hold against this boot's image on these disks. Nothing is written."""
+    disks = await run_blocking(lambda: machine.disks(targets))
+    manifest = await fetch_manifest(machine.boot.image_url)
+    async with open_image(machine.boot.image_url, manifest) as image:
+        head = bytes(await image.read(MIB)).ljust(MIB, b"\0")
+    _checked_table(machine, head, manifest, disks, await _other_volumes(machine, disks))
+    image_checks.fitting_layout(head, manifest, disks, cidata_bytes=largest_file_system_bytes(machine), guid=bytes(16))
+
+
+def _checked_table(
+    machine: Machine,
+    head: bytes,
+    manifest: ImageManifest,
+    disks: Sequence[FoundDisk],
+    other_disks: Mapping[str, set[str]],
+) -> Table:
+    table = image_checks.bootable_table(head, manifest, uefi=machine.uefi)
+    image_checks.check_sectors(table, disks)
+    image_checks.check_unique(manifest, other_disks)
+    return table
+
+
+async def _other_volumes(machine: Machine, disks: Sequence[FoundDisk]) -> dict[str, set[str]]:
+    return await run_blocking(lambda: {str(disk): _volumes(disk) for disk in machine.other_disks(disks)})
 
 
 async def _manifest(machine: Machine, payload: messages.DeployImagePayload) -> ImageManifest:

@@ -22,7 +22,7 @@ from bettercompute.metal.volumes import CIDATA
 from bettercompute.pki import join_token
 from bettercompute.protocol import messages
 
-__all__ = ["RELEASE_ARCHIVE", "first_boot_files", "make_file_system"]
+__all__ = ["RELEASE_ARCHIVE", "first_boot_files", "largest_file_system_bytes", "make_file_system"]
 
 RELEASE_ARCHIVE: Final = "opt/bcd-release.tar.gz"
 
@@ -61,10 +61,20 @@ async def make_file_system(
     """Make a FAT file system in the new file `to`, and return its size. A path in `files` is named as its key."""
     with tempfile.TemporaryDirectory(dir=to.parent) as folder:
         sources = await run_blocking(lambda: [_on_disk(Path(folder, name), content) for name, content in files.items()])
-        size_mib = sum(source.stat().st_size for source in sources) // MIB + 1 + _SPARE_MIB
+        size_mib = _size_mib(sum(source.stat().st_size for source in sources))
         await run_tool(context, "mkfs.vfat", "-n", CIDATA, "-S", str(sector_bytes), "-C", to, str(size_mib * 1024))
         await run_tool(context, "mcopy", "-Q", "-i", to, *sources, "::")
     return size_mib * MIB
+
+
+def largest_file_system_bytes(machine: Machine) -> int:
+    """Return the size of CIDATA with bcd, and with a MiB for all that a payload can add."""
+    archive = machine.root.folder / RELEASE_ARCHIVE
+    return _size_mib(MIB + (archive.stat().st_size if archive.exists() else 0)) * MIB
+
+
+def _size_mib(content_bytes: int) -> int:
+    return content_bytes // MIB + 1 + _SPARE_MIB
 
 
 def _default_network(boot: BootFile) -> dict[str, object]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed
-from bettercompute.daemon.ramdisk.deployment import deploy
+from bettercompute.daemon.ramdisk.deployment import check_image, deploy
 from bettercompute.daemon.ramdisk.kexec import load_kernel
 from bettercompute.daemon.ramdisk.leaving import Departure, note_departure
 from bettercompute.daemon.ramdisk.machine import Machine
@@ -27,7 +27,10 @@ class RamdiskWork:
         return self.machine.boot.workflow_id
 
     async def wipe(self, context: HandlerContext, payload: messages.DiskWipePayload) -> messages.DiskWipeResult:
-        """Wipe disks."""
+        """Wipe disks. A boot with an image wipes just those that get it, so the image must fit them first."""
+        if self.machine.boot.image_url:
+            self.machine.check(payload.machine)
+            await check_image(self.machine, payload.disks)
         return await wipe(context, self.machine, payload)
 
     async def deploy(self, context: HandlerContext, payload: messages.DeployImagePayload) -> messages.DeployImageResult:

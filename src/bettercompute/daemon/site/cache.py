@@ -21,7 +21,7 @@ from bettercompute.daemon.instances.downloads import download
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.journal.files import sync_folder
 from bettercompute.daemon.log_sources import LogsSettings
-from bettercompute.daemon.site.unpacking import MANIFEST, convert_image, unpack_ramdisk
+from bettercompute.daemon.site.unpacking import MANIFEST, convert_image, read_facts, unpack_ramdisk
 from bettercompute.metal.image_manifest import ImageManifest
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import SHA256_BYTES
@@ -89,6 +89,13 @@ class BootCache:
         entry = self.image(source.sha256)
         await self._prepare(source, entry, convert, name="the image")
         return ImageManifest.decode(await asyncio.to_thread((entry / MANIFEST).read_bytes)).raw_bytes
+
+    async def image_facts(self, sha256: bytes) -> messages.site.ImageFacts:
+        """Return what a prepared image needs of a machine. Raises `HandlerFailed`."""
+        try:
+            return await asyncio.to_thread(read_facts, self.image(sha256))
+        except InstanceFailed as failure:
+            raise HandlerFailed(failure.reason, failure.message) from None
 
     async def _prepare(
         self,

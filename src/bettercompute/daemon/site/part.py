@@ -146,7 +146,10 @@ class SitePart:
         if not payload.HasField("image"):
             return messages.site.BootPrepareRamdiskResult()
         await progress("fetching and converting the image")
-        return messages.site.BootPrepareRamdiskResult(image_bytes=await self._cache.prepare_image(payload.image))
+        return messages.site.BootPrepareRamdiskResult(
+            image_bytes=await self._cache.prepare_image(payload.image),
+            image=await self._cache.image_facts(payload.image.sha256),
+        )
 
     def add_to_report(self, report: messages.StatusReport) -> None:
         """Add the leases' steps, and the machines that have asked without a lease."""

@@ -7,6 +7,7 @@ import hashlib
 import itertools
 import os
 import shutil
+import subprocess
 import tarfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -16,11 +17,13 @@ from bettercompute.daemon.instances.disks import checked_header, convert_to_raw
 from bettercompute.daemon.instances.folders import disk_full
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.metal import image_fit
 from bettercompute.metal.image_manifest import ImageManifest
+from bettercompute.metal.partitions import MIB
 from bettercompute.protocol import messages
 from bettercompute.text.quantities import format_size
 
-__all__ = ["BIOS_LOADER", "IMAGE", "MANIFEST", "UEFI_LOADER", "convert_image", "unpack_ramdisk"]
+__all__ = ["BIOS_LOADER", "IMAGE", "MANIFEST", "UEFI_LOADER", "convert_image", "read_facts", "unpack_ramdisk"]
 
 BIOS_LOADER: Final = "undionly.kpxe"
 UEFI_LOADER: Final = "ipxe.efi"
@@ -96,6 +99,21 @@ async def convert_image(
             raw_bytes=header.disk_bytes,
         )
     await asyncio.to_thread((folder / MANIFEST).write_bytes, manifest.encode())
+
+
+def read_facts(folder: Path) -> messages.site.ImageFacts:
+    """Return what a converted image needs of a machine. zstd ends when its pipe is closed."""
+    manifest = ImageManifest.decode((folder / MANIFEST).read_bytes())
+    command = ("zstd", "--decompress", "--stdout", folder / IMAGE)
+    try:
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as zstd:
+            assert zstd.stdout is not None, "it was started with a pipe"
+            head = zstd.stdout.read(MIB)
+    except OSError as error:
+        raise InstanceFailed("program-failed", f"the site agent cannot run zstd: {error.strerror}") from None
+    if len(head) < min(MIB, manifest.raw_bytes):
+        raise InstanceFailed("image-damaged", f"the site agent's copy of the image is damaged: remove {folder}")
+    return image_fit.facts_of(head.ljust(MIB, b"\0"), manifest)
 
 
 def _not_a_ramdisk(predicate: str) -> InstanceFailed:

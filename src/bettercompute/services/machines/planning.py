@@ -60,7 +60,7 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         tenants.check_confirmed(machine.name for machine in found if machine.unconfirmed)
     await _hold_ramdisk(transaction)
     image = await _hold_image(transaction, request) if request.action is Action.DEPLOY else None
-    occupancies = await occupancy.of_machines(transaction, chosen)
+    occupancies = await occupancy.of_machines(transaction, found)
     used = {name: one.describe() for name, one in occupancies.items() if one.is_in_use}
     skipped = {} if request.interrupt else used
     machines = [machine for machine in chosen if machine.name not in skipped]
@@ -100,7 +100,13 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         for one in planned
     ]
     planned += [
-        PlannedMachine(machine=machine, in_use=True, skipped=tenants.UNCONFIRMED, message=tenants.why_unconfirmed())
+        PlannedMachine(
+            machine=machine,
+            in_use=True,
+            skipped=tenants.UNCONFIRMED,
+            message=tenants.why_unconfirmed(),
+            occupancy=occupancies[machine.name],
+        )
         for machine in found
         if machine.unconfirmed
     ]

@@ -73,3 +73,5 @@ class PlannedMachine:
     wipe_level: WipeLevel | None = None
     """Its disks are wiped at this level, whatever the request says."""
     occupancy: Occupancy = field(default_factory=Occupancy)
+    left_out: Sequence[messages.Disk] = ()
+    """The writable disks that a deployment or a wipe leaves as they are."""

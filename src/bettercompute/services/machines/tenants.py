@@ -44,8 +44,9 @@ _RESTORED: Final = "the database was restored, and does not know who has got it 
 _CONFIRM: Final = (
     "check your records, and run `better-compute machines confirm NAME`, with --tenant if it was rented since"
 )
+_TAKE_OR_WRITE_OFF: Final = "add --disk all to erase USB disks too, or take one out and add --write-off SERIAL"
 _FIND_OR_WRITE_OFF: Final = (
-    "the last inspection did not find that among the built-in disks: bring it back and run `better-compute machines "
+    "the last inspection did not find a disk: bring it back and run `better-compute machines "
     "inspect NAME --interrupt`, or, if it was destroyed or replaced, add --write-off SERIAL"
 )
 
@@ -98,20 +99,25 @@ async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachi
     machine = planned.machine
     if planned.skipped or machine.hardware is None:
         return planned
-    others = [disk for disk in disk_choice.built_in(machine.hardware.disks.disks) if disk not in planned.disks]
+    present = machine.hardware.disks.disks
+    if planned.disks and (spared := [disk for disk in disk_choice.writable(present) if disk not in planned.disks]):
+        planned = replace(planned, left_out=spared)
+    others = [disk for disk in disk_choice.built_in(present) if disk not in planned.disks]
     if request.action is Action.WIPE and machine.tenant and (others or request.wipe_level not in ERASING):
         stays = f"it stays rented to {machine.tenant} until all its disks are wiped at clear or purge"
         refuse_each(_NOT_WIPED, {machine.name: stays} if request.write_off else {}, cure="only that takes --write-off")
         return _warned(planned, stays)
     if request.action is Action.WIPE:
         gone = await write_offs.unreached(queries, machine, planned.disks) if machine.tenant else []
-        write_offs.check_named(machine, gone, request.write_off, cure=_FIND_OR_WRITE_OFF)
+        cures = {_TAKE_OR_WRITE_OFF if disk in present else _FIND_OR_WRITE_OFF: None for disk in gone}
+        write_offs.check_named(machine, gone, request.write_off, cure="; ".join(cures))
         given_up = f"writes off {write_offs.described(gone)}, where data of {machine.tenant} stays"
         return _warned(planned, given_up) if gone else planned
     disks = [*planned.disks, *others]
-    if request.tenant and (back := await tenant_disks.returned(queries, disks, tenant=request.tenant)):
+    if request.tenant and (back := await tenant_disks.returned(queries, present, tenant=request.tenant)):
         readable = f"it has {write_offs.described(back)} again, written off with another tenant's data"
-        refuse_each(_NOT_WIPED, {machine.name: readable}, cure=_CURES[_NOT_WIPED])
+        cure = "erase it with `better-compute machines wipe NAME --disk all`, or take it out and inspect the machine"
+        refuse_each(_NOT_WIPED, {machine.name: readable}, cure=cure)
     if machine.tenant and (
         earlier := await tenant_disks.owed(queries, machine=machine.name, except_tenant=machine.tenant)
     ):

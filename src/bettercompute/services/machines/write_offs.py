@@ -6,6 +6,7 @@ The disks of a rented machine are those of its last inspection, and those that `
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from bettercompute.metal import disk_choice
 from bettercompute.protocol import messages
@@ -16,22 +17,28 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.machines import Machine
 from bettercompute.text.quoting import shown
 
-__all__ = ["check_named", "described", "remember", "unreached", "write_off_rest"]
+__all__ = ["check_named", "described", "left_out", "remember", "unreached", "write_off_rest"]
+
+_UNNAMED: Final = "unnamed"
 
 
 async def remember(transaction: Transaction, machine: Machine) -> None:
     """Keep the disks of a rented machine's inspection, before that is replaced or deleted."""
     if machine.tenant and machine.hardware is not None:
         # No wipe can reach a disk without a name, so one that comes back keeps its machine from being wiped.
-        disks = [disk for disk in disk_choice.built_in(machine.hardware.disks.disks) if disk.serial or disk.wwn]
+        disks = [disk for disk in disk_choice.local(machine.hardware.disks.disks) if disk.serial or disk.wwn]
         await tenant_disks.add(transaction, disks, machine=machine.name, tenant=machine.tenant)
 
 
+def left_out(machine: Machine, wiped: Sequence[messages.Disk]) -> list[messages.Disk]:
+    """Return the disks of the last inspection that stay with the machine, and that a wipe leaves out."""
+    return _uncovered([] if machine.hardware is None else disk_choice.local(machine.hardware.disks.disks), wiped)
+
+
 async def unreached(queries: Queries, machine: Machine, wiped: Sequence[messages.Disk]) -> list[messages.Disk]:
-    """Return the remembered disks that a wipe leaves out. One that has shrunk hides its end, so it is among them."""
-    sizes = {(disk.serial, disk.wwn): disk.size_bytes for disk in wiped}
-    owed = await tenant_disks.owed(queries, machine=machine.name)
-    return [disk for disk in owed if sizes.get((disk.serial, disk.wwn), -1) < disk.size_bytes]
+    """Return the present and the remembered disks that a wipe leaves out."""
+    present = left_out(machine, wiped)
+    return [*present, *_uncovered(await tenant_disks.owed(queries, machine=machine.name), [*wiped, *present])]
 
 
 def check_named(machine: Machine, disks: Sequence[messages.Disk], names: Sequence[str], *, cure: str) -> None:
@@ -43,6 +50,8 @@ def check_named(machine: Machine, disks: Sequence[messages.Disk], names: Sequenc
         refuse_each("wrong-disk", {machine.name: problem}, cure=others)
     if left := [disk for disk in disks if given.isdisjoint(_names(disk))]:
         problem = f"data of {machine.tenant} would stay on {described(left)}"
+        if any(_UNNAMED in _names(disk) for disk in left):
+            cure += f"; a disk without a serial cannot be erased: take it out, or add --write-off {_UNNAMED}"
         refuse_each("not-wiped", {machine.name: problem}, cure=cure)
 
 
@@ -54,7 +63,10 @@ async def write_off_rest(context: ServiceContext, transaction: Transaction, mach
             actor=actor,
             action="machine.write-off",
             target=f"machine/{machine.name}",
-            details={"tenant": machine.tenant, "disks": sorted(disk.serial or disk.wwn for disk in disks)},
+            details={
+                "tenant": machine.tenant,
+                "disks": sorted({disk.serial or disk.wwn or _UNNAMED for disk in disks}),
+            },
         )
 
 
@@ -64,4 +76,10 @@ def described(disks: Sequence[messages.Disk]) -> str:
 
 
 def _names(disk: messages.Disk) -> set[str]:
-    return {disk.serial.casefold(), disk.wwn.casefold()} - {""}
+    return {disk.serial.casefold(), disk.wwn.casefold()} - {""} or {_UNNAMED}
+
+
+def _uncovered(disks: Sequence[messages.Disk], by: Sequence[messages.Disk]) -> list[messages.Disk]:
+    """A disk that has shrunk hides its end, so it does not cover what it was."""
+    sizes = {(disk.serial, disk.wwn): disk.size_bytes for disk in by}
+    return [disk for disk in disks if sizes.get((disk.serial, disk.wwn), -1) < disk.size_bytes]

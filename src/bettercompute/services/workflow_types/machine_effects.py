@@ -190,6 +190,8 @@ class Effects:
         if machine.tenant == tenant:
             return
         if not tenant:  # the plan had the rest named, and is void after a newer inspection
+            left = write_offs.left_out(machine, [messages.Disk(**disk) for disk in self.running.workflow.target.disks])
+            await tenant_disks.add(self.transaction, left, machine=machine.name, tenant=machine.tenant)
             await write_offs.write_off_rest(self.context, self.transaction, machine, actor=self.rollout.created_by)
         await machines.set_tenant(self.transaction, name=machine.name, tenant=tenant)
         await self.context.record(

@@ -40,6 +40,7 @@ from bettercompute.services import site_section
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types.machine_commands import Terms
 from bettercompute.services.workflow_types.machine_effects import Effects, booted_by
+from bettercompute.services.workflow_types.machine_fit import misfit
 from bettercompute.services.workflow_types.work import cancel_commands
 from bettercompute.store import inventory, machine_workflows, machines, rollouts, specs
 from bettercompute.store.database import Queries, Transaction
@@ -182,6 +183,7 @@ async def _take(
             system=_system(machine),
             command=_command(machine),
             findings=None if found is None else _findings(await machines.get(transaction, name=workflow.name), found),
+            misfit=await misfit(transaction, machine),
             joined=machine.joined,
             root_on_array=await _root_on_array(transaction, workflow.name) if order.mirror and machine.joined else None,
             old_node_connected=machine.old_node_connected,
@@ -324,8 +326,11 @@ def _findings(machine: Machine | None, found: messages.NodeInventory) -> Finding
     system = found.system
     serials = {each.strip().lower() for each in (system.serial, system.chassis_serial, system.board_serial)}
     other = machine.serial and system.serial and machine.serial.strip().lower() not in serials
+    differences = [] if machine.hardware is None else hardware.differences(machine.hardware, found)
+    if machine.tenant and machine.hardware is not None:
+        differences += hardware.new_usb_disks(machine.hardware, found)
     return Findings(
-        differences=() if machine.hardware is None else tuple(hardware.differences(machine.hardware, found)),
+        differences=tuple(differences),
         other_serial=printable(system.serial) if other else "",
     )
 

@@ -93,3 +93,9 @@ SELECT token_id FROM join_tokens WHERE secret_sha256 = :secret_sha256;
 SELECT subject AS name, reason, message FROM workflows
  WHERE rollout_id = :rollout_id AND state = 'failed' AND subject <> ALL (:except_names::text[])
  ORDER BY subject;
+
+-- name: machine_workflows.last_in_ramdisk
+-- other: read; in a ramdisk that stays, a person may have changed anything
+SELECT type, state = 'succeeded' AND NOT (data #> '{lease,stay}')::boolean AS conclusive FROM workflows
+ WHERE agent_id IS NOT NULL AND subject = :name AND data #>> '{progress,step}' IN ('wipe', 'write', 'start')
+ ORDER BY ended_at DESC NULLS FIRST LIMIT 1;

@@ -24,6 +24,7 @@ SELECT DISTINCT disk.serial, disk.wwn, disk.size_bytes
   FROM unnest(:serials::text[], :wwns::text[], :sizes::bigint[]) AS disk (serial, wwn, size_bytes)
   JOIN tenant_disks t ON t.serial = disk.serial AND t.wwn = disk.wwn AND t.size_bytes <= disk.size_bytes
  WHERE t.serial = ANY (:serials::text[]) AND t.written_off AND t.tenant <> :tenant
+   AND (t.serial <> '' OR t.wwn <> '')
  ORDER BY disk.serial, disk.wwn, disk.size_bytes;
 
 -- name: tenant_disks.erased

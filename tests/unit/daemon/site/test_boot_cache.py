@@ -14,6 +14,7 @@ from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.site import cache
 from bettercompute.metal.image_manifest import ImageManifest
 from tests.unit.daemon.site.site_bench import FILES, MAC, archive, site_bench, source, until
+from tests.unit.metal.test_partitions import gpt
 
 pytestmark = pytest.mark.skipif(
     not all(map(shutil.which, ("qemu-img", "zstd"))), reason="qemu-img or zstd is not installed"
@@ -64,6 +65,12 @@ async def test_an_image_is_fetched_once_and_served_as_raw_zstd(site, tmp_path, i
     assert run("zstd", "-d", stdin=(await site.get("image")).content) == DISK
     manifest = ImageManifest.decode((await site.get("image/manifest")).content)
     assert (manifest.sha256, manifest.raw_sha256) == (image.sha256.hex(), hashlib.sha256(DISK).hexdigest())
+
+
+async def test_the_result_says_what_the_image_needs_of_a_machine(site):
+    facts = (await site.prepare(image=source(site.images, gpt(sector_bytes=4096).ljust(4 << 20, b"\0"), "raw"))).image
+    assert (facts.flaw, facts.sector_bytes, facts.boots_by_bios, facts.boots_by_uefi) == ("", 4096, True, False)
+    assert "no partition table" in (await site.prepare(image=source(site.images, DISK, "raw"))).image.flaw
 
 
 async def test_a_file_that_has_changed_is_a_mismatch(site):

@@ -259,20 +259,66 @@ class BootPrepareRamdiskResult(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IMAGE_BYTES_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
     image_bytes: _builtins.int
     """The size of the disk in the image; 0: there is no image."""
+    @_builtins.property
+    def image(self) -> Global___ImageFacts:
+        """What the image needs of a machine; absent: there is no image, or the agent does not tell."""
+
     def __init__(
         self,
         *,
         image_bytes: _builtins.int = ...,
+        image: Global___ImageFacts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_bytes", b"image_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "image_bytes", b"image_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BootPrepareRamdiskResult: _TypeAlias = BootPrepareRamdiskResult  # noqa: Y015
+
+@_typing.final
+class ImageFacts(_message.Message):
+    """What decides whether a machine could boot an image."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FLAW_FIELD_NUMBER: _builtins.int
+    SECTOR_BYTES_FIELD_NUMBER: _builtins.int
+    BOOTS_BY_BIOS_FIELD_NUMBER: _builtins.int
+    BOOTS_BY_UEFI_FIELD_NUMBER: _builtins.int
+    PARTITION_UUIDS_FIELD_NUMBER: _builtins.int
+    flaw: _builtins.str
+    """Why no machine could boot it, with the cure; empty: its partition table is sound."""
+    sector_bytes: _builtins.int
+    """The size of the sectors in which its partition table counts."""
+    boots_by_bios: _builtins.bool
+    """True if its first sector has boot code."""
+    boots_by_uefi: _builtins.bool
+    """True if an EFI system partition has the default loader."""
+    @_builtins.property
+    def partition_uuids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The UUIDs of its first 128 partitions."""
+
+    def __init__(
+        self,
+        *,
+        flaw: _builtins.str = ...,
+        sector_bytes: _builtins.int = ...,
+        boots_by_bios: _builtins.bool = ...,
+        boots_by_uefi: _builtins.bool = ...,
+        partition_uuids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boots_by_bios", b"boots_by_bios", "boots_by_uefi", b"boots_by_uefi", "flaw", b"flaw", "partition_uuids", b"partition_uuids", "sector_bytes", b"sector_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImageFacts: _TypeAlias = ImageFacts  # noqa: Y015
 
 @_typing.final
 class SignedDiscoveryAssertion(_message.Message):

@@ -1,0 +1,61 @@
+"""Compare a prepared image with what the database knows of a machine, while its old system still runs."""
+
+from __future__ import annotations
+
+from google.protobuf.message import DecodeError
+
+from bettercompute.delivery.commands import CommandState
+from bettercompute.metal import disk_choice, image_fit
+from bettercompute.metal.disk_choice import DiskRefused
+from bettercompute.metal.step_types import Step
+from bettercompute.metal.volumes import CIDATA
+from bettercompute.protocol import messages
+from bettercompute.store import machine_workflows, machines
+from bettercompute.store.database import Queries
+from bettercompute.store.machine_workflows import RunningMachine
+from bettercompute.store.machines import Machine
+
+__all__ = ["misfit"]
+
+
+async def misfit(queries: Queries, running: RunningMachine) -> tuple[str, str] | None:
+    """Return the reason and the message why the image would not boot. None: only the ramdisk could tell."""
+    image = _prepared_image(running)
+    machine = None if image is None else await machines.get(queries, name=running.workflow.name)
+    if image is None or machine is None or machine.hardware is None:
+        return None
+    present = machine.hardware.disks.disks
+    targets = [messages.DiskTarget(**disk) for disk in running.workflow.target.disks]
+    chosen = [disk for disk in present if disk_choice.target_of(disk) in targets]
+    last = await machine_workflows.last_in_ramdisk(queries, name=machine.name)
+    others = {
+        disk_choice.describe(disk): _known_volumes(machine, disk, after=last)
+        for disk in disk_choice.built_in(present)
+        if disk not in chosen
+    }
+    try:
+        image_fit.check_bootable(image, uefi=machine.hardware.system.uefi)
+        image_fit.check_sectors(image.sector_bytes, chosen)
+        image_fit.check_unique([f"PARTUUID={uuid}" for uuid in image.partition_uuids], others)
+    except DiskRefused as refused:
+        again = "" if image.flaw else "; if you have changed the machine by hand, inspect it again"
+        return refused.reason, refused.message + again
+    return None
+
+
+def _prepared_image(running: RunningMachine) -> messages.site.ImageFacts | None:
+    if running.progress.step is not Step.PREPARE or running.command_state != CommandState.SUCCEEDED:
+        return None
+    try:
+        result = messages.site.BootPrepareRamdiskResult.FromString(running.command_result or b"")
+    except DecodeError:
+        return None
+    return result.image if result.HasField("image") else None
+
+
+def _known_volumes(machine: Machine, disk: messages.Disk, *, after: str) -> list[str]:
+    """Only the last workflow counts, because the cure for a duplicate that is long gone would destroy data."""
+    if after == "inspect":
+        return [f"PARTUUID={partition.uuid}" for partition in disk.partitions]
+    written = [messages.DiskTarget(**each) for each in machine.image_disks]
+    return [f"LABEL={CIDATA}"] if after == "deploy" and disk_choice.target_of(disk) in written else []
