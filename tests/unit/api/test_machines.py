@@ -88,7 +88,14 @@ async def test_adding_again_changes_only_what_is_said_and_no_password_shows(rack
     assert ([row["has_password"] for row in read.json()["machines"]], read.json()["ignored_columns"]) == (
         [True, False], ["Note"]
     )  # fmt: skip
-    answer = {"added": [], "updated": ["a"], "unchanged": ["b"], "needs_inspection": [], "kept_passwords": []}
+    answer = {
+        "added": [],
+        "updated": ["a"],
+        "unchanged": ["b"],
+        "needs_inspection": [],
+        "kept_passwords": [],
+        "unconfirmed": [],
+    }
     assert (await rack.admin.post("/v1/machines", json=listed | {"dry_run": True})).json() == answer
     assert await password() is None
     assert (await rack.admin.post("/v1/machines", json=listed)).json() == answer
