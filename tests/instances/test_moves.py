@@ -8,6 +8,7 @@ import pytest
 from bettercompute.controllers import instance_workflows, subjects
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.errors import Unavailable
+from bettercompute.server.config import InstancesSection
 from bettercompute.services.instances import moves
 from bettercompute.store import instance_workflows as stored_workflows
 from tests.e2e.in_process import in_process_site as in_process_site  # noqa: PLC0414 - a fixture
@@ -15,6 +16,7 @@ from tests.event_payloads import documented_events as documented_events  # noqa:
 from tests.instances.hosting_site import GIB, until
 from tests.instances.moving_site import moving as moving  # noqa: PLC0414 - a fixture
 from tests.instances.moving_site import store as store  # noqa: PLC0414 - a fixture
+from tests.ports import free_port
 
 USER_DATA = b"#cloud-config\n"
 PHASES = ("stopping", "copying", "arriving", "starting", "cleaning")
@@ -327,3 +329,26 @@ async def test_a_token_moves_only_between_its_own_nodes_and_its_drain_ends_with_
     await moving.database.query("UPDATE api_tokens SET expires_at = compute_now() WHERE name = 'rack-1'")
     assert not (await moving.ask("GET", "capacity/h1/drain"))["draining"]
     assert not await moving.database.query("SELECT FROM workflows")
+
+
+async def test_no_guest_is_stopped_while_the_store_is_down(moving):
+    await moving.add_hosts("h1", "h2")
+    web = await moving.create("web", node_id="h1")
+    down = InstancesSection(store_url=f"http://127.0.0.1:{free_port()}/store")
+    moving.site.config = moving.site.config.model_copy(update={"instances": down})
+    await moving.site.restart()
+    for node_id in moving.hosts:
+        await moving.host_is(node_id, "")
+    assert "store does not answer" in await moving.refused("POST", "instances/web/move")
+    assert "store does not answer" in await moving.refused("POST", "capacity/drain", {"node_id": "h1"})
+    code, printed, _ = await moving.site.run("capacity", "drain", "h1", "--dry-run")
+    assert (code, "store does not answer" in printed, (await moving.get(web))["workflow"]) == (1, True, None)
+
+    # The hosts reach their store in memory. A suspension on the way holds on the new host.
+    moving.block("h1", "upload")
+    assert (await moving.site.run("instances", "move", "web", "--skip-store-check"))[0] == 0
+    await moving.reaches("h1", "upload")
+    await moving.ask("PATCH", "instances/web", {"suspended": True})
+    moving.release("h1", "upload")
+    moved = await moving.ends(web, "succeeded", "stopped")
+    assert (moved["node_id"], moved["suspended"], moving.running(web["instance_id"])) == ("h2", True, [])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from fastapi import APIRouter, Depends
+from fastapi import APIRouter, Depends, Query
 
 from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
@@ -15,6 +15,7 @@ from bettercompute.api.instances import VisibleInstance, shape_of
 from bettercompute.capacity.placement import demand_of
 from bettercompute.delivery import selectors
 from bettercompute.delivery.interruptions import Cancel, Wait
+from bettercompute.errors import Refused, Unavailable
 from bettercompute.models.instances import InstanceShape
 from bettercompute.models.moves import (
     CancelMoveRequest,
@@ -27,8 +28,10 @@ from bettercompute.models.moves import (
     StayingBookingShape,
 )
 from bettercompute.models.times import rfc3339
+from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.instances import drains, lookup, moves, repairs
 from bettercompute.services.instances.relocation import Destination
+from bettercompute.services.instances.store_checks import check_store
 from bettercompute.store import bookings
 from bettercompute.store import drains as stored_drains
 from bettercompute.store.database import Queries, Transaction
@@ -40,17 +43,26 @@ router = APIRouter(prefix="/v1", tags=["instances"])
 
 _BOOKINGS_MAX: Final = 1_000
 
+_SkipStoreCheck = Annotated[bool, Query(description="Go on although the control plane cannot use the backup store.")]
 _Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
 
 
 @router.post("/instances/{instance_id}/move", status_code=202)
 async def move_instance(
-    context: Context, caller: _Operator, instance: VisibleInstance, once: Once, request: MoveRequest | None = None
+    context: Context,
+    caller: _Operator,
+    instance: VisibleInstance,
+    once: Once,
+    request: MoveRequest | None = None,
+    skip_store_check: _SkipStoreCheck = False,
 ) -> InstanceShape:
     """Stop an instance, copy its disks to another host, and start it there. Its `workflow` shows how far that is."""
     destination = await _destination(context, caller, request or MoveRequest())
+    store_fault = "" if skip_store_check or not instance.entry.made else await _store_fault(context)
 
     async def work(transaction: Transaction) -> InstanceShape:
+        if store_fault:  # only here, so that a repeated request gets its first answer
+            raise refuse(Reason.CONFLICT, store_fault)
         await moves.begin(context, transaction, instance, destination, asked_by=caller.name)
         return await _shape(transaction, instance, caller)
 
@@ -107,6 +119,7 @@ async def drain_host(
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
     once: Once,
+    skip_store_check: _SkipStoreCheck = False,
 ) -> DrainShape:
     """Disable a host, and move its instances away one after another until it is empty or enabled again."""
     check_provider(caller, "move or repair instances")
@@ -114,10 +127,15 @@ async def drain_host(
     await label_scopes.check_nodes(context.database, caller, [node_id])
     # Before the host is locked: among many hosts this takes a while.
     shape = await _drain_shape(context, caller, node_id, selector=selector, since_ms=None)
+    store_fault = await _store_fault(context) if shape.instances and not skip_store_check else ""
+    if store_fault:
+        shape = _with_all_staying(shape, store_fault)
     if request.dry_run:
         return shape
 
     async def work(transaction: Transaction) -> DrainShape:
+        if store_fault:
+            raise refuse(Reason.CONFLICT, store_fault)
         await drains.begin(context, transaction, node_id, asked_by=caller.name, selector=selector, scope=scope)
         return shape.model_copy(update={"draining": True})
 
@@ -179,6 +197,20 @@ async def _drain_shape(
             if node_id in one.node_ids
         ],
     )
+
+
+def _with_all_staying(shape: DrainShape, reason: str) -> DrainShape:
+    staying = [one.model_copy(update={"node_id": None, "reason": one.reason or reason}) for one in shape.instances]
+    return shape.model_copy(update={"instances": staying, "disk_bytes": 0})
+
+
+async def _store_fault(context: ApiContext) -> str:
+    """Return why a guest would be stopped for nothing. Empty: the store works."""
+    try:
+        await check_store(context)
+    except (Refused, Unavailable) as error:
+        return f"{error.message}; if the hosts can use it all the same, add --skip-store-check"
+    return ""
 
 
 async def _destination(context: ApiContext, caller: Principal, request: MoveRequest) -> Destination:

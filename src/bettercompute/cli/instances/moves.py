@@ -23,6 +23,9 @@ from bettercompute.text.quantities import format_duration, format_size
 __all__ = ["drain", "move", "repair"]
 
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what would happen.")]
+_SkipStoreCheck = Annotated[
+    bool, typer.Option("--skip-store-check", help="Go on although the control plane cannot use the store.")
+]
 _Answer = dict[str, Any]
 
 
@@ -37,6 +40,7 @@ def move(
     wait: Wait = None,
     api: Api = None,
     json: Json = False,
+    skip_store_check: _SkipStoreCheck = False,
 ) -> None:
     """Move instances to other hosts, with their disks and addresses.
 
@@ -54,7 +58,10 @@ def move(
     client = ApiClient.from_environment(api)
     action = ("move", "cancel") if cancel else ("move",)
     request = {"host_is_off": host_is_off} if cancel else given({"node_id": node, "selector": selector})
-    sent, exit_code = send_each(expand(instance), lambda one: post(client, path_of("instances", one, *action), request))
+    query = _query(skip_store_check and not cancel)
+    sent, exit_code = send_each(
+        expand(instance), lambda one: post(client, path_of("instances", one, *action) + query, request)
+    )
     until_s = time.monotonic() + (wait or 0) / 1000
     for answer in sent:
         found = answer if wait is None else _wait_for_move(client, answer, until_s=until_s)
@@ -74,6 +81,10 @@ def move(
         output.note(f"`better-compute instances show {sent[0]['name']}` tells how it ends")
     if exit_code:
         raise typer.Exit(exit_code)
+
+
+def _query(skip_store_check: bool) -> str:
+    return "?skip_store_check=true" if skip_store_check else ""
 
 
 def _wait_for_move(client: ApiClient, instance: _Answer, *, until_s: float) -> _Answer:
@@ -176,6 +187,7 @@ def drain(
     wait: Wait = None,
     api: Api = None,
     json: Json = False,
+    skip_store_check: _SkipStoreCheck = False,
 ) -> None:
     """Disable a host, and move its instances away one after another.
 
@@ -189,13 +201,14 @@ def drain(
       better-compute capacity drain host-1 --selector rack=7 --wait 6h
     """
     client, request = ApiClient.from_environment(api), given({"node_id": node, "selector": selector})
+    path = "/v1/capacity/drain" + _query(skip_store_check)
     asks = not dry_run and should_prompt(yes=yes)
     if asks:
-        forecast = post(client, "/v1/capacity/drain", request | {"dry_run": True})
+        forecast = post(client, path, request | {"dry_run": True})
         _print_forecast(forecast)
         if forecast["instances"]:
             confirm(f"This disables {forecast['node_id']}, and shuts its guests down one after another.")
-    answer = post(client, "/v1/capacity/drain", request | {"dry_run": dry_run})
+    answer = post(client, path, request | {"dry_run": dry_run})
     node = answer["node_id"]
     if not (json or asks):
         _print_forecast(answer)
