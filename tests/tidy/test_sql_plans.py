@@ -65,6 +65,7 @@ WHOLE = {
     "bmc_passwords.begin_searches": "the same",
     "machines.half_written": "an operator's check of all machines",
     "bmcs.addresses": "once for a list that changes the address of a BMC",
+    "label_keys.of_machines": "only for a selector that names a column",
     "machines.claimants": "once for a plan",
     "machines.occupants": "once for a plan, and once for the machines that start together",
     "doctor.not_told": "an operator's check of all connected nodes",

@@ -35,7 +35,7 @@ from bettercompute.models.fields import AnyCase, Id, NodeId, Text
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.assignments import KUBERNETES, cdi_name, slice_of
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import recovery
+from bettercompute.services import recovery, selector_keys
 from bettercompute.services.bookings import lifecycle
 from bettercompute.store import bookings, capacity
 from bettercompute.store.bookings import Booking, Filter
@@ -104,6 +104,7 @@ async def list_bookings(
 async def create_booking(request: BookingRequest, context: Context, caller: _Creator, once: Once) -> BookingShape:
     """Book GPUs on all nodes or on none. If they are not free, the refusal `no-room` names the next free time."""
     check_provider(caller, "book GPUs")
+    await selector_keys.parse_for_nodes(context.database, request.selector or None)
     await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     await label_scopes.check_nodes(context.database, caller, request.node_ids)
     work = partial(

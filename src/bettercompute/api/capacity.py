@@ -20,7 +20,6 @@ from bettercompute.api.paging import PAGE_ROWS_MAX, AfterNode, Page
 from bettercompute.capacity import calendar, gpus, placement
 from bettercompute.capacity.gpus import Device
 from bettercompute.capacity.room import SIZE_BYTES_MAX, VCPU_FACTOR_MAX, Amounts, Host, Terms
-from bettercompute.delivery import selectors
 from bettercompute.models.bookings import BookingRequest
 from bettercompute.models.fields import Body, LowerText, NodeId, Storable, Text
 from bettercompute.models.instances import PlacingRequest
@@ -30,6 +29,7 @@ from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import selector_keys
 from bettercompute.services.capacity import hosts, room
 from bettercompute.services.capacity.calendar import preview_booking
 from bettercompute.services.commands.targets import Targets
@@ -366,6 +366,7 @@ async def preview_placement(
 ) -> PlacementPreview:
     """Say where an instance or a booking would go, and why not elsewhere. Nothing is changed or held."""
     _refuse_customer(caller)
+    await selector_keys.parse_for_nodes(context.database, request.selector or None)
     if request.ends_at is not None or request.duration_ms is not None:
         return await _preview_booking(context.database, caller, request)
     if extra := request.given().keys() & {"starts_at", "nodes", "binding", "node_ids"}:
@@ -453,7 +454,7 @@ async def _chosen(queries: Queries, caller: Principal, request: HostsRequest) ->
     if request.selector is None:
         await label_scopes.check_nodes(queries, caller, request.node_ids or ())
         return await hosts.choose(queries, Targets(node_ids=request.node_ids))
-    requirements = (*selectors.parse(request.selector), *label_scopes.requirements(caller))
+    requirements = (*await selector_keys.parse_for_nodes(queries, request.selector), *label_scopes.requirements(caller))
     return await hosts.choose(queries, Targets(node_ids=None, requirements=requirements))
 
 

@@ -17,7 +17,6 @@ from bettercompute.api.occupancy import occupancy_shape, visible_occupancy
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, SelectorQuery, command_state
 from bettercompute.api.schemas import command_shape, message_json, next_offset, output_shapes
 from bettercompute.capacity.occupancy import summarize
-from bettercompute.delivery import selectors
 from bettercompute.delivery.limits import ROLLOUT_NODES_MAX
 from bettercompute.models.commands import (
     Asked,
@@ -33,7 +32,7 @@ from bettercompute.models.fields import Id, LowerText, Text
 from bettercompute.protocol.kinds import BMC_CONSOLE_KIND, KINDS
 from bettercompute.protocol.limits import MAX_BIGINT
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import rollouts, scripts
+from bettercompute.services import rollouts, scripts, selector_keys
 from bettercompute.services.commands import cancel as cancelling
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue, plan_run
 from bettercompute.services.commands.targets import Targets
@@ -106,7 +105,7 @@ async def _enqueue_request(
     return EnqueueRequest(
         kind=request.kind,
         payload=request.payload,
-        targets=_targets(request, caller),
+        targets=await _targets(request, context, caller),
         timeout_ms=request.timeout_ms,
         not_before_in_ms=request.not_before_ms,
         not_after_in_ms=request.not_after_ms,
@@ -119,7 +118,7 @@ async def _enqueue_request(
     )
 
 
-def _targets(request: RunRequest, caller: Principal) -> Targets:
+async def _targets(request: RunRequest, context: ApiContext, caller: Principal) -> Targets:
     if (request.all, bool(request.nodes), request.selector is not None).count(True) != 1:
         raise refuse(
             Reason.BAD_REQUEST, "name the nodes in `nodes`, select them by `selector`, or set `all`; one of the three"
@@ -128,7 +127,7 @@ def _targets(request: RunRequest, caller: Principal) -> Targets:
         node_ids=request.nodes or None,
         requirements=(
             *label_scopes.requirements(caller),
-            *(() if request.selector is None else selectors.parse(request.selector)),
+            *await selector_keys.parse_for_nodes(context.database, request.selector),
         ),
     )
 
@@ -186,7 +185,10 @@ async def list_commands(
 
 
 async def _selected_node_ids(context: ApiContext, selector: str | None, caller: Principal) -> list[str] | None:
-    requirements = (*label_scopes.requirements(caller), *(() if selector is None else selectors.parse(selector)))
+    requirements = (
+        *label_scopes.requirements(caller),
+        *await selector_keys.parse_for_commands(context.database, selector),
+    )
     if not requirements:
         return None
     selected = await nodes.choose(context.database, requirements, page_size=SELECTED_NODES_MAX + 1)

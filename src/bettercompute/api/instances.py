@@ -37,7 +37,7 @@ from bettercompute.models.instances import (
 from bettercompute.models.times import rfc3339
 from bettercompute.pki.passwords import new_password
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import recovery
+from bettercompute.services import recovery, selector_keys
 from bettercompute.services.instances import backups, copies, lifecycle, lookup
 from bettercompute.services.instances.lifecycle import Asker, Placing
 from bettercompute.store import instance_workflows, instances
@@ -126,6 +126,7 @@ async def list_instances(
 async def create_instance(request: InstanceRequest, context: Context, caller: _Creator, once: Once) -> InstanceShape:
     """Find room for an instance and start it. If there is none, the refusal `no-room` says why."""
     check_provider(caller, "create instances")
+    await selector_keys.parse_for_nodes(context.database, request.selector or None)
     if request.gpus:
         await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     if request.node_id is not None:

@@ -13,7 +13,6 @@ from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import VisibleInstance, shape_of
 from bettercompute.capacity.placement import demand_of
-from bettercompute.delivery import selectors
 from bettercompute.delivery.interruptions import Cancel, Wait
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.models.instances import InstanceShape
@@ -29,6 +28,7 @@ from bettercompute.models.moves import (
 )
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import selector_keys
 from bettercompute.services.instances import drains, lookup, moves, repairs
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.services.instances.store_checks import check_store
@@ -125,6 +125,7 @@ async def drain_host(
     check_provider(caller, "move or repair instances")
     node_id, selector, scope = request.node_id, request.selector or "", label_scopes.requirements(caller)
     await label_scopes.check_nodes(context.database, caller, [node_id])
+    await selector_keys.parse_for_nodes(context.database, request.selector or None)
     # Before the host is locked: among many hosts this takes a while.
     shape = await _drain_shape(context, caller, node_id, selector=selector, since_ms=None)
     store_fault = await _store_fault(context) if shape.instances and not skip_store_check else ""
@@ -218,7 +219,7 @@ async def _destination(context: ApiContext, caller: Principal, request: MoveRequ
     await label_scopes.check_nodes(context.database, caller, [request.node_id] if request.node_id else [])
     return Destination(
         node_id=request.node_id,
-        selector=selectors.parse(request.selector) if request.selector else (),
+        selector=await selector_keys.parse_for_nodes(context.database, request.selector or None),
         scope=label_scopes.requirements(caller),
     )
 

@@ -14,12 +14,12 @@ from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page
 from bettercompute.capacity import addresses
-from bettercompute.delivery import selectors
 from bettercompute.models.fields import Body, Id, Text
 from bettercompute.models.model import Model
 from bettercompute.models.nodes import Selector
 from bettercompute.protocol.limits import MAX_NAMESERVERS
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import selector_keys
 from bettercompute.services.instances import networks
 from bettercompute.store import networks as stored_networks
 from bettercompute.store.database import Queries, Transaction
@@ -98,7 +98,7 @@ async def add_network(
         )
     selector = request.selector.strip()
     if selector:
-        selectors.parse(selector)
+        await selector_keys.parse_for_nodes(context.database, selector)
     network = Network(
         name=request.name,
         ranges=tuple(map(addresses.parse_range, request.ranges)),

@@ -13,13 +13,12 @@ from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.secret_labels import check_labels
-from bettercompute.delivery import selectors
 from bettercompute.models.fields import Body, NodeId
 from bettercompute.models.model import Model
 from bettercompute.models.nodes import LabelsRequest, LockRequest, Selector
 from bettercompute.pki.identity import ROLES
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import node_groups
+from bettercompute.services import node_groups, selector_keys
 from bettercompute.services.commands.targets import Targets, choose_by_role
 from bettercompute.session.node_locks import Lock
 from bettercompute.store.database import Queries, Transaction
@@ -152,6 +151,6 @@ async def _chosen(queries: Queries, request: GroupRequest, caller: Principal) ->
         for some in slices(node_ids, _NAMES_PER_SLICE):  # refuses unknown names
             await choose_by_role(queries, Targets(node_ids=some), roles=set(ROLES), work="")
         return node_ids
-    selected = () if request.selector is None else selectors.parse(request.selector)
+    selected = await selector_keys.parse_for_nodes(queries, request.selector)
     targets = Targets(node_ids=None, requirements=(*label_scopes.requirements(caller), *selected), nodes_max=_NODES_MAX)
     return [node.node_id for node in await choose_by_role(queries, targets, roles=set(ROLES), work="")]

@@ -11,8 +11,8 @@ from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.nodes import NodeFilters
 from bettercompute.api.paging import AfterNode, SelectorQuery
-from bettercompute.delivery import selectors
 from bettercompute.models.model import Model
+from bettercompute.services import selector_keys
 from bettercompute.store import nodes
 
 __all__ = ["router"]
@@ -49,7 +49,7 @@ async def get_node_table(
     """List nodes in the columns of `nodes list`. It takes the filters of `/v1/nodes`, and is much quicker."""
     requirements = [*label_scopes.requirements(caller), *filters]
     if selector is not None:
-        requirements += selectors.parse(selector)
+        requirements += await selector_keys.parse_for_nodes(context.database, selector)
     chosen = await nodes.choose(context.database, requirements, after=after or "", page_size=limit)
     node_ids = [node.node_id for node in chosen]
     host_by_node = await hosts.read(context.database, node_ids)

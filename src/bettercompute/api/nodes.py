@@ -18,7 +18,6 @@ from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page, SelectorQuery
 from bettercompute.api.schemas import labels_of, node_detail, node_fields
 from bettercompute.api.secret_labels import check_labels
-from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import NODE_FIELDS, Requirement
 from bettercompute.models.fields import AnyCase, Body, LowerText, Storable, Text
 from bettercompute.models.model import Model
@@ -26,6 +25,7 @@ from bettercompute.models.nodes import LabelsAnswer, LabelsRequest, NodeDetail, 
 from bettercompute.pki.identity import UNREADABLE, check_role
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import nodes as services
+from bettercompute.services import selector_keys
 from bettercompute.services.allowed_kinds import parse_allowed_kinds
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import attestation, conditions, controller_runs, inventory, nodes
@@ -108,7 +108,7 @@ async def list_nodes(
     """List nodes in the order of their ids."""
     requirements = [*label_scopes.requirements(caller), *filters]
     if selector is not None:
-        requirements += selectors.parse(selector)
+        requirements += await selector_keys.parse_for_nodes(context.database, selector)
     page = await nodes.list_page(context.database, after=after or "", page_size=limit, requirements=requirements)
     host_by_node = await hosts.read(context.database, [node.node_id for node in page])
     now_ms = await controller_runs.now_ms(context.database)

@@ -19,7 +19,6 @@ from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import rfc3339
 from bettercompute.api.spec_json import read_parts
 from bettercompute.capacity.occupancy import summarize
-from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.models.fields import Text
 from bettercompute.models.model import OneOf
@@ -32,6 +31,7 @@ from bettercompute.rollouts.pace import OPEN, RolloutState
 from bettercompute.rollouts.waiting import NodeSnapshot, NodeWaitsFor, RolloutSnapshot, why_waits
 from bettercompute.rollouts.workflows import INSTALLS_RELEASE, WorkflowState, WorkflowType
 from bettercompute.services import rollouts as services
+from bettercompute.services import selector_keys
 from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands.targets import Targets
 from bettercompute.services.specs import with_sections
@@ -64,7 +64,7 @@ async def begin(
     if request.skip_occupied and request.kind is None:
         raise refuse(Reason.BAD_REQUEST, "`skip_occupied` is for a command by `kind`: leave it out")
     await label_scopes.check_nodes(context.database, caller, request.nodes or ())
-    requirements = () if request.selector is None else selectors.parse(request.selector)
+    requirements = await selector_keys.parse_for_nodes(context.database, request.selector)
     rollout_id = await services.begin(
         context,
         RolloutRequest(

@@ -10,14 +10,13 @@ from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.spec_json import read_parts, spec_json
-from bettercompute.delivery import selectors
 from bettercompute.delivery.limits import ROLLOUT_NODES_MAX
 from bettercompute.models.fields import Body
 from bettercompute.models.messages import GivenSpec, Spec
 from bettercompute.models.model import Model
 from bettercompute.models.nodes import NodeIds, Selector
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import spec_previews
+from bettercompute.services import selector_keys, spec_previews
 from bettercompute.services.commands.targets import Targets
 
 __all__ = ["router"]
@@ -72,7 +71,7 @@ async def preview_specs(
             Reason.BAD_REQUEST, "name the nodes in `nodes`, select them by `selector`, or set `all`; one of the three"
         )
     await label_scopes.check_nodes(context.database, caller, request.nodes or ())
-    requirements = () if request.selector is None else selectors.parse(request.selector)
+    requirements = await selector_keys.parse_for_nodes(context.database, request.selector)
     targets = Targets(
         node_ids=request.nodes or None,
         requirements=(*label_scopes.requirements(caller), *requirements),

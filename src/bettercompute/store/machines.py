@@ -201,11 +201,17 @@ async def summaries(queries: Queries, *, names: Sequence[str]) -> list[MachineSu
 
 
 async def choose(
-    queries: Queries, requirements: Sequence[Requirement], *, after: str = "", page_size: int
+    queries: Queries,
+    requirements: Sequence[Requirement],
+    *,
+    after: str = "",
+    page_size: int,
+    fields: Sequence[str] = (),
 ) -> list[str]:
-    """Return the next names of machines that meet every requirement. The keys `site` and `state` are no labels."""
+    """Return the next names of machines that meet every requirement. `site`, `state` and `fields` are no labels."""
     rows = await queries.fetch(
         "machines.choose",
+        fields=["site", "state", *fields],
         after=after,
         page_size=page_size,
         keys=[item.key for item in requirements],

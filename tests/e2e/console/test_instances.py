@@ -94,7 +94,7 @@ def test_a_customer_and_a_viewer_see_only_what_they_may_use(stack, page, new_pag
     admin = sign_in(new_page(), stack, view="nodes/node-1")
     expect(link(admin, "theirs")).to_be_visible()
     button(admin, "Reboot…").click()
-    expect(admin.get_by_role("dialog")).to_contain_text("interrupts 2 instances of 2 owners")
+    expect(admin.get_by_role("dialog")).to_contain_text("affects 2 instances (shop, theirs) of acme, globex")
     show(admin, "settings")
     button(admin, "New token…").click()
     admin.get_by_label("Role").select_option("operator")

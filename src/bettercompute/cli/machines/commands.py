@@ -35,7 +35,7 @@ def list_machines(
     unknown: Annotated[
         bool, typer.Option("--unknown", help="List what tried to boot from the network and was never added.")
     ] = False,
-    selector: Annotated[str | None, typer.Option(help="Only those with these labels: rack=7.")] = None,
+    selector: Annotated[str | None, typer.Option(help="Only those that match: rack=7,tenant=acme.")] = None,
     site: Annotated[str | None, typer.Option(help="Only those of this site.")] = None,
     state: Annotated[str | None, typer.Option(help="Only these: new, inspected, deployed, wiped or failed.")] = None,
     api: Api = None,

@@ -52,6 +52,7 @@ function approval(batch) {
     facts({
       nodes: !writesDisks && commands.length &&
         [nodeLinks(commands.map(({ node_id }) => node_id).sort()), more > 0 && ` and ${number(more)} more`],
+      affects: read(`/v1/approvals/${id}`, 60_000).value?.affects,
       signed: `${approved_by.length} of ${batch.approvals_required}${
         approved_by.length ? `: ${approved_by.join(", ")}` : ""
       }`,

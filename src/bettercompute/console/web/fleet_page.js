@@ -6,9 +6,9 @@ import { AWAY, fleet, isAiling } from "./fleet.js";
 import { fleetTable } from "./fleet_table.js";
 import { act, asked, draw, go, want } from "./frame.js";
 import { eventLog } from "./history_pages.js";
-import { mark, quiet, section, top } from "./lists.js";
+import { findProblem, mark, quiet, section, top } from "./lists.js";
 import { at, group, layout, paint } from "./map.js";
-import { meets, parse } from "./selector.js";
+import { meets, misread, NODE_COLUMNS, parse } from "./selector.js";
 import { clock, counted, listed, number, utc } from "./words.js";
 
 /** @typedef {import("./fleet.js").FleetNode} FleetNode */
@@ -19,8 +19,8 @@ const KEPT_TEXTS = "better-compute.texts";
 let pointed = "";
 
 /** What is found by the text, counted once for each change.
- * @type {{key: string, found: FleetNode[], away: FleetNode[], ailing: FleetNode[], unknown: string[], together: ReturnType<typeof together>}} */
-let view = { key: "", found: [], away: [], ailing: [], unknown: [], together: [] };
+ * @type {{key: string, problem: string, found: FleetNode[], away: FleetNode[], ailing: FleetNode[], unknown: string[], together: ReturnType<typeof together>}} */
+let view = { key: "", problem: "", found: [], away: [], ailing: [], unknown: [], together: [] };
 
 const isNode = (/** @type {string} */ name) => fleet.nodes.has(name);
 
@@ -31,10 +31,11 @@ function look(text) {
   const key = `${fleet.version} ${by()} ${text}`;
   if (key === view.key) return view;
   const wanted = parse(text, isNode), all = [...fleet.nodes.values()];
-  const found = text.trim() ? all.filter((node) => meets(node, wanted)) : all;
+  const problem = misread(wanted.requirements, { columns: NODE_COLUMNS, labelled: fleet.nodes });
+  const found = problem ? [] : text.trim() ? all.filter((node) => meets(node, wanted)) : all;
   const away = found.filter((node) => AWAY.has(node.state)).sort((a, b) => b.since_ms - a.since_ms);
   const unknown = [...wanted.names ?? []].filter((name) => !isNode(name));
-  return view = { key, found, away, ailing: found.filter(isAiling), unknown, together: together(away, found) };
+  return view = { key, problem, found, away, ailing: found.filter(isAiling), unknown, together: together(away, found) };
 }
 
 /** Blocks of which at least half went away, at most three. @param {FleetNode[]} away @param {FleetNode[]} all */
@@ -59,6 +60,7 @@ export function fleetPage() {
       box(text),
       act("Add a node", { needs: "operator", whole: true }, () => go("/console/join")),
     ),
+    findProblem(view.problem),
     unknown.length > 0 && quiet(`Not in the fleet: ${listed(unknown)}`),
     away.length + ailing.length > 0 &&
     h("ul", { class: "trouble" }, groups.map(groupLine), restLine(text, away, groups), conditionLine(text, ailing)),
@@ -215,7 +217,7 @@ function paintMap(text) {
   painted = key;
   const wanted = parse(text, isNode);
   drawn = layout([...fleet.nodes.values()], by(), canvas.clientWidth, innerHeight * MAP_SHARE);
-  paint(canvas, drawn, text.trim() ? (node) => meets(node, wanted) : null);
+  paint(canvas, drawn, text.trim() ? (node) => !view.problem && meets(node, wanted) : null);
 }
 
 function latest() {

@@ -10,8 +10,8 @@ import { fleet } from "./fleet.js";
 import { address, asked, customer, offer, refusal, want } from "./frame.js";
 import { PROVIDER } from "./instance_create.js";
 import { hosts } from "./instances.js";
-import { findBox, mark, missing, PAGE_ROWS, pageLinks, quiet, top, withCode } from "./lists.js";
-import { meets, parse } from "./selector.js";
+import { findBox, findProblem, mark, missing, PAGE_ROWS, pageLinks, quiet, top, withCode } from "./lists.js";
+import { meets, misread, NODE_COLUMNS, parse } from "./selector.js";
 import { are, clock, counted, day, dayAndTime, during, iso, listed, number, timeZone, weekday, when } from "./words.js";
 
 /** @typedef {import("./bookings.js").Hold} Hold */
@@ -36,13 +36,18 @@ function look() {
 function count(key, outlined) {
   const { requirements, words, names } = parse(asked("find"), (name) => hosts.items.has(name));
   const time = period(), now = Date.now();
+  const problem = misread(requirements, {
+    columns: [...NODE_COLUMNS, ...OWN_KEYS, "booking", "model", "gpus"],
+    understood: [...OWN_KEYS, "host", "site", "role"],
+    labelled: fleet.nodes,
+  });
   const own = requirements.filter(({ key }) => OWN_KEYS.includes(key));
   const ofNode = requirements.filter((one) => !own.includes(one));
   /** @param {string} id @param {Parameters<typeof meets>[1]} wanted */
   function isNode(id, wanted) {
     const node = fleet.nodes.get(id) ??
       { id, state: "", since_ms: 0, site: "", role: "", address: "", flags: 0, labels: {} };
-    return meets({ ...node, labels: { ...node.labels, host: id } }, wanted);
+    return !problem && meets({ ...node, labels: { ...node.labels, host: id } }, wanted);
   }
   /** @param {Hold} hold @param {string[]} left the words that its node does not answer */
   const isHold = ({ booking_id, owner, state, at_risk }, left) =>
@@ -79,6 +84,7 @@ function count(key, outlined) {
   const steps = rows.map((row) => freeSteps(row, now));
   return {
     key,
+    problem,
     rows,
     steps,
     found,
@@ -114,6 +120,7 @@ export function gpusPage() {
       h(
         "div",
         { key: "gpus" },
+        findProblem(view.problem),
         troubles(view),
         customer() || models.length || rows.length
           ? [controls(models, isList ? timeZone() : caption() || explanation(book !== null)), picture]

@@ -5,7 +5,6 @@ import { EVERY_MS, fleet } from "./fleet.js";
 import { customer, draw, frame } from "./frame.js";
 import { Freshness } from "./freshness.js";
 import { query } from "./lists.js";
-import { counted } from "./words.js";
 
 /** @typedef {{vcpus: number, memory_bytes: number, disk_bytes: number}} Sizes */
 /** `disk_bytes` includes the volumes.
@@ -142,14 +141,4 @@ export function guestsOf(node_id) {
   const { version, items } = instances;
   if (grouped.version !== version) grouped = { version, byHost: Map.groupBy(items.values(), (one) => one.node_id) };
   return grouped.byHost.get(node_id) ?? [];
-}
-
-/** What a reboot of these nodes does to customers, as a sentence, or "". @param {string[]} node_ids */
-export function interruption(node_ids) {
-  if (!fleet.hasInstances) return "";
-  if (!instances.watch().isRead) return "Counting the instances that this interrupts…";
-  const hit = node_ids.flatMap(guestsOf).filter(({ state }) => state === "running" || state === "starting");
-  const owners = new Set(hit.map(({ owner }) => owner).filter(Boolean)).size;
-  if (!hit.length) return "";
-  return `This interrupts ${counted(hit.length, "instance")}${owners ? ` of ${counted(owners, "owner")}` : ""}.`;
 }

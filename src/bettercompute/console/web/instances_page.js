@@ -6,9 +6,9 @@ import { address, asked, customer, offer, refusal, want } from "./frame.js";
 import { hostFill, measured } from "./host_fill.js";
 import { createPanel, openCreate, proposal, PROVIDER } from "./instance_create.js";
 import { awaySince, BROKEN, hosts, instances, isHost } from "./instances.js";
-import { findBox, mark, missing, quiet, top, withCode } from "./lists.js";
+import { findBox, findProblem, mark, missing, quiet, top, withCode } from "./lists.js";
 import { LongTable } from "./long_table.js";
-import { meets, parse } from "./selector.js";
+import { meets, misread, NODE_COLUMNS, parse } from "./selector.js";
 import { are, clock, counted, number, size, utc } from "./words.js";
 
 /** @typedef {import("./instances.js").Instance} Instance */
@@ -20,8 +20,8 @@ const compare = new Intl.Collator("en", { numeric: true }).compare;
 
 /** What is found by the text, counted once for each change. `chosen`: the instances, if the text asks for more than
  * their hosts.
- * @type {{key: string, found: Instance[], chosen: Set<Instance> | null, hosts: Host[], idle: number, broken: number, unheard: number}} */
-let view = { key: "", found: [], chosen: null, hosts: [], idle: 0, broken: 0, unheard: 0 };
+ * @type {{key: string, problem: string, found: Instance[], chosen: Set<Instance> | null, hosts: Host[], idle: number, broken: number, unheard: number}} */
+let view = { key: "", problem: "", found: [], chosen: null, hosts: [], idle: 0, broken: 0, unheard: 0 };
 
 /** @param {string} text */
 function look(text) {
@@ -29,6 +29,11 @@ function look(text) {
   if (key === view.key) return view;
   const taken = new Set(text ? [...instances.items.values()].map(({ name }) => name) : []);
   const { requirements, words, names } = parse(text, (name) => taken.has(name) || hosts.items.has(name));
+  const problem = misread(requirements, {
+    columns: [...NODE_COLUMNS, ...OWN_KEYS, "size"],
+    understood: [...OWN_KEYS, "host", "site", "role"],
+    labelled: fleet.nodes,
+  });
   const own = requirements.filter(({ key }) => OWN_KEYS.includes(key));
   const ofHost = { requirements: requirements.filter((one) => !own.includes(one)), words: [] };
   /** @type {Map<string, boolean>} */ const known = new Map();
@@ -37,7 +42,7 @@ function look(text) {
     const node = fleet.nodes.get(id) ??
       { id, state: "", since_ms: 0, site: "", role: "", address: "", flags: 0, labels: {} };
     if (!known.has(id)) known.set(id, meets({ ...node, labels: { ...node.labels, host: id } }, ofHost));
-    return known.get(id);
+    return !problem && known.get(id);
   }
   /** @param {Instance} one */
   const isWanted = (one) =>
@@ -51,6 +56,7 @@ function look(text) {
   const found = [...instances.items.values()].filter((one) => isWantedHost(one.node_id) && isWanted(one));
   return view = {
     key,
+    problem,
     found,
     chosen: own.length || words.length || names ? new Set(found) : null,
     hosts: [...hosts.items.values()].filter((host) => isHost(host) && isWantedHost(host.node_id)),
@@ -81,6 +87,7 @@ export function instancesPage() {
       h(
         "div",
         { key: "instances" },
+        findProblem(view.problem),
         troubles(text),
         shown.length > 0 && hostFill(shown, { text, found: chosen, proposal: proposal(), pick }),
         instances.items.size ? found.length > 0 && instanceTable(found, text) : quiet(withCode(firstStep(canCreate))),

@@ -23,6 +23,9 @@ export const findBox = (placeholder) =>
     oninput: (/** @type {any} */ event) => want({ find: event.target.value }),
   });
 
+/** Why the text in the box is refused, if it is. @param {string} problem */
+export const findProblem = (problem) => problem !== "" && h("p", { class: "alarm", role: "alert" }, problem);
+
 /** @param {string} title @param {...any} content */
 export const section = (title, ...content) =>
   h("section", { key: title, class: "part" }, h("h2", null, title), content);

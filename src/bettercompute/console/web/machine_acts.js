@@ -15,7 +15,7 @@ import { counted, number, size } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine} Machine */
 /** @typedef {{id: string, size_bytes: number, model: string}} Disk */
-/** @typedef {{name: string, in_use: boolean, warning: string, disks: Disk[], left_out: Disk[]}} Planned */
+/** @typedef {{name: string, in_use: boolean, message: string, warning: string, disks: Disk[], left_out: Disk[]}} Planned */
 
 const PATH = "/v1/rollouts/machines";
 const MACHINES_MAX = 1_000;
@@ -38,11 +38,14 @@ export function workflowButtons(machines) {
 class WorkflowForm {
   /** @type {Record<string, any>} */
   values = { disk: "", serials: "", level: "clear", wipe: "", at_once: "10", tenant: "", typed: "" };
+  /** Why each machine is in use, as the last plan with it has said. @type {Map<string, string>} */
+  #uses = new Map();
   /** @type {Preview<{machines: Planned[], image: {sha256: string} | null, approvals_required: number}>} */
   #plan = new Preview(() => this.#question(), async (body) => {
     const plan = await ask(PATH, { method: "POST", body: { ...body, interrupt: true, dry_run: true } });
     // Only the control plane knows of a node that runs on the machine under another name.
-    for (const { name, in_use } of plan.machines) {
+    for (const { name, in_use, message } of plan.machines) {
+      this.#uses.set(name, message);
       if (!in_use || this.inUse.has(name)) continue;
       this.inUse.add(name);
       this.ticked.delete(name);
@@ -193,8 +196,7 @@ class WorkflowForm {
           h(
             "span",
             null,
-            disks,
-            leftOut && `; leaves out ${leftOut}`,
+            [disks, leftOut && `leaves out ${leftOut}`, this.#uses.get(name)].filter(Boolean).join("; "),
             warning && h("p", { class: "alarm" }, withCode(warning)),
           ),
         );

@@ -1,7 +1,7 @@
 // @ts-check
 /** A machine's power, as its BMC told it last, and the dialog that switches it. */
 import { ask, read } from "./api.js";
-import { choice, closeButton, field, formDialog, openDialog } from "./dialog.js";
+import { checkbox, choice, closeButton, field, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { mark, missing, quiet, time, withCode } from "./lists.js";
 import { shellLine } from "./run_request.js";
@@ -22,23 +22,43 @@ const ACTIONS = {
 export const powerView = ({ power, power_at }) => power && [power, " at ", time(power_at)];
 
 /** @param {Machine} machine */
-export function powerDialog({ name, tenant }) {
-  const values = { action: "status", typed: "" };
+export function powerDialog({ name }) {
+  const values = { action: "status", typed: "", interrupt: false };
+  const occupancy = () => read(`/v1/machines/${name}/occupancy`, 60_000);
   const interrupts = () => !["status", "on"].includes(values.action);
   formDialog(`Power of ${name}`, {
     button: "Send",
     content: () => [
       choice("What to do", values, "action", Object.entries(ACTIONS).map(([value, text]) => ({ value, text }))),
-      interrupts() && tenant && h("p", null, `This interrupts the system of ${tenant}.`),
+      interrupts() && h("div", { key: "occupancy", class: "part" }, occupancyView(occupancy(), values)),
       interrupts() && field(`Type ${name} to confirm`, values, "typed"),
     ],
-    isReady: () => !interrupts() || values.typed.trim().toLowerCase() === name,
-    command: () => shellLine(["better-compute", "machines", "power", name, values.action]),
+    isReady: () => !interrupts() || Boolean(occupancy().value) && values.typed.trim().toLowerCase() === name,
+    command: () =>
+      shellLine([
+        "better-compute",
+        "machines",
+        "power",
+        name,
+        values.action,
+        ...values.interrupt ? ["--interrupt"] : [],
+      ]),
     async submit(key) {
-      const sent = await ask(`/v1/machines/${name}/power`, { method: "POST", body: { action: values.action }, key });
+      const body = { action: values.action, interrupt: values.interrupt };
+      const sent = await ask(`/v1/machines/${name}/power`, { method: "POST", body, key });
       openDialog(`Power of ${name}`, () => [outcome(sent), h("div", { class: "buttons" }, closeButton())]);
     },
   });
+}
+
+/** @param {ReturnType<typeof read>} reading @param {{interrupt: boolean}} values */
+function occupancyView(reading, values) {
+  if (!reading.value) return missing(reading);
+  const { message, instances, bookings, unconfirmed } = reading.value;
+  return [
+    message ? h("p", null, h("b", null, `In use: ${message}.`)) : quiet("Nothing is known to depend on it."),
+    (instances + bookings > 0 || unconfirmed) && checkbox("Interrupt its customers", values, "interrupt"),
+  ];
 }
 
 /** @param {{command_id: string, approvals_required: number}} sent */

@@ -3,21 +3,37 @@
 import { read } from "./api.js";
 import { h } from "./dom.js";
 import { asked, offer } from "./frame.js";
-import { findBox, mark, marked, missing, opened, quiet, table as plainTable, time, top, withCode } from "./lists.js";
+import {
+  findBox,
+  findProblem,
+  mark,
+  marked,
+  missing,
+  opened,
+  quiet,
+  table as plainTable,
+  time,
+  top,
+  withCode,
+} from "./lists.js";
 import { LongTable } from "./long_table.js";
 import { workflowButtons } from "./machine_acts.js";
 import { addDialog, importDialog } from "./machine_adding.js";
 import { powerView } from "./machine_power.js";
 import { ACTIONS, ADMIN, compareNames, hasFailed, isBusy, machines, standing } from "./machines.js";
 import { rackFill } from "./rack_fill.js";
-import { meets, parse } from "./selector.js";
+import { isLabel, meets, misread, parse } from "./selector.js";
 import { counted, number } from "./words.js";
 
 /** @typedef {import("./machines.js").Machine} Machine */
 
+/** What the box asks of the machine itself, unless some machine has such a label. */
+const OWN_KEYS = /** @type {const} */ (["name", "tenant", "image"]);
+
 export function machinesPage() {
   if (!machines.watch().isRead) return [top("Machines"), missing(machines)];
-  const text = asked("find"), found = find(text), rollout_ids = currentRollouts(found);
+  const text = asked("find"), problem = problemOf(text);
+  const found = problem ? [] : find(text), rollout_ids = currentRollouts(found);
   const rows = found.flatMap(({ name, boot_step, workflow }) =>
     workflow && rollout_ids.includes(workflow.rollout_id) ? { ...workflow, name, boot_step } : []
   );
@@ -28,6 +44,7 @@ export function machinesPage() {
       offer("Import…", ADMIN, importDialog),
       workflowButtons(found),
     ),
+    findProblem(problem),
     rackFill(rows),
     unknownMachines(),
     machines.items.size
@@ -37,10 +54,20 @@ export function machinesPage() {
 }
 
 /** @param {string} text */
+const problemOf = (text) =>
+  misread(parse(text).requirements, {
+    columns: [...Object.keys(COLUMNS), "mac", "boot step", "reason", "labels", "role", "owner", "unconfirmed"],
+    understood: ["site", "state", ...OWN_KEYS],
+    labelled: machines.items,
+  });
+
+/** @param {string} text */
 function find(text) {
   const { requirements, words, names } = parse(text, (name) => machines.items.has(name));
+  const own = OWN_KEYS.filter((key) => requirements.some((one) => one.key === key) && !isLabel(key, machines.items));
   return [...machines.items.values()].filter((one) => {
-    const asNode = { ...one, since_ms: 0, role: "", address: one.mac, flags: 0 };
+    const labels = { ...one.labels, ...Object.fromEntries(own.flatMap((key) => one[key] ? [[key, one[key]]] : [])) };
+    const asNode = { ...one, labels, since_ms: 0, role: "", address: one.mac, flags: 0 };
     return meets(asNode, { requirements, words: [], names }) &&
       words.every((word) =>
         meets(asNode, { requirements: [], words: [word] }) || (one.unconfirmed && word === "unconfirmed") ||

@@ -7,7 +7,6 @@ import { h } from "./dom.js";
 import { fleet, LOCKED } from "./fleet.js";
 import { draw, go, refusal } from "./frame.js";
 import { parsed } from "./inputs.js";
-import { interruption } from "./instances.js";
 import { quiet, withCode } from "./lists.js";
 import { KINDS, placeOf } from "./run_kinds.js";
 import { commandLine, paceOf, payloadOf, typedOf } from "./run_request.js";
@@ -63,6 +62,8 @@ class RunForm {
   payloads = {};
   /** How many approvers must sign each kind, once the API has said it. @type {Record<string, number>} */
   #approvers = {};
+  /** The customers whom each kind disturbs on these nodes. @type {Record<string, string>} */
+  #affected = {};
   #previewed = "";
   #isPreviewing = false;
 
@@ -125,6 +126,7 @@ class RunForm {
       kind: kind.kind,
       payload: this.#payload(kind),
       unbatched: this.#approvers[kind.kind] > 0 && values.unbatched,
+      ...(this.#affected[kind.kind] && values.skip_occupied && { skip_occupied: true }),
       ...(this.#leavesOutAway && { not_after_ms: SCRIPT_WAITS_MS }),
     };
   }
@@ -145,6 +147,7 @@ class RunForm {
       ),
       h("details", null, h("summary", null, "Schedule and reason"), this.#schedule()),
       this.#notes(),
+      Boolean(this.#affected[values.what]) && checkbox("Skip the nodes that customers use", values, "skip_occupied"),
       this.#approvers[values.what] > 0 &&
       checkbox("Skip approval, if the hourly allowance covers it", values, "unbatched"),
       this.#needsCount && countField(ids, values),
@@ -214,24 +217,26 @@ class RunForm {
     const nodes = this.ids.flatMap((id) => fleet.nodes.get(id) ?? []);
     const locked = nodes.filter(({ flags }) => flags & LOCKED).length;
     const away = nodes.filter(({ flags, state }) => !(flags & LOCKED) && state !== "connected").length;
+    const affected = this.#affected[this.values.what];
     const fate = this.#leavesOutAway ? "will be left out" : "will wait";
     const text = [
       locked && `${are(locked)} locked and ${fate}.`,
       away && `${are(away)} away and ${fate}.`,
       this.#approversNeeded && `${counted(this.#approversNeeded, "approver")} must agree.`,
-      this.values.what === "node.reboot" && interruption(this.ids),
+      affected && `This ${this.values.skip_occupied ? "leaves alone" : "affects"} ${affected}.`,
     ].filter(Boolean).join(" ");
     return text && h("p", null, h("b", null, text));
   }
 
-  /** Ask how many approvers the kind needs. The API says it only for a valid payload, so try again as that changes. */
+  /** Ask for the approvers and the customers. The API answers only for a valid payload, so try again as that changes. */
   async #preview() {
     const { kind } = this, form = JSON.stringify([kind?.kind, this.typed]);
     if (!kind || kind.kind in this.#approvers || this.#isPreviewing || form === this.#previewed) return;
     [this.#isPreviewing, this.#previewed] = [true, form];
     try {
       const body = { kind: kind.kind, payload: this.#payload(kind), nodes: this.ids };
-      this.#approvers[kind.kind] = (await ask("/v1/commands/preview", { method: "POST", body })).approvals_required;
+      const { approvals_required, affects } = await ask("/v1/commands/preview", { method: "POST", body });
+      [this.#approvers[kind.kind], this.#affected[kind.kind]] = [approvals_required, affects];
     } catch {
       // The form may be half filled. `Run` reports what is wrong with it then.
     }

@@ -13,6 +13,12 @@ const ABSENT = new RegExp(`^!\\s*(${KEY})$`);
 const COMPARED = new RegExp(`^(${KEY})\\s*(!=|==?)\\s*(${VALUE})$`);
 const LISTED = new RegExp(`^(${KEY})\\s+(in|notin)\\s*\\(([^()]*)\\)$`);
 const FIELDS = ["site", "state", "role"];
+/** What the lists of nodes show, here and on the command line. */
+export const NODE_COLUMNS = [
+  ...FIELDS,
+  ...["name", "node", "tenant", "owner", "instances", "bookings", "enabled", "unconfirmed", "standing", "daemon"],
+  ...["gateway", "epoch", "seen", "host", "address", "system", "since", "hardware"],
+];
 /** These words narrow a list of names, and are no part of it. */
 const MARKS = ["condition", "locked", "revoked", "quarantined"];
 
@@ -47,6 +53,22 @@ function requirement(text) {
   // A node's own values are stored in lower case. Labels keep their case.
   const values = (FIELDS.includes(key) ? written.toLowerCase() : written).split(",").map((one) => one.trim());
   return { key, values, negated: operator === "!=" || operator === "notin" };
+}
+
+/** @param {string} key @param {Map<string, {labels: Record<string, string>}>} items */
+export const isLabel = (key, items) => [...items.values()].some(({ labels }) => Object.hasOwn(labels, key));
+
+/** Why the text finds nothing, or "". The name of a column would be read as a label that nothing has, and `power!=on`
+ * would find everything.
+ * @param {Requirement[]} requirements
+ * @param {{columns: string[], understood?: string[], labelled: Parameters<typeof isLabel>[1]}} list */
+export function misread(requirements, { columns, understood = FIELDS, labelled }) {
+  // Of `hardware address=x`, the key is `address`.
+  const names = columns.flatMap((name) => [name, ...name.split(" ")]);
+  const found = requirements.find(({ key }) =>
+    !understood.includes(key) && names.includes(key.toLowerCase().replaceAll(/[-_]/g, " ")) && !isLabel(key, labelled)
+  );
+  return found ? `The box cannot select by “${found.key}”. Use ${understood.join(", ")} or a label.` : "";
 }
 
 /** @param {FleetNode} node @param {string} key @returns {string | undefined} */

@@ -8,6 +8,7 @@ from typing import Final
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, Status, refuse
+from bettercompute.services import selector_keys
 from bettercompute.store import machines
 from bettercompute.store.database import Queries
 from bettercompute.store.machines import Machine, MachineState
@@ -29,7 +30,7 @@ async def find(queries: Queries, name: str) -> Machine:
 
 
 async def choose(queries: Queries, requirements: Sequence[Requirement], *, after: str = "", limit: int) -> list[str]:
-    """Return the next names of machines that meet the requirements. Refuses those that only a node could meet."""
+    """Return the next names of machines that meet the requirements. Refuses those that it would misread."""
     for item in requirements:
         if item.key == "role":
             raise refuse(Reason.BAD_REQUEST, "a machine has no role: select by site, state or a label")
@@ -38,7 +39,8 @@ async def choose(queries: Queries, requirements: Sequence[Requirement], *, after
                 Reason.BAD_REQUEST,
                 f"no machine has the state {shown(unknown[0])}: use one of {', '.join(MachineState)}",
             )
-    return await machines.choose(queries, requirements, after=after, page_size=limit)
+    fields = sorted(await selector_keys.machine_fields(queries, requirements))
+    return await machines.choose(queries, requirements, after=after, page_size=limit, fields=fields)
 
 
 async def check_idle(queries: Queries, names: Sequence[str]) -> None:

@@ -159,6 +159,18 @@ async def _choose(transaction: Transaction, request: MachineRequest) -> list[Mac
     found = await stored_machines.named(transaction, names=names)
     if unknown := sorted(set(names) - {machine.name for machine in found}):
         raise lookup.no_machine(unknown)
+    # One machine with a label `tenant` must not make `tenant!=acme` erase the machines that acme rents.
+    spared = [item.values for item in request.requirements if item.key == "tenant" and item.negated]
+    refuse_each(
+        IN_USE,
+        {
+            one.name: f"it is rented to {one.tenant}, but `tenant` in the selector is a label that other machines have"
+            for one in found
+            if request.interrupt and one.tenant and "tenant" not in one.labels
+            if any(values is None or one.tenant in values for values in spared)
+        },
+        cure="give it that label too, or name the machines",
+    )
     return found
 
 

@@ -14,7 +14,7 @@ from bettercompute.pki.identity import ROLE_NODE
 from bettercompute.protocol.kinds import BMC_POWER_KIND, IMAGE_KIND, KINDS, PREPARE_KIND, WIPE_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import ON_MACHINES, SUPERSEDED, WorkflowState, WorkflowType
-from bettercompute.services import occupancy
+from bettercompute.services import occupancy, selector_keys
 from bettercompute.services.commands import planned
 from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
@@ -58,10 +58,15 @@ class MachineWork(Work):
 
     async def select(self, queries: Queries, plan: Plan, requirements: tuple[Requirement, ...]) -> frozenset[str]:
         """Match the labels of machines, which need not have a node."""
+        fields = {"site", "state", *await selector_keys.machine_fields(queries, requirements)}
+
+        def values(machine: Machine) -> dict[str, str]:
+            return {**machine.labels, **{key: value for key in fields if (value := getattr(machine, key))}}
+
         return frozenset(
             each.machine.name
             for each in plan.machines
-            if not each.skipped and _matches({**each.machine.labels, "site": each.machine.site}, requirements)
+            if not each.skipped and _matches(values(each.machine), requirements)
         )
 
     async def supersede(

@@ -21,7 +21,7 @@ from bettercompute.rollouts.workflows import (
     WorkflowSnapshot,
     WorkflowType,
 )
-from bettercompute.services import scripts
+from bettercompute.services import scripts, selector_keys
 from bettercompute.services.access import check_login
 from bettercompute.services.commands import payloads
 from bettercompute.services.commands.cancel import cancel_commands
@@ -170,6 +170,7 @@ class Work(ABC):
 
     async def select(self, queries: Queries, plan: Plan, requirements: tuple[Requirement, ...]) -> frozenset[str]:
         """Return those subjects of the plan that a selector matches."""
+        await selector_keys.check_for_nodes(queries, requirements)
         targets = Targets(node_ids=None, requirements=requirements, nodes_max=ROLLOUT_NODES_MAX)
         try:
             selected = await choose_by_role(queries, targets, roles={node.role for node in plan.nodes}, work="it")

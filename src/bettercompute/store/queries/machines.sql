@@ -42,8 +42,10 @@ SELECT m.name
    AND NOT EXISTS (
          SELECT FROM unnest(:keys::text[], :value_sets::text[], :negations::boolean[]) AS wanted (key, value_set, negated)
          CROSS JOIN LATERAL (
-           SELECT CASE wanted.key WHEN 'site' THEN m.site WHEN 'state' THEN m.state
-                                  ELSE m.labels ->> wanted.key END AS value) held
+           SELECT CASE WHEN wanted.key <> ALL (:fields::text[]) THEN m.labels ->> wanted.key
+                       ELSE nullif(CASE wanted.key WHEN 'site' THEN m.site WHEN 'state' THEN m.state
+                                     WHEN 'name' THEN m.name WHEN 'tenant' THEN m.tenant WHEN 'image' THEN m.image END, '')
+                  END AS value) held
           WHERE (held.value IS NOT NULL AND (wanted.value_set IS NULL OR wanted.value_set::jsonb ? held.value))
                 = wanted.negated)
  ORDER BY m.name LIMIT :page_size;

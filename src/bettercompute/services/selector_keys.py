@@ -1,0 +1,84 @@
+"""Refuse a selector whose key is a column of a list, and neither a label nor a field.
+
+Such a key would be read as a label that nothing has, so that `tenant!=acme` would choose everything. Only what a caller
+has just typed is checked: a stored selector, and a token's scope, must go on working when the last label is removed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from bettercompute.delivery import selectors
+from bettercompute.delivery.selectors import NODE_FIELDS, NODE_STATES, Requirement
+from bettercompute.errors import Refused
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.store import label_keys
+from bettercompute.store.database import Queries
+from bettercompute.text.quoting import shown
+
+__all__ = ["check_for_nodes", "machine_fields", "parse_for_commands", "parse_for_nodes"]
+
+# What plans and previews say of nodes and of machines alike.
+_SHARED_COLUMNS: Final = frozenset(
+    {*NODE_FIELDS, "name", "node", "tenant", "owner", "instances", "bookings", "enabled", "unconfirmed", "note"}
+)
+_NODE_COLUMNS: Final = _SHARED_COLUMNS.union(
+    ("standing", "daemon", "gateway", "epoch", "seen", "host", "address", "system", "since", "hardware")
+)
+_COMMAND_COLUMNS: Final = _NODE_COLUMNS | {"command", "kind", "reason", "age", "by", "batch", "message"}
+_MACHINE_COLUMNS: Final = _SHARED_COLUMNS.union(
+    ("machine", "mac", "hardware_address", "power", "image", "step", "boot_step", "reason", "labels", "disks")
+)
+_MACHINE_FIELDS: Final = ("name", "tenant", "image")
+
+
+async def parse_for_nodes(queries: Queries, text: str | None) -> tuple[Requirement, ...]:
+    """Return the requirements of a caller's selector of nodes. Raises `Refused`."""
+    requirements = () if text is None else selectors.parse(text)
+    await check_for_nodes(queries, requirements)
+    return requirements
+
+
+async def parse_for_commands(queries: Queries, text: str | None) -> tuple[Requirement, ...]:
+    """Like `parse_for_nodes`, for the list of commands, whose column `state` is not the node's."""
+    requirements = () if text is None else selectors.parse(text)
+    await check_for_nodes(queries, requirements, columns=_COMMAND_COLUMNS)
+    states = {value for item in requirements if item.key == "state" for value in item.values or ()}
+    if unknown := states - set(NODE_STATES):
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"selector: no node has the state {shown(min(unknown))}: use one of {', '.join(NODE_STATES)}, or give the "
+            "state of commands with --state",
+        )
+    return requirements
+
+
+async def check_for_nodes(
+    queries: Queries, requirements: Sequence[Requirement], *, columns: Collection[str] = _NODE_COLUMNS
+) -> None:
+    """Refuse the name of a column, unless it is a field or some node has such a label."""
+    if (keys := _column_keys(requirements, columns)) and (absent := keys - await label_keys.of_nodes(queries, keys)):
+        raise _refusal(min(absent), noun="node", fields=NODE_FIELDS)
+
+
+async def machine_fields(queries: Queries, requirements: Sequence[Requirement]) -> set[str]:
+    """Return the keys that stand for a machine's own values because no machine has such a label. Refuses as above."""
+    keys = _column_keys(requirements, _MACHINE_COLUMNS)
+    absent = keys and keys - await label_keys.of_machines(queries, keys)
+    if unknown := absent.difference(_MACHINE_FIELDS):
+        raise _refusal(min(unknown), noun="machine", fields=("site", "state", *_MACHINE_FIELDS))
+    return absent
+
+
+def _column_keys(requirements: Sequence[Requirement], columns: Collection[str]) -> set[str]:
+    # A terminal shows the names of columns in capitals.
+    return {item.key for item in requirements if item.key.lower().replace("-", "_") in columns} - set(NODE_FIELDS)
+
+
+def _refusal(key: str, *, noun: str, fields: Collection[str]) -> Refused:
+    return refuse(
+        Reason.BAD_REQUEST,
+        f"selector: {shown(key)} is a column that selectors do not read, and no {noun} has such a label: select by "
+        f"{', '.join(fields)} or a label",
+    )
