@@ -222,8 +222,10 @@ async def test_approvers_sign_nothing_for_skipped_nodes(api, rack, bettercompute
     await rack.database.query(GUEST, "a")
     await bettercompute(*SKIPPING, "--detach")
     assert {row["node_id"] for row in await rack.database.query("SELECT node_id FROM commands")} == {"b", "c"}
-    done = await bettercompute("run", "gpu.reset", "--node", "a", "--skip-occupied")
-    assert (done.exit_code, "skipped, in use: a" in done.stderr) == (0, True), done.output
+    root, only_a = await token(rack, role="admin", login="root"), ("--node", "a", "--skip-occupied")
+    for line in (("run", "gpu.reset", *only_a), ("script", *only_a, "--", "true")):
+        done = await bettercompute(*line, token=root)
+        assert (done.exit_code, "skipped, in use: a" in done.stderr) == (0, True), done.output
 
 
 def test_the_line_about_a_large_fleet_is_short():

@@ -341,7 +341,8 @@ def _note_plan(machines: Sequence[dict[str, Any]]) -> None:
     for machine in machines:
         if machine["skipped"]:
             skipped.setdefault(_why_skipped(machine), []).append(machine["name"])
-        elif facts := "; ".join(filter(None, (_describe_disks(machine), _describe_use(machine)))):
+            continue
+        for facts in filter(None, (_describe_disks(machine), _describe_use(machine))):
             output.note(output.one_line(f"{machine['name']}: {facts}"))
     for why, names in skipped.items():
         output.note(output.one_line(f"{node_names.fold(names)}: {why}"))
