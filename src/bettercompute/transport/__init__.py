@@ -1,1 +1,4 @@
-"""Bytes to frames and back: gRPC over HTTP/2 with TLS, Unix sockets and WebSockets. No policy."""
+"""Bytes to frames and back: gRPC over HTTP/2 with TLS, Unix sockets and WebSockets.
+
+Its one policy is `refused_addresses`.
+"""

@@ -26,7 +26,7 @@ from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.errors import Refused
 from bettercompute.protocol.addresses import authority_of, plain_host
 from bettercompute.system import environment
-from bettercompute.transport import https
+from bettercompute.transport import https, refused_addresses
 from bettercompute.transport.tcp import AllAddressesFailed, connect_first
 
 if TYPE_CHECKING:
@@ -39,18 +39,8 @@ HEADER_VALUE_MAX_CHARS = 4_096
 STEP_TIMEOUT_S = 30.0
 CURE = "set ca_file under [logs]"
 
-# Clouds' metadata services outside of the link-local ranges: AWS, Google and Oracle over IPv6, Azure, Alibaba, Oracle.
-METADATA = tuple(
-    map(
-        ipaddress.ip_network,
-        (
-            *("fd00:ec2::/32", "fd20:ce::254/128", "fd00:c1::a9fe:a9fe/128"),
-            *("168.63.129.16/32", "100.100.100.200/32", "192.0.0.192/32"),
-        ),
-    )
-)
-# "This host on this network" (RFC 6890): never the address of another host.
-THIS_NETWORK = ipaddress.ip_network("0.0.0.0/8")
+METADATA = refused_addresses.METADATA
+THIS_NETWORK = refused_addresses.THIS_NETWORK
 # A command may not set these headers, because they control the routing and framing of a request.
 _RESERVED_HEADERS = frozenset({"host", "content-length", "transfer-encoding", "connection", "te", "trailer", "upgrade"})
 _HEADER_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
@@ -128,8 +118,7 @@ def is_forbidden(address: str, allow_networks: Sequence[str]) -> bool:
         ip = ip.ipv4_mapped or ip.sixtofour or ip
     if any(ip in ipaddress.ip_network(network) for network in allow_networks):
         return False
-    special = ip.is_loopback or ip.is_link_local or ip.is_multicast or ip.is_unspecified
-    return special or ip.is_reserved or any(ip in network for network in (*METADATA, THIS_NETWORK))
+    return refused_addresses.refusal_of(ip) is not None
 
 
 async def put(target: Target, body: AsyncIterator[bytes], *, size_bytes: int, settings: LogsSettings) -> int:

@@ -8,22 +8,25 @@ from __future__ import annotations
 import base64
 import re
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
+from ipaddress import ip_address
 from typing import Final
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from bettercompute.protocol.addresses import authority_of, is_host
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.transport.proxy import is_this_machine
+from bettercompute.transport.refused_addresses import Refusal, refusal_of
 
 __all__ = ["Destination", "parse_url", "why_refused"]
 
 _URL_CHARACTERS_MAX: Final = 2_048
 _PORTS: Final = {"http": 80, "https": 443}
-# Metadata services that are not link-local: those of AWS and Google over IPv6, of Alibaba, and Azure's WireServer.
-_METADATA: Final = frozenset(map(ip_address, ("fd00:ec2::254", "fd20:ce::254", "100.100.100.200", "168.63.129.16")))
-# Their last 32 bits are an IPv4 address: IPv4-mapped, and NAT64 (RFC 6052).
-_WITH_IPV4: Final = (IPv6Network("::ffff:0:0/96"), IPv6Network("64:ff9b::/96"))
+_WHY: Final = {
+    Refusal.LOOPBACK: "the control plane's own machine: to permit that, set allow_loopback = true in [webhooks] of its "
+    "configuration",
+    Refusal.METADATA: "link-local, or a cloud's metadata service: name another receiver",
+    Refusal.NO_HOST: "not the address of a host: name another receiver",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,23 +87,10 @@ def why_refused(host: str, *, allow_loopback: bool) -> str | None:
 
     A name says little, so the addresses that it resolves to must be checked as well.
     """
-    address = _plain_address(host)
-    if is_this_machine(host if address is None else str(address)):
-        cure = "set allow_loopback = true in [webhooks] of its configuration"
-        return None if allow_loopback else f"the control plane's own machine: to permit that, {cure}"
-    if address is None:
-        return None
-    if address.is_link_local or address in _METADATA:
-        return "link-local, or a cloud's metadata service: name another receiver"
-    # Linux takes the unspecified address for this machine.
-    if address.is_unspecified or address.is_multicast or address.is_reserved:
-        return "not the address of a host: name another receiver"
-    return None
-
-
-def _plain_address(host: str) -> IPv4Address | IPv6Address | None:
     try:
-        address = ip_address(host.partition("%")[0])
+        refusal = refusal_of(ip_address(host.partition("%")[0]))
     except ValueError:
+        refusal = Refusal.LOOPBACK if is_this_machine(host) else None
+    if refusal is None or (refusal is Refusal.LOOPBACK and allow_loopback):
         return None
-    return IPv4Address(address.packed[-4:]) if any(address in network for network in _WITH_IPV4) else address
+    return _WHY[refusal]

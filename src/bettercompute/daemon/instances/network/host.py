@@ -131,12 +131,11 @@ class HostNetwork:
     async def nameservers(self) -> tuple[str, ...]:
         """Return the host's upstream name servers, without those that the rules keep from guests."""
         uplinks = (await self._look()).uplinks
-        closed = (*nftables.NEVER_REACHED, *self._closed)
         for path in self._resolver_files:
             usable = [
                 str(address)
                 for address in _nameservers_in(path)
-                if not any(address in network for network in closed)
+                if nftables.may_resolve_at(address, self._closed)
                 and await interface_towards(address) in (None, *uplinks[address.version])
             ]
             if usable:

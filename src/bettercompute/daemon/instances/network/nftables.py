@@ -10,20 +10,30 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from typing import Final
 
 from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card, Prefix, Rule
+from bettercompute.transport.refused_addresses import CLOUD_NAME_SERVERS, LINK_LOCAL, METADATA
 
-__all__ = ["LIST_MARK", "NEVER_REACHED", "REMOVAL", "TABLE", "TAPS", "Ruleset", "Surroundings", "ruleset"]
+__all__ = [
+    "LIST_MARK",
+    "NEVER_REACHED",
+    "REMOVAL",
+    "TABLE",
+    "TAPS",
+    "Ruleset",
+    "Surroundings",
+    "may_resolve_at",
+    "ruleset",
+]
 
 TABLE: Final = "bettercompute"
 TAPS: Final = f'"{TAP_PREFIX}*"'
 # nft refuses to delete a table that does not exist.
 REMOVAL: Final = "".join(f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "arp"))
 LIST_MARK: Final = f"list chain inet {TABLE} sources"
-# A cloud's metadata service hands out the credentials of the host. The last is that of AWS, which is not link-local.
-NEVER_REACHED: Final = tuple(map(ip_network, ("169.254.0.0/16", "fe80::/10", "fd00:ec2::/32")))
+NEVER_REACHED: Final = (*LINK_LOCAL, *METADATA)
 
 _HEADER: Final = {4: "ip", 6: "ip6"}
 _ICMP: Final = "meta l4proto { icmp, ipv6-icmp }"
@@ -87,6 +97,12 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
     script = REMOVAL + "\n".join([f"table inet {TABLE} {{", *inet, "}", f"table arp {TABLE} {{", *arp, "}", ""])
     mark = hashlib.sha256(script.encode()).hexdigest()[:32]
     return Ruleset(script=script.replace('comment "MARK"', f'comment "{mark}"'), mark=mark)
+
+
+def may_resolve_at(server: Address, closed_networks: Sequence[Prefix]) -> bool:
+    """Return whether the rules let guests ask a name server beyond the uplink."""
+    closed = closed_networks if server in CLOUD_NAME_SERVERS else (*NEVER_REACHED, *closed_networks)
+    return not any(server in network for network in closed)
 
 
 def _sets(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
@@ -155,6 +171,13 @@ def _sending(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
             f"oifname {TAPS} goto egress",
             "ip daddr != @closed4 oifname @uplinks4 goto egress",
             "ip6 daddr != @closed6 oifname @uplinks6 goto egress",
+            *(
+                f"{_HEADER[server.version]} daddr {server} {protocol} dport 53 "
+                f"oifname @uplinks{server.version} goto egress"
+                for server in CLOUD_NAME_SERVERS
+                if may_resolve_at(server, around.closed_networks)
+                for protocol in ("udp", "tcp")
+            ),
             "drop",
         ],
     )
