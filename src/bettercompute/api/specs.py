@@ -269,7 +269,7 @@ async def _set(
     newest = await specs.newest(context.database, node_id=node_id)
     if newest is not None:
         current = messages.DesiredStateBody.FromString(newest.body).full
-        check_unit_rights(edit(current).host, held=current.host, caller=caller)
+        check_unit_rights(edit(current).host, held=current.host, caller=caller, backup_store=context.backup_store)
     decision = await decide(
         context,
         node_id=node_id,

@@ -7,6 +7,7 @@ of instances".
 from __future__ import annotations
 
 import json
+import re
 from collections import deque
 from dataclasses import dataclass
 from typing import Any, Final
@@ -24,7 +25,7 @@ from bettercompute.services.node_signatures import check_node_signature
 from bettercompute.services.secrets.references import OWN_PREFIX
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.signed_specs import verified_spec
-from bettercompute.store import controller_runs, nodes
+from bettercompute.store import controller_runs, instances, nodes
 
 log = structlog.get_logger("bettercompute.workload_tokens")
 
@@ -35,6 +36,7 @@ PER_MINUTE_MAX: Final = 60
 INSTANCES_COUNTED_MAX: Final = 100_000
 """The rate limiter is reset when it tracks more instances than this."""
 KEY_SET_PATH: Final = "/.well-known/jwks.json"
+_UUID7: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +71,7 @@ class WorkloadTokenIssuer:
             now_ms = await controller_runs.now_ms(self._context.database)
             audience = self._audience(request.audience)
             entry = await self._entitled(request, node_id=node_id, now_ms=now_ms)
-            self._check_rate_limit(request.instance_id, now_ms=now_ms)
+            self._check_rate_limit(f"{node_id}/{request.instance_id}", now_ms=now_ms)
             token = await self._token(entry, node_id=node_id, audience=audience, now_s=now_ms // 1000)
             response.jwe = _seal(request, token, now_ms=now_ms)
             response.expires_at_ms = (now_ms // 1000 + LIFETIME_S) * 1000
@@ -124,13 +126,29 @@ class WorkloadTokenIssuer:
             raise _NoToken("not-bound", f"the node's spec: {refused.message}") from refused
         for entry in spec.instances.instances:
             if entry.instance_id == request.instance_id and entry.state == messages.INSTANCE_STATE_RUNNING:
+                await self._check_subject(entry, node_id=node_id)
                 return entry
         raise _NoToken("not-bound", "the node's spec does not list this instance as running")
 
-    def _check_rate_limit(self, instance_id: str, *, now_ms: int) -> None:
+    async def _check_subject(self, entry: messages.InstanceSpec, *, node_id: str) -> None:
+        """Refuse the id of a managed instance, except in the controller's entry on the instance's own host."""
+        instance_id = entry.instance_id.strip().lower()  # a verifier may compare subjects that loosely
+        managed = await instances.get(self._context.database, instance_id)
+        if entry.changed_at_ms:
+            if managed is not None and managed.node_id != node_id:
+                raise _NoToken("not-bound", f"the instance is on node {managed.node_id}")
+        # The form covers instances without a row: those deleted long ago, and those that a restore has forgotten.
+        elif managed is not None or _UUID7.fullmatch(instance_id):
+            raise _NoToken(
+                "not-bound",
+                "an entry that was written by hand may have neither the id of a managed instance nor a UUID of "
+                "version 7: give it another id",
+            )
+
+    def _check_rate_limit(self, asker: str, *, now_ms: int) -> None:
         if len(self._request_times) > INSTANCES_COUNTED_MAX:
             self._request_times.clear()
-        times = self._request_times.setdefault(instance_id, deque())
+        times = self._request_times.setdefault(asker, deque())
         while times and times[0] <= now_ms - 60_000:
             times.popleft()
         if len(times) >= PER_MINUTE_MAX:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
+import httpx
 import pytest
 
+from bettercompute.capacity.backup_store import Store
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MIB
 from bettercompute.store import sessions, specs
+from tests.unit.api.conftest import warm_app
 
 PATH = "/v1/nodes/n1/spec"
 HOST = {"huge_pages": [{"size_bytes": 2**21, "count": 4}]}
@@ -207,3 +211,12 @@ async def test_how_it_stands(clients, database, observed, applied, convergence, 
     [section] = shown["sections"]
     assert (section["section"], section["reason"]) == ("daemon", "why")
     assert section["convergence"] in {"converged", "failed", "unsupported", "converging"}
+
+
+async def test_the_secret_of_the_backup_store_is_refused(clients, context):
+    store = Store(url="https://store.test/backups", authorization="secret://store")
+    transport = httpx.ASGITransport(app=warm_app(replace(context, backup_store=store)))
+    unit = {"otlp_endpoint": "https://collector.test", "headers_ref": store.authorization}
+    async with httpx.AsyncClient(transport=transport, base_url="http://api.test") as http:
+        answer = await http.patch(PATH, json={"sections": {"host.telemetry": unit}}, headers=clients["admin"].headers)
+    assert (answer.status_code, "every customer's backups" in answer.text) == (403, True)

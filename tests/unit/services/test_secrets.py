@@ -7,6 +7,7 @@ import pytest
 from cryptography.fernet import Fernet
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from bettercompute.capacity.backup_store import Store
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.session.secrets import SecretClient
 from bettercompute.errors import Refused, Unavailable
@@ -16,7 +17,7 @@ from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.pki.tickets import write_point
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import secret_request_input
-from bettercompute.protocol.references import DISCOVERY_REF, DISCOVERY_STEP
+from bettercompute.protocol.references import DISCOVERY_REF, DISCOVERY_STEP, HOST_SECRET_FIELDS
 from bettercompute.server.joining import join_endpoint
 from bettercompute.server.keys import worker_signing
 from bettercompute.services import identities, site_section
@@ -485,3 +486,30 @@ async def test_no_other_machine_takes_the_place_of_a_node_whose_command_names_a_
     await running(context, "env://NGC_KEY")
     with pytest.raises(Refused, match="gets a secret through an open command"):
         await context.database.retrying(replace)
+
+
+@pytest.mark.parametrize("ref", [REFERENCE, "env://NGC_KEY"])
+async def test_nothing_that_is_stored_already_gets_the_secret_of_the_backup_store(context, store, ref):
+    await store.put(context, name="ngc-key", value=b"hosts:s3cret", labels={}, set_by="admin")
+    key = await certified(context.database, "n1")
+    spec = messages.NodeSpec(host={"telemetry": {"headers_ref": ref}, "k8s_join": {"token_ref": ref}})
+    await set_spec(context, node_id="n1", edit=lambda _: spec, issued_by="a")
+    steps = [await running(context, ref), *(step[::-1] for step in HOST_SECRET_FIELDS.values())]
+    for authorization, error in (("secret://another", ""), (ref, "access-denied")):
+        broker = SecretBroker(
+            context.database,
+            store=store,
+            vault=None,
+            environment=ENVIRONMENT,
+            signing=lambda: context.signing,
+            allowed_references=context.allowed_references,
+            backup_store=Store(url="https://store.test/backups", authorization=authorization),
+        )
+        assert {(await broker.answer(asked(key, step, ref=ref), "n1")).error for step in steps} == {error}
+
+
+async def test_a_command_gets_no_secret_that_was_limited_to_other_nodes_meanwhile(context, store, broker):
+    await store.put(context, name="ngc-key", value=b"old", labels={}, set_by="admin")
+    key, command = await certified(context.database, "n1"), await running(context, REFERENCE)
+    await store.put(context, name="ngc-key", value=b"new", labels={"team": "b"}, set_by="admin")
+    assert await value_for(broker, key, command, REFERENCE) == "access-denied"

@@ -15,6 +15,7 @@ from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.specs import set_spec
 from bettercompute.services.workload_tokens import IdentitySettings, WorkloadTokenIssuer
 from bettercompute.store import secrets
+from tests.unit.services.test_identities import record_instance
 from tests.unit.services.test_secrets import WORLD, certified, context, folder, publish_entries  # noqa: F401 - fixtures
 
 SPEC = messages.NodeSpec(
@@ -110,7 +111,26 @@ async def test_what_is_refused(issuer, database):
     assert (await issuer.answer(asked(key), "n1")).error == "not-bound"
 
 
-async def test_an_instance_asks_60_times_a_minute(issuer, database):
+async def test_an_instance_asks_60_times_a_minute(issuer, context, database):  # noqa: F811
     key = await certified(database, "n1")
     errors = [(await issuer.answer(asked(key), "n1")).error for _ in range(61)]
     assert errors == [""] * 60 + ["rate-limited"]
+    await set_spec(context, node_id="n2", edit=lambda _: SPEC, issued_by="anna")
+    assert (await issuer.answer(asked(await certified(database, "n2")), "n2")).error == ""
+
+
+async def test_only_its_own_host_gets_the_subject_of_a_managed_instance(issuer, context, database):  # noqa: F811
+    key, forgotten = await certified(database, "n1"), WORLD.ids.uuid7()
+    of_another_tool = "3e9c1d52-77aa-4c0e-9b1f-0d6f2a8c4e10"
+    await record_instance(database, "here", node_id="n1")
+    await record_instance(database, "elsewhere", node_id="n2")
+    await record_instance(database, "deleted", node_id="n2", state="deleted")
+
+    async def served(*instance_ids, changed_at_ms):
+        entry = {"state": messages.INSTANCE_STATE_RUNNING, "changed_at_ms": changed_at_ms}
+        await publish_entries(context, [{"instance_id": one, **entry} for one in instance_ids])
+        return [one for one in instance_ids if (await issuer.answer(asked(key, one), "n1")).jwe]
+
+    by_hand = ("here", "elsewhere", "deleted", forgotten, forgotten.upper(), of_another_tool)
+    assert await served(*by_hand, changed_at_ms=0) == [of_another_tool]
+    assert await served("here", "elsewhere", changed_at_ms=1) == ["here"]

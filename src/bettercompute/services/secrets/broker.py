@@ -36,7 +36,7 @@ from bettercompute.services.secrets.references import (
     instance_prefix,
     parse_reference,
 )
-from bettercompute.services.secrets.rules import check_node_access
+from bettercompute.services.secrets.rules import check_node_access, check_not_of_store
 from bettercompute.services.secrets.stored import VALUE_BYTES_MAX, SecretStore
 from bettercompute.services.secrets.vault import Vault
 from bettercompute.services.signed_specs import verified_spec
@@ -115,7 +115,13 @@ class SecretBroker:
             return await self.store_authorization()
         if request.step_id == DISCOVERY_STEP:
             return await self._join_string(request, node_id=node_id, now_ms=now_ms)
-        return await self._value(await self._entitled(request, node_id=node_id, now_ms=now_ms))
+        reference = await self._entitled(request, node_id=node_id, now_ms=now_ms)
+        try:
+            # A spec or a command may have named the secret before it became the store's.
+            check_not_of_store([request.ref], self._backup_store)
+        except Refused as refused:
+            raise NoSecret(SecretError.ACCESS_DENIED, refused.message) from refused
+        return await self._value(reference)
 
     async def _join_string(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> bytes:
         """Return a new join string for a ramdisk, if the agent's spec has an unexpired boot entry of the workflow."""
@@ -142,6 +148,9 @@ class SecretBroker:
             kind, _ = await self._check_command(request, node_id=node_id, now_ms=now_ms)
             if kind.internal and request.ref.startswith(STORED_SCHEME + MACHINE_PREFIX):
                 return StoredReference(request.ref.removeprefix(STORED_SCHEME))
+            if not kind.internal:
+                # While the command waited, the secret may have got other labels, or become the password of a BMC.
+                await self._check_access(request.ref, node_id=node_id, allowed=[request.ref])
         else:
             await self._check_spec(request.ref, unit=unit, node_id=node_id, now_ms=now_ms)
         return parse_reference(request.ref)
@@ -183,7 +192,7 @@ class SecretBroker:
         spec = await self._spec(node_id=node_id, now_ms=now_ms)
         if ref not in references_in(getattr(spec.host, unit)):
             raise NoSecret(SecretError.NOT_BOUND, f"host.{unit} of the node's spec does not name this reference")
-        # Unlike a command, a spec lasts for years: the access rules may have changed since it was signed.
+        # A spec lasts for years: even `[secrets] allow` may have changed since it was signed.
         await self._check_access(ref, node_id=node_id, allowed=self._allowed_references)
 
     async def _check_access(self, ref: str, *, node_id: str, allowed: Sequence[str]) -> None:

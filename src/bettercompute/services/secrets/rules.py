@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
+from bettercompute.capacity.backup_store import Store
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.delivery.spec_values import unit_faults
 from bettercompute.protocol import messages
@@ -35,18 +36,23 @@ async def check_references(
     if not references:
         return
     check_login(caller, root=False)
-    if context.backup_store is not None and context.backup_store.authorization in references:
-        raise refuse(
-            Reason.ACCESS_DENIED,
-            f"{context.backup_store.authorization} opens every customer's backups, so only backups and moves use it: "
-            "store another secret",
-        )
+    check_not_of_store(references, context.backup_store)
     if context.signing is None:
         raise refuse(
             Reason.CONFLICT,
             "secrets reach only signed commands, and this installation signs none: set pki.command_signing",
         )
     await check_node_access(queries, references, node_ids=node_ids, allowed=context.allowed_references)
+
+
+def check_not_of_store(references: Collection[str], store: Store | None) -> None:
+    """Refuse the secret of the backup store. A reference has one spelling, so the texts are compared."""
+    if store is not None and store.authorization in references:
+        raise refuse(
+            Reason.ACCESS_DENIED,
+            f"{store.authorization} opens every customer's backups, so only backups and moves use it: "
+            "store another secret",
+        )
 
 
 async def check_host_units(
@@ -67,7 +73,9 @@ async def check_host_units(
             await check_references(context, queries, unit, node_ids=node_ids, caller=caller)
 
 
-def check_unit_rights(wanted: messages.HostSection, *, held: messages.HostSection, caller: Caller) -> None:
+def check_unit_rights(
+    wanted: messages.HostSection, *, held: messages.HostSection, caller: Caller, backup_store: Store | None = None
+) -> None:
     """Check that the caller may change the units that refer to secrets. `held` is the current section.
 
     Any change counts, because a new address alone would send the secret elsewhere. The node checks the values, and the
@@ -80,6 +88,7 @@ def check_unit_rights(wanted: messages.HostSection, *, held: messages.HostSectio
         # Joining Kubernetes needs root rights: a cluster runs programs as root on its members. A `k8s_join` always
         # names a secret, its token, so every change to it gets here.
         check_login(caller, root=unit == "k8s_join")
+        check_not_of_store(references, backup_store)
         if any("://" not in text for text in references - references_in(getattr(held, unit))):
             # Do not quote the value: it may be the secret itself.
             raise refuse(
