@@ -135,6 +135,7 @@ async def try_every_route(provider, values, secrets, *, only=""):
                     shown = [one for one in secrets if one in text and (answer.is_success or one not in sent)]
                     assert not shown, f"{sent} shows {shown}: {answer.text}"
                     assert answer.status_code < 500, f"{sent}: {answer.text}"
+                    assert "--login" not in answer.text, f"{sent} advises a login, which a customer cannot have"
                     statuses.setdefault(f"{method.upper()} {path}", set()).add(answer.status_code)
                     if "is a customer's" in answer.text and path.count("{") == 0 and not variant.get("params"):
                         break  # the route refuses the token, whatever it asks

@@ -56,6 +56,12 @@ def check_login(caller: Caller, *, root: bool) -> None:
     needed = Login.ROOT if root else Login.USER
     if caller.login >= needed:
         return
+    if owner_of(caller) is not None:
+        raise refuse_tunnel(
+            TunnelReason.LOGIN_DENIED,
+            "the token of a customer opens tunnels to its own instances, and may neither list tunnels nor run programs "
+            "on nodes: ask your provider",
+        )
     may = "only as a node's ordinary user, not as root" if caller.login else "on no node"
     if caller.name.startswith(users.PREFIX):
         raise refuse_tunnel(
