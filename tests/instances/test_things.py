@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from bettercompute.api.gate import claims_own_key
 from bettercompute.daemon.devices.files import pretended_gpus
 from bettercompute.models.instances import SettingsRequest
 from bettercompute.protocol import messages
@@ -107,14 +108,13 @@ async def test_each_thing_is_made_once_read_paged_removed_and_made_again(admin, 
         assert (again != made) if thing.remains else (await admin.send("GET", own)).is_success, path
 
 
-def test_every_request_that_changes_something_takes_an_idempotency_key(context):
+def test_every_request_that_changes_something_takes_an_idempotency_key_into_its_transaction(context):
     without = {
-        path
-        for path, operations in warm_app(context).openapi()["paths"].items()
-        for method, operation in operations.items()
-        if method in {"post", "patch"}
-        and {*THINGS, "capacity"} & {*operation.get("tags", ())}
-        and "idempotency-key" not in {one["name"].lower() for one in operation.get("parameters", ())}
+        route.path
+        for route in warm_app(context).state.routes
+        if {"POST", "PATCH"} & getattr(route, "methods", set())
+        and {*THINGS, "capacity"} & {*route.tags}
+        and not claims_own_key(route.dependant)
     }
     assert without == {"/v1/capacity/preview", "/v1/machine-lists"}
 

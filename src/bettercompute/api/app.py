@@ -72,6 +72,7 @@ from bettercompute.api.document import build_document
 from bettercompute.api.finished import POLL_S
 from bettercompute.api.node_events import router as node_events_router
 from bettercompute.api.refused_attempts import RefusedAttempts
+from bettercompute.api.repeated_requests import RepeatedRequestsMiddleware
 from bettercompute.api.request_metrics import RequestMetrics, RequestMetricsMiddleware
 from bettercompute.services.script_output import OutputReader
 from bettercompute.store import controller_runs
@@ -128,6 +129,7 @@ def create_app(context: ApiContext) -> FastAPI:
     async def admit(authorization: str) -> Principal:
         return await authenticate(context.database, authorization)
 
+    app.add_middleware(RepeatedRequestsMiddleware)
     app.add_middleware(RequestLimitsMiddleware, admit=admit)
     problems.install(app)
     routes: list[BaseRoute] = []

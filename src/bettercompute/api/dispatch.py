@@ -1,6 +1,6 @@
 """`/v1/dispatch`: the kill switch, which stops the gateways from sending commands.
 
-These requests may be repeated, so they take no idempotency key.
+These requests may be repeated, so they need no idempotency key.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ from bettercompute.api.bounds import needs_principal
 from bettercompute.api.gate import declared_access
 from bettercompute.api.message_schemas import with_message_schemas
 from bettercompute.api.operation_ids import operation_id
+from bettercompute.api.repeated_requests import HEADER, KEY_BYTES_MAX, takes_key
 from bettercompute.models.event_payloads import PAYLOADS
 from bettercompute.models.problems import Problem
 
@@ -75,9 +76,8 @@ def build_document(app: FastAPI, routes: Iterable[BaseRoute]) -> dict[str, Any]:
             operation["security"] = [{"bearer": []}] if needs_principal(path, method.upper()) else []
             if (method, path) in roles:
                 operation["x-role"] = roles[method, path]
-            for parameter in operation.get("parameters", ()):
-                if parameter["name"].lower() == "idempotency-key":
-                    parameter.setdefault("description", _IDEMPOTENCY_KEY)
+            if takes_key(method.upper(), path):
+                _describe_key(operation.setdefault("parameters", []))
             _complete_responses(operation["responses"])
     components = document["components"]
     schemas = with_message_schemas(components["schemas"]) | {"Problem": Problem.model_json_schema()}
@@ -92,6 +92,15 @@ def build_document(app: FastAPI, routes: Iterable[BaseRoute]) -> dict[str, Any]:
     components["schemas"] = dict(sorted(schemas.items()))
     components["securitySchemes"] = {"bearer": _BEARER}
     return document
+
+
+def _describe_key(parameters: list[dict[str, Any]]) -> None:
+    key = next((parameter for parameter in parameters if parameter["name"].lower() == HEADER), None)
+    if key is None:
+        schema = {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX}
+        key = {"name": HEADER, "in": "header", "required": False, "schema": schema}
+        parameters.append(key)
+    key.setdefault("description", _IDEMPOTENCY_KEY)
 
 
 def _complete_responses(responses: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""The checks that every request passes before its route: the route's declared access, and known query parameters."""
+"""The checks that every request passes before its route: declared access, known query parameters, an unused key."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from fastapi.dependencies.models import Dependant
 from starlette.requests import HTTPConnection
 
+from bettercompute.api import repeated_requests
 from bettercompute.api.auth import Access
 from bettercompute.api.bounds import needs_principal
 from bettercompute.errors import Bug
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import shown
 
-__all__ = ["check_request", "declared_access"]
+__all__ = ["check_request", "claims_own_key", "declared_access"]
 
 
 async def check_request(request: HTTPConnection) -> None:
@@ -36,6 +37,13 @@ async def check_request(request: HTTPConnection) -> None:
             if name not in known:
                 takes = f"takes {', '.join(known)}" if known else "takes none"
                 raise refuse(Reason.BAD_REQUEST, f"unknown query parameter {shown(name)}: {route.path} {takes}")
+    if repeated_requests.HEADER in request.headers and not claims_own_key(route.dependant):
+        await repeated_requests.claim(request)
+
+
+def claims_own_key(dependant: Dependant) -> bool:
+    """Return whether a route takes `Idempotency-Key` itself, to claim it in the transaction of its work."""
+    return any(field.alias == repeated_requests.HEADER for part in _parts(dependant) for field in part.header_params)
 
 
 def declared_access(dependant: Dependant) -> list[Access]:

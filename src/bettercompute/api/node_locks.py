@@ -1,6 +1,6 @@
 """`/v1/nodes/ID/lock`, `/revoke` and `DELETE /v1/nodes/ID`: lock, revoke and forget nodes.
 
-These requests may be repeated, so they take no idempotency key: a second lock replaces the first, a second revoke finds
+These requests may be repeated, so they need no idempotency key: a second lock replaces the first, a second revoke finds
 nothing left to revoke, and a second forget finds no node.
 """
 

@@ -210,7 +210,7 @@ class _Client(Area[Transport]):
     ) -> Any:
         """Call any route. Return its JSON, its bytes if it answers something else, or None if it answers nothing.
 
-        Only a GET is repeated, and a request with a key. Give one only if the route honours it.
+        Only a GET is repeated, and a request with a key. An API older than 0.3.0 honours one only on some routes.
         """
         target = target_of(_checked(path), query or {})
         response = await self._session.send(method.upper(), target, json, key=idempotency_key)

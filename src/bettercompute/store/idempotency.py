@@ -1,4 +1,4 @@
-"""Idempotency keys: a repeated request gets the first answer. The key is claimed in the request's own transaction."""
+"""Idempotency keys: a repeated request gets the first answer."""
 
 from __future__ import annotations
 
@@ -36,6 +36,11 @@ async def complete(transaction: Transaction, *, principal: str, key: str, respon
     await transaction.execute(
         "idempotency.complete", principal=principal, key=key, response=json_columns.encode(response)
     )
+
+
+async def release(transaction: Transaction, *, principal: str, key: str) -> None:
+    """Free a key whose claim was committed ahead of a request that did nothing."""
+    await transaction.execute("idempotency.release", principal=principal, key=key)
 
 
 async def delete_old(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:

@@ -4,7 +4,8 @@
 -- other: a second request waits here until the first commits
 INSERT INTO idempotency_keys (principal, key, request_sha256, response)
 VALUES (:principal, :key, :request_sha256, 'null')
-ON CONFLICT (principal, key) DO NOTHING
+-- This changes nothing, but locks the row, so that it is still there to be read.
+ON CONFLICT (principal, key) DO UPDATE SET response = excluded.response WHERE false
 RETURNING key;
 
 -- name: idempotency.get
@@ -12,8 +13,12 @@ RETURNING key;
 SELECT request_sha256, response::text AS response FROM idempotency_keys WHERE principal = :principal AND key = :key;
 
 -- name: idempotency.complete
--- other: in the transaction of the claim
+-- other: by the request that has claimed the key
 UPDATE idempotency_keys SET response = :response::text::jsonb WHERE principal = :principal AND key = :key;
+
+-- name: idempotency.release
+-- other: by the request that has claimed the key, when it was refused
+DELETE FROM idempotency_keys WHERE principal = :principal AND key = :key;
 
 -- name: idempotency.delete_old
 -- other: retention

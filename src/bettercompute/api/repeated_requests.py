@@ -1,0 +1,196 @@
+"""`Idempotency-Key` for every changing route that does not take the key into its own transaction, as `Once` does.
+
+The gate claims the key before the route runs, and the middleware stores the answer afterwards. A process may die
+between the two. The key then stays without an answer and refuses repetitions, so the work is never done twice.
+
+Requests and answers may hold secrets. They are stored under a key that is derived from the caller's bearer token, which
+the database does not have.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import hmac
+import json
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import Any, Final
+
+import structlog
+from cryptography.fernet import Fernet, InvalidToken
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.requests import HTTPConnection, Request
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from bettercompute.api.auth import authenticated
+from bettercompute.api.bounds import SIGN_IN_ROUTES
+from bettercompute.errors import BetterComputeError, Refused
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.store import idempotency
+from bettercompute.store.database import Database, Transaction
+
+__all__ = ["HEADER", "KEY_BYTES_MAX", "RepeatedRequestsMiddleware", "claim", "takes_key"]
+
+HEADER: Final = "idempotency-key"
+KEY_BYTES_MAX: Final = 255
+_READING: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+# A program may send the key of a change with its preview too.
+_PREVIEWS: Final = ("/v1/commands/preview", "/v1/specs/preview", "/v1/capacity/preview", "/v1/machine-lists")
+_WHY_IGNORED: Final = {
+    **{("POST", path): "this request changes nothing" for path in _PREVIEWS},
+    **dict.fromkeys(SIGN_IN_ROUTES, "a key belongs to a token, and this request has none"),
+}
+# How long a repetition waits for the answer of the first request.
+_WAIT_S: Final = 20.0
+_POLL_S: Final = 0.2
+_IN_SCOPE: Final = "bettercompute.keyed_request"
+
+_log = structlog.get_logger(__name__)
+
+
+def takes_key(method: str, path: str) -> bool:
+    """Return whether a route honours a key. Any other that is no GET says in its answer that it has ignored one."""
+    return method not in _READING and (method, path) not in _WHY_IGNORED
+
+
+async def claim(request: HTTPConnection) -> None:
+    """Claim the key of a caller who may use the route. For a repetition, raise what the middleware answers."""
+    if isinstance(request, Request) and _IN_SCOPE in request.scope:
+        await request.scope[_IN_SCOPE].claim(request)
+
+
+class _Repeated(Exception):
+    def __init__(self, response: Response) -> None:
+        self.response = response
+
+
+class RepeatedRequestsMiddleware:
+    """Stores the answers of requests whose key the gate has claimed, and sends them again."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass a request to the application."""
+        if scope["type"] != "http" or scope["method"] in _READING or HEADER not in Headers(scope=scope):
+            await self._app(scope, receive, send)
+            return
+        keyed = _KeyedRequest(scope["app"].state.context.database, scope, receive, send)
+        scope[_IN_SCOPE] = keyed
+        try:
+            await self._app(scope, keyed.receive, keyed.send)
+        except _Repeated as repeated:
+            await repeated.response(scope, receive, send)
+
+
+class _KeyedRequest:
+    def __init__(self, database: Database, scope: Scope, receive: Receive, send: Send) -> None:
+        headers = Headers(scope=scope)
+        self._database = database
+        self._receive = receive
+        self._send = send
+        self._key = headers[HEADER]
+        self._why_ignored = _WHY_IGNORED.get((scope["method"], scope["path"]))
+        bearer = headers.get("authorization", "").partition(" ")[2].strip().encode()
+        self._cipher = Fernet(base64.urlsafe_b64encode(hmac.digest(b"repeated request", bearer, "sha256")))
+        # The body is hashed as it passes, because a release is too large to be read ahead of its route.
+        self._body_sha256 = hashlib.sha256()
+        self._body_is_read = False
+        self._claimed_by: str | None = None
+        self._answer: list[Message] = []
+
+    async def claim(self, request: Request) -> None:
+        if self._why_ignored:
+            return
+        if not 0 < len(self._key.encode()) <= KEY_BYTES_MAX or not self._key.isprintable():
+            raise refuse(
+                Reason.BAD_REQUEST, f"an Idempotency-Key has 1 to {KEY_BYTES_MAX} printable characters: send another"
+            )
+        principal = authenticated(request).name
+        target = json.dumps([request.method, request.scope["path"], request.scope["query_string"].hex()])
+        digest = hashlib.sha256(target.encode()).digest()
+
+        async def take(transaction: Transaction) -> Mapping[str, Any] | None:
+            stored = await idempotency.claim(transaction, principal=principal, key=self._key, request_sha256=digest)
+            if stored is None:
+                await idempotency.complete(transaction, principal=principal, key=self._key, response={"running": True})
+            return stored
+
+        for _ in range(round(_WAIT_S / _POLL_S)):
+            stored = await self._database.retrying(take)
+            if stored is None:
+                self._claimed_by = principal
+                return
+            if "sealed" in stored:
+                raise _Repeated(await self._first_answer(request, stored["sealed"]))
+            if not stored["running"]:
+                break
+            await asyncio.sleep(_POLL_S)
+        raise self._conflict(
+            "has no answer, because its first request was interrupted or is still running: look whether the change "
+            "was made, and use a new key if not"
+        )
+
+    async def _first_answer(self, request: Request, sealed: str) -> Response:
+        try:
+            first = json.loads(self._cipher.decrypt(sealed))
+        except InvalidToken:
+            raise self._conflict(
+                "was used in another session, and only that one gets the answer again: use a new key for each request"
+            ) from None
+        if first["request_body_sha256"] is not None:
+            async for _ in request.stream():
+                pass
+            if first["request_body_sha256"] != self._body_sha256.hexdigest():
+                raise self._conflict("was used for another request: use a new key for each request")
+        return Response(first["body"].encode("latin-1"), first["status"], first["headers"])
+
+    def _conflict(self, what: str) -> Refused:
+        return refuse(Reason.CONFLICT, f"Idempotency-Key {self._key} {what}")
+
+    async def receive(self) -> Message:
+        message = await self._receive()
+        if message["type"] == "http.request":
+            self._body_sha256.update(message.get("body", b""))
+            self._body_is_read = not message.get("more_body", False)
+        return message
+
+    async def send(self, message: Message) -> None:
+        begins = message["type"] == "http.response.start"
+        if begins and self._why_ignored:
+            MutableHeaders(scope=message)["idempotency-key-ignored"] = self._why_ignored
+        if self._claimed_by is None:
+            await self._send(message)
+            return
+        self._answer.append(message)
+        if begins or message.get("more_body", False):
+            return
+        try:
+            await self._database.retrying(self._settle)
+        except BetterComputeError as error:
+            _log.warning("the answer to a request with an idempotency key was not stored", error=str(error))
+        for part in self._answer:
+            await self._send(part)
+
+    async def _settle(self, transaction: Transaction) -> None:
+        assert self._claimed_by is not None, "only the answer of a claim is kept"
+        start, *parts = self._answer
+        body = b"".join(part.get("body", b"") for part in parts)
+        stored: dict[str, Any]
+        if start["status"] < HTTPStatus.BAD_REQUEST:
+            first = {
+                "request_body_sha256": self._body_sha256.hexdigest() if self._body_is_read else None,
+                "status": start["status"],
+                "headers": dict(Headers(raw=start["headers"])),
+                "body": body.decode("latin-1"),
+            }
+            stored = {"sealed": self._cipher.encrypt(json.dumps(first).encode()).decode()}
+        elif json.loads(body)["reason"] in {Reason.DATABASE, "bug"}:
+            stored = {"running": False}  # the work may have been committed
+        else:
+            await idempotency.release(transaction, principal=self._claimed_by, key=self._key)
+            return
+        await idempotency.complete(transaction, principal=self._claimed_by, key=self._key, response=stored)
