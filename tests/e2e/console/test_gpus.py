@@ -323,3 +323,21 @@ def test_a_repair_first_shows_what_is_lost(page):
         page.route("**/v1/instances/db", lambda route: route.fulfill(json=before | {"workflow": failed}))
         expect(page.get_by_role("listitem").filter(has_text="The backup failed")).to_contain_text(f"store-full{MARKUP}")
         page.close()
+
+
+@pytest.mark.long
+def test_a_drain_says_why_it_waits_and_a_moving_instance_can_be_suspended(page):
+    with dev_stack("--nodes", "2", "--runtime", "files") as stack:
+        stack.run("instances", "create", "db", "--image", "demo", "--node", "node-1", "--wait", "60s")
+        stack.run("dispatch", "pause", "--reason", MARKUP)
+        stack.run("capacity", "drain", "node-1")
+        sign_in(page, stack, view="nodes/node-1")
+        expect(page.get_by_role("main")).to_contain_text(f"It waits: dispatch is paused by operator ({MARKUP})")
+
+        moving = stack.client.post("/v1/instances/db/move", {})
+        page.route("**/v1/instances/db", lambda route: route.fulfill(json=moving))  # a pretended move is too quick
+        show(page, "instances/db")
+        more(page, "Suspend…")
+        submit(page, "Suspend")
+        until(lambda: stack.client.get("/v1/instances/db")["suspended"], what="the suspension")
+        page.close()

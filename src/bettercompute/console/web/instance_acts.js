@@ -37,7 +37,7 @@ export function instanceActs(instance) {
   /** @param {string} name @param {import("./frame.js").Right} right @param {(instance: Detail) => unknown} open */
   const button = (name, right, open) => offer(name, right, () => open(instance));
   const more = [
-    !isMoving && button("Change…", PROVIDER, changeDialog),
+    isMoving ? !suspended && button("Suspend…", PROVIDER, suspendDialog) : button("Change…", PROVIDER, changeDialog),
     canRebuild(instance) && button("Rebuild…", OPERATOR, rebuildDialog),
     canBoot && button("Password…", OPERATOR, passwordDialog),
     canRebuild(instance) &&
@@ -99,6 +99,14 @@ const showPassword = (name, password) =>
 
 /** @param {string} text */
 const says = (text) => () => h("p", null, text);
+
+/** @param {Detail} instance */
+const suspendDialog = (instance) =>
+  actDialog(instance, "set", {
+    button: "Suspend",
+    content: says("It stops, and its owner may only look at it. The move goes on."),
+    body: () => ({ suspended: true }),
+  });
 
 /** @param {Detail} instance */
 const stopDialog = (instance) =>

@@ -89,6 +89,7 @@ export function drainNote(host) {
     `Draining: ${counted(drain.instances.length, "instance")} left${
       moving.length ? `; ${listed(moving)} is moving` : ""
     }`,
+    drain.waits_for && quiet("It waits: ", withCode(drain.waits_for)),
     stuck(drain.instances).slice(0, STUCK_MAX).map(({ name, reason }) => quiet(`${name} stays: `, withCode(reason))),
   ];
 }
