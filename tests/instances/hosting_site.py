@@ -142,9 +142,12 @@ class Hosting:
             with path.open("rb") as file:
                 dumps.load(dsn, file, dumped_by=facts.major, into=facts)
 
-        async def put_back():
+        async def put_back(*, finish=False):
+            """`finish`: as `db restore` does. Otherwise nothing tells the control plane, as after a failover."""
             await self.site.stack.aclose()
             await asyncio.to_thread(load)
+            if finish:
+                await dumps.finish_restore(dsn, restored=facts.server)
             await self.site.start()
 
         await asyncio.to_thread(dump)

@@ -240,7 +240,9 @@ async def test_a_database_that_is_restored_into_a_move_destroys_nothing(moving, 
 
     nodes = moving.site.nodes
     await asyncio.gather(*(node.stop() for node in nodes.values()))
-    await put_back()
+    await put_back(finish=True)
+    # The worst that an admin can do: let the move go on before its hosts have reported.
+    await moving.ask("POST", "recovery/resume", {"kind": "move", "id": None})
     for node in nodes.values():
         node.start()
 

@@ -40,14 +40,9 @@ SMALL = {
 # Read whole because somebody asks for the whole, with the reason.
 WHOLE = {
     "api_tokens.unsent_commands": "once, when an administrator revokes a token",
-    "drains.end_of_caller": "the same",
     "recovery.mark_commands": "once, at a restore",
     "recovery.mark_doubts": "the same",
-    "recovery.mark_drains": "the same",
     "recovery.unaccounted_hosts": "only from a restore until an administrator confirms the addresses",
-    "recovery.waiting_work": "an administrator's list of all that waits",
-    "recovery.release_commands": "once for a decision after a restore",
-    "recovery.commands_of": "the same",
     "instance_views.in_use": "it stops at the first row",
     "capacity.roomiest": "a placement sorts the hosts, and reads only the first ones",
     "capacity.node_ids": "a preview or a refusal has a reason for every node",
