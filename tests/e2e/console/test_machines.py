@@ -1,8 +1,13 @@
 """The console's machines, from a pasted list to a deployment, on pretend machines."""
 
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from playwright.sync_api import expect
 
+from bettercompute.store import machines
+from bettercompute.store.database import DedicatedConnection
 from tests.e2e.conftest import dev_stack
 from tests.e2e.console.conftest import assert_accessible, sign_in
 from tests.e2e.console.steps import button, headline, link, show, submit
@@ -52,7 +57,7 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     button(page, "Deploy…").click()
     expect(dialog).to_contain_text("which-disk")
     dialog.get_by_label("Disks").select_option("smallest")
-    expect(dialog.locator(".ticks")).to_contain_text(f"{machine['disks'][0]['serial']} (256 MiB)")
+    expect(dialog.locator(".ticks")).to_contain_text(f"{machine['disks'][0]['serial']} (256 MiB); leaves out ")
     expect(button(dialog, "Deploy 1 machine")).to_be_disabled()
     assert_accessible(page)
     submit(page, "Deploy 1 machine", {"Type u1.rack7 to confirm": "u1.rack7"})
@@ -76,3 +81,21 @@ def test_a_pasted_machine_is_inspected_and_deployed_onto_the_disk_that_was_shown
     button(page, "Wipe…").click()
     expect(dialog).to_contain_text("u1.rack7 (rented to acme)")
     page.unroute_all(behavior="ignoreErrors")
+
+    with ThreadPoolExecutor(1) as thread:  # the browser's event loop has this one
+        thread.submit(asyncio.run, mark_as_restored(stack.ready["database"])).result()
+    page.reload()
+    expect(page.get_by_role("main")).to_contain_text("unconfirmed")
+    show(page, "machines/u1.rack7")
+    button(page, "Confirm…").click()
+    assert_accessible(page)
+    submit(page, "Confirm")
+    expect(button(page, "Wipe…")).to_be_visible()
+
+
+async def mark_as_restored(dsn):
+    connection = await DedicatedConnection.open(dsn, application_name="tests")
+    try:
+        await machines.mark_unconfirmed(connection)
+    finally:
+        await connection.close()
