@@ -162,6 +162,7 @@ def test_the_other_areas_reach_their_routes(cloud):
 
     cloud.machines.add("m-1", mac="02:00:00:00:00:01")
     assert [one.name for one in cloud.machines.list()] == [cloud.machines.get("m-1").name]
+    assert cloud.machines.confirm(["m-1"], tenant="acme", dry_run=True).machines[0].tenant == "acme"
     assert list(cloud.machines.erasures("m-1")) == []
     for refused in (lambda: cloud.machines.power("m-1", "status"), lambda: cloud.machines.roll_out("inspect", ["m-1"])):
         with pytest.raises(ApiError, match=r"BMC|ramdisk|site agent"):

@@ -39,6 +39,7 @@ logs.configure = lambda level, configure=logs.configure: configure(level="debug"
 better_compute.main()
 """
 # Stands before the real zstd. While the file `hold` exists, a ramdisk gets only the beginning of its image.
+# The site agent passes, because it writes the option as -d.
 HOLDING_ZSTD = """#!/bin/sh
 [ "$1" = --decompress ] && [ -e {hold} ] || exec {zstd} "$@"
 {zstd} "$@" | {{ head -c {bytes}; touch {hold}.reached; while [ -e {hold} ]; do sleep 0.05; done; cat; }}

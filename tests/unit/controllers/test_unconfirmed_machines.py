@@ -7,7 +7,7 @@ from bettercompute.services import rollouts
 from bettercompute.services.machines import confirmations, registry
 from bettercompute.services.machines.requests import WipeLevel
 from bettercompute.services.workflow_types.machine_steps import cancel_machine
-from bettercompute.store import machines
+from bettercompute.store import dumps, machines
 from tests.unit.controllers.made_up_rack import MadeUpRack
 from tests.unit.controllers.test_tenants import DEPLOYMENT, stored
 
@@ -27,8 +27,8 @@ async def confirm(rack, name="m1", **said):
         await confirmations.confirm(rack.context, transaction, [name], asked_by="ben", secrets=rack.secrets, **said)
 
 
-async def test_an_unconfirmed_machine_is_left_alone_until_its_tenant_is_recorded(rack):
-    await machines.mark_unconfirmed(rack.database)
+async def test_an_unconfirmed_machine_is_left_alone_until_its_tenant_is_recorded(rack, dsn):
+    await dumps.finish_restore(dsn, restored=(await dumps.inspect(dsn)).server)
     for action, asked in (("inspect", {"interrupt": True}), ("deploy", {"interrupt": True}), ("wipe", WIPE)):
         for names in (["m1"], []):
             with pytest.raises(Refused, match=r"unconfirmed: m1.*machines confirm"):

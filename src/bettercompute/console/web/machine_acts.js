@@ -60,7 +60,9 @@ class WorkflowForm {
     this.count = machines.length;
     this.names = machines.map(({ name }) => name).sort(compareNames).slice(0, MACHINES_MAX);
     this.inUse = new Set(
-      machines.filter((one) => one.tenant || one.state === "deployed" || one.node_state === "connected").map((
+      machines.filter((one) =>
+        one.tenant || one.unconfirmed || one.state === "deployed" || one.node_state === "connected"
+      ).map((
         { name },
       ) => name),
     );

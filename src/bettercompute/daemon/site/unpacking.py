@@ -104,7 +104,7 @@ async def convert_image(
 def read_facts(folder: Path) -> messages.site.ImageFacts:
     """Return what a converted image needs of a machine. zstd ends when its pipe is closed."""
     manifest = ImageManifest.decode((folder / MANIFEST).read_bytes())
-    command = ("zstd", "--decompress", "--stdout", folder / IMAGE)
+    command = ("zstd", "-d", "-c", folder / IMAGE)
     try:
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as zstd:
             assert zstd.stdout is not None, "it was started with a pipe"
