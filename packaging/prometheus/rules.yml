@@ -36,6 +36,15 @@ groups:
           summary: The gateway at {{ $labels.instance }} lags by {{ $value | humanizeDuration }}. At 2 s it refuses new sessions.
           description: Find out what else uses that server's processor, or add a gateway. `better-compute gateway list` shows the sessions of each.
 
+      - alert: BetterComputeGatewayQueueing
+        expr: max by (job, instance) (avg_over_time(better_compute_gateway_queue_seconds[2m])) > 2
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: New nodes wait {{ $value | humanizeDuration }} at the gateway at {{ $labels.instance }}.
+          description: If the gateway's log names a source that was cut off for abuse, block it. Otherwise give the gateway more processor time, or add a gateway.
+
       - alert: BetterComputeApiErrors
         # Health checks and scrapes are left out, because there are enough of them to hide the failures of a quiet API.
         expr: |

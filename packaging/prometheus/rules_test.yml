@@ -64,6 +64,20 @@ tests:
           - labels: '{alertname="BetterComputeGatewayOverloaded", instance="a"}'
             value: 1
 
+  - name: a queue that stays, but not a fleet that reconnects
+    interval: 1m
+    input_series:
+      - series: better_compute_gateway_queue_seconds{job="better-compute", instance="a", queue="tls"}
+        values: 5x15
+      - series: better_compute_gateway_queue_seconds{job="better-compute", instance="b", queue="admission"}
+        values: 0x8 60x3 0x3
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - labels: '{alertname="BetterComputeGatewayQueueing", instance="a"}'
+            value: 1
+
   - name: many server errors, but neither refusals nor a small share
     interval: 1m
     input_series:

@@ -1,7 +1,10 @@
-"""The floods of a hostile client, as a program of its own: `python -m tests.e2e.flooding FLOOD PORT SECONDS COUNT`.
+"""The floods of a hostile client, as a program of its own.
+
+    python -m tests.e2e.flooding FLOOD PORT SECONDS COUNT SOURCE
 
 It ends after SECONDS and prints one line of JSON: connections made, how many of them the server ended, bytes sent. A
-PEM file with a node's certificate and key may follow; without one the client is a stranger.
+PEM file with a node's certificate and key may follow; without one the client is a stranger. SOURCE is the loopback
+address from which it connects.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import struct
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -45,6 +49,7 @@ class Figures:
 
 
 FIGURES = Figures()
+LOCAL_ADDRESS: ContextVar[tuple[str, int] | None] = ContextVar("local_address", default=None)
 
 
 def request(path: str = service.JOIN, extra: int = 0, *, extra_chars: int = 0) -> bytes:
@@ -157,7 +162,7 @@ class Connection:
 
 @contextlib.asynccontextmanager
 async def connected(port: int, context: ssl.SSLContext | None):
-    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, local_addr=LOCAL_ADDRESS.get())
     FIGURES.connections += 1
     try:
         yield Connection(reader, writer)
@@ -306,5 +311,8 @@ FLOODS = (*BLOBS, "half-open", "slowloris", "never-read", "zero-window")
 
 
 if __name__ == "__main__":
-    uvloop.run(flood(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), int(sys.argv[4]), sys.argv[5:]))
+    # A bound socket cannot reuse ports as freely, so the default address is left to the kernel.
+    if sys.argv[5] != "127.0.0.1":
+        LOCAL_ADDRESS.set((sys.argv[5], 0))
+    uvloop.run(flood(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), int(sys.argv[4]), sys.argv[6:]))
     sys.stdout.write(json.dumps(asdict(FIGURES)))

@@ -1,11 +1,10 @@
-"""A power-on herd against one gateway, over real TLS: everybody in, in time, and nobody refused more than twice.
+"""A power-on herd against one gateway, over real TLS: everybody in, and nobody refused more than twice.
 
-The long form takes all that two cores can give to gateway, database and daemons together: run it with nothing beside.
+`bench/overload.py` measures how soon.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from bettercompute.protocol.statuses import Reason
-from bettercompute.testing.fake_daemon import FakeDaemon
-from tests.e2e.conftest import WAIT_S
-from tests.e2e.gateways import WORLD, Site, open_site
+from bettercompute.transport.dialing import DialKind
+from tests.e2e.gateways import Site, open_site
+from tests.e2e.overload import bystanders, held, power_on
 
 REFUSALS_MAX = 2
 
@@ -26,34 +25,30 @@ async def site(tmp_path: Path, dsn: str) -> AsyncIterator[Site]:
         yield site
 
 
-async def switch_on(daemon: FakeDaemon, *, after_s: float) -> None:
-    await asyncio.sleep(after_s)
-    await daemon.run()
-
-
 @pytest.mark.parametrize(
-    ("nodes", "rate_per_s", "spread_s", "slack_s"),
-    # A short run on a full machine says that all come in, not how soon.
+    ("nodes", "rate_per_s", "spread_s", "cores"),
     [
-        (90, 30, 0.0, WAIT_S),
-        pytest.param(1_000, 100, 0.0, 5, marks=pytest.mark.long),
-        pytest.param(1_000, 100, 5.0, 5, marks=pytest.mark.long),
+        pytest.param(90, 30, 0.0, None, id="small"),
+        pytest.param(1_000, 100, 0.0, None, marks=pytest.mark.long, id="at-once-free"),
+        pytest.param(1_000, 100, 5.0, None, marks=pytest.mark.long, id="spread-free"),
+        pytest.param(1_000, 100, 0.0, 1 / 3, marks=pytest.mark.long, id="at-once-held"),
+        pytest.param(1_000, 100, 5.0, 1 / 3, marks=pytest.mark.long, id="spread-held"),
     ],
 )
 async def test_a_herd_is_let_in_at_the_buckets_rate(
-    site: Site, nodes: int, rate_per_s: int, spread_s: float, slack_s: float
+    site: Site, nodes: int, rate_per_s: int, spread_s: float, cores: float | None
 ) -> None:
     gateway = site.add_gateway("herd", handshakes_per_s=rate_per_s)
     await gateway.start()
     daemons = await site.join(nodes, dial=site.dial_to(gateway))
-    site.running += [
-        asyncio.create_task(switch_on(daemon, after_s=WORLD.dice.uniform(0, spread_s))) for daemon in daemons
-    ]
-    took_s = await site.all_connected()
+    async with bystanders(site, gateway):
+        with held(gateway, cores=cores):
+            await power_on(site, daemons, spread_s=spread_s)
     refusals = [sum(ended.status is not None for ended in daemon.endings) for daemon in daemons]
     reasons = Counter(ended.reason for daemon in daemons for ended in daemon.endings)
-    assert set(reasons) <= {Reason.HANDSHAKES, Reason.HELLOS}
+    # A daemon ends its own dial after 20 s. That depends on the machine's speed, so the bench counts it.
+    assert set(reasons) <= {Reason.HANDSHAKES, Reason.HELLOS, DialKind.TIMEOUT}, reasons
     assert max(refusals) <= REFUSALS_MAX, reasons
-    assert took_s < nodes / rate_per_s + slack_s
+    assert all(daemon.welcomes == 1 for daemon in daemons)
     await site.until_agreed()
     await site.assert_no_clones()

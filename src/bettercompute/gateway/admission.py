@@ -7,7 +7,6 @@ docs/sessions.md, "Admission".
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 from collections.abc import Callable
 
 from bettercompute.gateway.incarnation import GatewayIncarnation
@@ -17,11 +16,9 @@ from bettercompute.protocol.statuses import ATTEMPT_METADATA, parse_decimal
 from bettercompute.session.gateway import admission
 from bettercompute.session.gateway.admission import GatewayCondition, GatewayState
 from bettercompute.session.gateway.hello_records import CertificateFacts
+from bettercompute.transport.handshake_order import source_of
 from bettercompute.transport.streams import CallEnded, EndKind, ServerCall
 from bettercompute.world import World
-
-# A household's or a rack's IPv6 network counts as one source of joins.
-IPV6_SOURCE_PREFIX = 64
 
 
 class GatewayAdmission:
@@ -79,6 +76,10 @@ class GatewayAdmission:
         if call.ended:
             raise CallEnded(EndKind.CANCELLED, "the node left before its turn")
 
+    def queue_ms(self) -> float:
+        """Return how long the gateway needs for the nodes that it has put off."""
+        return admission.queue_length_ms(self._bucket, self._condition(), now_ms=self._world.clock.monotonic_ms())
+
     def _hold_ms(self) -> int:
         return admission.hold_ms(self._bucket, self._condition(), now_ms=self._world.clock.monotonic_ms())
 
@@ -87,7 +88,7 @@ class GatewayAdmission:
         self._bucket, refused = admission.admit_join(
             self._bucket,
             self._condition(),
-            source=_source(address),
+            source=source_of(address),
             now_ms=self._world.clock.monotonic_ms(),
             drawn=self._world.dice.uniform(0, 1),
         )
@@ -99,14 +100,3 @@ class GatewayAdmission:
         if incarnation is None or not self._revocations.first_read.is_set():
             return GatewayCondition(state=GatewayState.STARTING)
         return incarnation.condition(room_elsewhere=self._peers.room_elsewhere, held=self._queued_streams)
-
-
-def _source(address: str) -> str:
-    """Return the rate-limit key of an address: its /64 network for IPv6, the address itself for IPv4."""
-    try:
-        parsed = ipaddress.ip_address(address)
-    except ValueError:
-        return address
-    if isinstance(parsed, ipaddress.IPv6Address):
-        return str(ipaddress.ip_network((parsed, IPV6_SOURCE_PREFIX), strict=False))
-    return address

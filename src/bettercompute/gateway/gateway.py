@@ -26,6 +26,7 @@ from bettercompute.gateway.join_relay import JoinRelay
 from bettercompute.gateway.lease import new_fencing_token
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.node_requests import NO_REQUESTS, NodeRequests
+from bettercompute.gateway.overload import OverloadWatch
 from bettercompute.gateway.peers import GatewayPeers
 from bettercompute.gateway.releases import GatewayReleases
 from bettercompute.gateway.revocation import RevocationFeed
@@ -108,7 +109,7 @@ class Gateway:
         self._internal_server: Server | None = None
         self._port = config.port
         self._tasks: list[asyncio.Task[None]] = []
-        admission = GatewayAdmission(
+        self._admission = admission = GatewayAdmission(
             incarnation=lambda: self.incarnation,
             peers=self.peers,
             revocations=self.revocations,
@@ -223,6 +224,14 @@ class Gateway:
             ("time", self._watch_time),
         ):
             self._tasks.append(asyncio.create_task(self._supervise(name, work), name=f"gateway-{name}"))
+        if self._server is not None:
+            watch = OverloadWatch(
+                self._server.handshakes,
+                admission_wait_ms=self._admission.queue_ms,
+                metrics=self.metrics,
+                clock=self._world.clock,
+            )
+            self._tasks.append(asyncio.create_task(self._supervise("overload", watch.run), name="gateway-overload"))
 
     async def _listen(
         self,

@@ -23,6 +23,7 @@ from bettercompute.errors import Refused, Unavailable
 from bettercompute.gateway import fact_batch
 from bettercompute.gateway.fact_writer import FactWriter
 from bettercompute.gateway.metrics import GatewayMetrics
+from bettercompute.gateway.places import Places
 from bettercompute.gateway.server_time import ServerTime
 from bettercompute.protocol import messages
 from bettercompute.session.gateway import admission
@@ -82,6 +83,7 @@ class HelloTransactions:
         self._world = world
         self._metrics = metrics
         self._pending_max = pending_max
+        self._places = Places(admission.hello_connections(pool_size=database.pool_size), what="Hellos")
         self._on_uncertain_commit = uncertain
         self.pending = 0
         """How many Hellos run or wait."""
@@ -89,6 +91,11 @@ class HelloTransactions:
         self._idle.set()
         self._recent_ms: deque[float] = deque(maxlen=RECENT_HELLOS)
         self._median_ms = FIRST_GUESS_MS
+
+    @property
+    def recent_ms(self) -> float:
+        """Return the time that one Hello has recently added to the queue."""
+        return self._median_ms
 
     async def idle(self) -> None:
         """Wait until no Hello runs or waits. The caller bounds the wait."""
@@ -119,7 +126,8 @@ class HelloTransactions:
         try:
             if self._facts.pending(hello.node_id):
                 await self._settle_facts(hello.node_id)
-            return await self._database.retrying(transact)
+            async with self._places:
+                return await self._database.retrying(transact)
         except (Unavailable, StatementFailed) as error:
             log.warning("hello not committed", node_id=hello.node_id, error=error.message)
             for key in written:

@@ -7,6 +7,7 @@ proxy could alter unsigned ones. See docs/protocol.md, "WebSocket".
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -18,6 +19,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.gateway.downloads import Downloads, is_download
+from bettercompute.gateway.places import Places
 from bettercompute.gateway.router import CallRouter
 from bettercompute.gateway.server_time import ServerTime
 from bettercompute.pki import certificates, keyfiles, websocket_proofs
@@ -35,6 +37,8 @@ from bettercompute.transport.tls import ServerSecrets
 from bettercompute.transport.websocket import CONNECTION_LOST, PostCall, Receive, Send, WebSocketCall, encode_headers
 from bettercompute.world import Clock
 
+# Each proof takes one statement, before the handshake rate applies.
+PROOFS_AT_ONCE: Final = 4
 PROOF_PURPOSE: Final = "websocket"
 """The namespace of the proofs' ids in the replay cache."""
 RENEWALS_PER_HOUR_MAX: Final = 6
@@ -70,6 +74,7 @@ class HttpEndpoint:
         self._clock = clock
         self._downloads = downloads
         self._renewals = RenewalLimit(clock)
+        self._places = Places(PROOFS_AT_ONCE, what="proofs")
 
     async def __call__(self, scope: Mapping[str, Any], receive: Receive, send: Send) -> None:
         """Serve one request."""
@@ -77,7 +82,7 @@ class HttpEndpoint:
         if scope["type"] == "websocket":
             lost = scope["state"][CONNECTION_LOST]
             call = WebSocketCall(scope, receive, send, lost=lost, clock=self._clock)
-            await call.serve(functools.partial(self._router.handle, admit=lambda _: self._authenticate(call, path)))
+            await call.serve(functools.partial(self._router.handle, admit=lambda _: self._admit(call, path)))
         elif path in websocket.POST_PATHS and scope["method"] == "POST":
             await self._post(PostCall(scope, receive, send, path=websocket.POST_PATHS[path], clock=self._clock))
         elif self._downloads is not None and scope["method"] == "GET" and is_download(path):
@@ -91,6 +96,11 @@ class HttpEndpoint:
             }
             await send({"type": "http.response.start", "status": status.value, "headers": encode_headers(headers)})
             await send({"type": "http.response.body", "body": _HELP_TEXT})
+
+    async def _admit(self, call: WebSocketCall, path: str) -> None:
+        """Let new sessions take turns. The other streams belong to nodes that are connected."""
+        async with self._places if path == websocket.SESSION_PATH else contextlib.nullcontext():
+            await self._authenticate(call, path)
 
     async def _authenticate(self, call: WebSocketCall, path: str) -> None:
         """Verify the node's proof, and add the gateway's own proof to the response headers."""

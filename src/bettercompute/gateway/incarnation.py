@@ -271,6 +271,7 @@ class GatewayIncarnation:
             hellos_pending=self.hellos.pending,
             hellos_max=self._config.pending_hellos_max,
             held=held,
+            recent_hello_ms=self.hellos.recent_ms,
         )
 
     def gateway_facts(self, *, peer: Peer, trust_version: int) -> GatewayFacts:

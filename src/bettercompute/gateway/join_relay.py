@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 
 from bettercompute.gateway.admission import GatewayAdmission
 from bettercompute.gateway.client_certificate import read_certificate
+from bettercompute.gateway.places import Places
 from bettercompute.gateway.services import GatewayServices
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import decode_message, encode_message
@@ -20,6 +21,8 @@ from bettercompute.transport.streams import ServerCall
 
 REQUEST_TIMEOUT_S = 10.0
 RELAY_S = 20.0
+# More than a pool has connections, because a join may also wait for its attestor.
+RELAYS_AT_ONCE = 32
 
 
 class JoinRelay:
@@ -29,12 +32,13 @@ class JoinRelay:
         self._services = services
         self._admission = admission
         self._trust_domain = trust_domain
+        self._places = Places(RELAYS_AT_ONCE, what="joins and renewals")
 
     async def join(self, call: ServerCall) -> None:
         """Relay a machine's request for an identity."""
         self._admission.admit_join(call.peer.address)
         request = decode_message(messages.JoinRequest, await _read_request(call), limit=MAX_JOIN_BYTES)
-        async with _deadline():
+        async with _deadline(), self._places:
             response = await self._services.join(request, source=call.peer.address)
         _respond(call, response)
 
@@ -43,7 +47,7 @@ class JoinRelay:
         read_certificate(call.peer.certificate_chain, self._trust_domain)
         self._admission.admit_join(call.peer.address)
         request = decode_message(messages.RenewRequest, await _read_request(call), limit=MAX_JOIN_BYTES)
-        async with _deadline():
+        async with _deadline(), self._places:
             response = await self._services.renew(request, peer_chain=call.peer.certificate_chain)
         _respond(call, response)
 

@@ -29,6 +29,18 @@ class GatewayMetrics:
         self.hellos_pending = Gauge(
             telemetry.METRIC_GATEWAY_HELLOS_PENDING, "Running or queued Hello transactions", registry=registry
         )
+        self.queue_seconds = Gauge(
+            telemetry.METRIC_GATEWAY_QUEUE_SECONDS,
+            "How long new nodes wait, for `tls` and then for `admission`",
+            ["queue"],
+            registry=registry,
+        )
+        self.connections_dropped = Counter(
+            telemetry.METRIC_GATEWAY_CONNECTIONS_DROPPED,
+            "Connections that ended `before-tls`, or were cut off for `abuse`",
+            ["reason"],
+            registry=registry,
+        )
         self.refusals = Counter(
             telemetry.METRIC_GATEWAY_REFUSALS, "Refused calls", ["method", "reason"], registry=registry
         )

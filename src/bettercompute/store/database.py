@@ -148,6 +148,7 @@ class Database(Queries):
         self._time = time
         self._primary_check: asyncio.Task[None] | None = None
         self.dsn = dsn
+        self.pool_size = pool_size
 
     @classmethod
     async def open(

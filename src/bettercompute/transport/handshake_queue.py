@@ -1,24 +1,33 @@
-"""A queue for connections before their TLS handshake. At most 64 handshakes run at once.
+"""A queue for connections before their TLS handshake. One handshake begins in each turn of the event loop.
 
 A connection waits here until its whole ClientHello has arrived. The kernel reports that (SO_RCVLOWAT), so a client that
 sends nothing, or half of it, occupies a socket but no handshake slot. Such a connection is called silent. If the queue
 is full, the oldest silent connection is dropped.
+
+A handshake costs milliseconds, and every frame of a connected node and every answer of the database waits for the end
+of the turn. An idle loop turns in microseconds, so handshakes get all the time that other work leaves.
 """
 
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from bettercompute.transport.handshake_order import HandshakeOrder
 from bettercompute.transport.limits import TLS_RECORD_BYTES_MAX, TLS_RECORD_HEADER_BYTES, TransportLimits
 
 TLS_HANDSHAKE_RECORD = 0x16
+# The resolution of the event loop's timers.
+_TIMER_S = 0.001
+# Only Linux reports the end of a connection that has unread data.
+_PEER_CLOSED = getattr(select, "POLLRDHUP", 0)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Waiting:
     sock: socket.socket
     address: tuple[str, int]
@@ -29,16 +38,21 @@ class _Waiting:
 
 
 class HandshakeQueue:
-    """Holds accepted sockets, and calls `start` for each when its ClientHello is complete and a slot is free."""
+    """Holds accepted sockets, and calls `start` for each when its ClientHello is complete and its turn has come."""
 
     def __init__(self, *, limits: TransportLimits, start: Callable[[socket.socket, tuple[str, int]], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._limits = limits
         self._start = start
-        self._silent: dict[int, _Waiting] = {}
-        self._ready: deque[_Waiting] = deque()
+        self._silent: OrderedDict[int, _Waiting] = OrderedDict()
+        self._ready: HandshakeOrder[_Waiting] = HandshakeOrder()
         self._in_handshake = 0
+        self._next_turn: asyncio.Handle | None = None
+        self._pause_end: asyncio.TimerHandle | None = None
         self.dropped = 0
+        self.cut_offs = 0
+        self.last_cut_off = ""
+        """The address of the last client that was cut off for abuse."""
 
     @property
     def waiting(self) -> int:
@@ -50,46 +64,53 @@ class HandshakeQueue:
         """Return the number of running handshakes."""
         return self._in_handshake
 
+    @property
+    def longest_wait_s(self) -> float:
+        """Return how long the oldest complete ClientHello has waited."""
+        return self._ready.longest_wait_s(now_s=self._loop.time())
+
     def add(self, sock: socket.socket, address: tuple[str, int]) -> None:
-        """Add a connection. If the queue is full, drop the oldest silent one, or this one if none is silent."""
+        """Add a connection. If the queue is full, drop the oldest silent one, else an expendable one or this one."""
         if self.waiting >= self._limits.waiting_max:
-            if not self._silent:
+            victim = next(iter(self._silent.values()), None) or self._ready.expendable()
+            if victim is None:
                 self.dropped += 1
                 sock.close()
                 return
-            self._drop(next(iter(self._silent.values())))
+            self._drop(victim)
         descriptor = sock.fileno()
         deadline = self._loop.call_later(self._limits.handshake_ms / 1000, self._on_deadline, descriptor)
         self._silent[descriptor] = _Waiting(sock, address, deadline)
         self._loop.add_reader(descriptor, self._on_readable, descriptor)
 
     def handshake_ended(self) -> None:
-        """Release a handshake slot and start the next handshakes."""
+        """Release a handshake slot."""
         self._in_handshake -= 1
-        while self._ready and self._in_handshake < self._limits.handshakes_max:
-            self._begin(self._ready.popleft())
+        self._begin_next()
+
+    def cut_off(self, address: str) -> None:
+        """Delay the next connections of a source that was cut off for abuse."""
+        self.cut_offs += 1
+        self.last_cut_off = address
+        self._ready.cut_off(address, now_s=self._loop.time())
 
     def close(self) -> None:
         """Drop all connections."""
-        for entry in [*self._silent.values(), *self._ready]:
+        for entry in [*self._silent.values(), *self._ready.items()]:
             self._drop(entry)
-        self._ready.clear()
+        for handle in (self._next_turn, self._pause_end):
+            if handle is not None:
+                handle.cancel()
 
     def _on_deadline(self, descriptor: int) -> None:
-        if (entry := self._silent.get(descriptor)) is not None:
-            self._drop(entry)
-            return
-        for entry in self._ready:
-            if entry.sock.fileno() == descriptor:
-                self._ready.remove(entry)
-                self._drop(entry)
-                return
+        self._drop(self._silent[descriptor])
 
     def _drop(self, entry: _Waiting) -> None:
         self.dropped += 1
         entry.deadline.cancel()
         if self._silent.pop(entry.sock.fileno(), None) is not None:
             self._loop.remove_reader(entry.sock.fileno())
+        self._ready.discard(entry)
         entry.sock.close()
 
     def _on_readable(self, descriptor: int) -> None:
@@ -112,10 +133,10 @@ class HandshakeQueue:
             return
         self._silent.pop(descriptor)
         self._loop.remove_reader(descriptor)
-        if self._in_handshake < self._limits.handshakes_max and not self._ready:
-            self._begin(entry)
-        else:
-            self._ready.append(entry)
+        entry.deadline.cancel()
+        entry.deadline = self._loop.call_later(self._limits.queued_ms / 1000, self._drop, entry)
+        self._ready.add(entry, address=entry.address[0], now_s=self._loop.time())
+        self._begin_next()
 
     @staticmethod
     def _looks_like_tls(data: bytes) -> bool:
@@ -134,8 +155,39 @@ class HandshakeQueue:
         entry.low_water_mark_set = True
         entry.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, entry.needed_bytes)
 
+    def _begin_next(self) -> None:
+        if self._next_turn is not None or not self._ready or self._in_handshake >= self._limits.handshakes_max:
+            return
+        now_s = self._loop.time()
+        # Suspects may stall their handshakes, so they leave half of the slots to others.
+        entry = self._ready.take(now_s=now_s, suspects=2 * self._in_handshake < self._limits.handshakes_max)
+        if entry is None:
+            if self._pause_end is None and (pause_s := self._ready.pause_s(now_s=now_s)):
+                self._pause_end = self._loop.call_later(pause_s + _TIMER_S, self._on_pause_end)
+            return
+        self._next_turn = self._loop.call_soon(self._on_next_turn)
+        if _has_left(entry.sock):
+            self._drop(entry)
+        else:
+            self._begin(entry)
+
+    def _on_next_turn(self) -> None:
+        self._next_turn = None
+        self._begin_next()
+
+    def _on_pause_end(self) -> None:
+        self._pause_end = None
+        self._begin_next()
+
     def _begin(self, entry: _Waiting) -> None:
         entry.deadline.cancel()
         self._in_handshake += 1
         entry.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
         self._start(entry.sock, entry.address)
+
+
+def _has_left(sock: socket.socket) -> bool:
+    """Return whether the client has given up, so that a handshake would be wasted."""
+    poller = select.poll()
+    poller.register(sock, _PEER_CLOSED)
+    return bool(poller.poll(0))

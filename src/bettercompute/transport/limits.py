@@ -84,7 +84,7 @@ class TransportLimits:
     pings_unanswered_max: int = 3
     # Timeout of a connection without calls. Longer than the 30 s that a daemon keeps its connection after a refusal.
     idle_ms: int = 60_000
-    # Limit for the time from TCP to the ClientHello, and again from there to the end of the handshake.
+    # Limit for the time from TCP to the ClientHello, and again for the handshake.
     handshake_ms: int = 10_000
     # Limit for the time from the end of TLS to the first request.
     first_call_ms: int = 10_000
@@ -95,7 +95,7 @@ class TransportLimits:
     # Time for the last GOAWAY after abuse. Nothing more is read from such a connection.
     abuse_linger_ms: int = 100
 
-    # Handshakes that run at once. More would share the same core and all finish later.
+    # Handshakes that run at once. Their second halves may all fall into one turn of the event loop.
     handshakes_max: int = 64
     # Connections that wait for their ClientHello or for a handshake. The oldest silent one is dropped first.
     waiting_max: int = 4_096
@@ -105,6 +105,8 @@ class TransportLimits:
     anonymous_connections_max: int = 2_048
     # After the server was told to close, calls may continue for this time.
     drain_ms: int = 10_000
+    # A complete ClientHello may wait this long for its handshake. By then a daemon has given up its dial.
+    queued_ms: int = 30_000
 
     def __post_init__(self) -> None:
         """Check relations between the limits."""

@@ -21,7 +21,7 @@ from bettercompute.errors import BetterComputeError, Bug
 from bettercompute.protocol.statuses import PUSHBACK_TRAILER, REASON_TRAILER, Reason, Status, format_pushback
 from bettercompute.transport.calls import Handler, Peer, ServerCall
 from bettercompute.transport.h2_connection import MemoryBudget
-from bettercompute.transport.h2_protocol import bound_stdlib_tls, read_buffer
+from bettercompute.transport.h2_protocol import ABUSE_KINDS, bound_stdlib_tls, read_buffer
 from bettercompute.transport.handshake_queue import HandshakeQueue
 from bettercompute.transport.http1 import Get, Http1Clients
 from bettercompute.transport.limits import DEFAULT_LIMITS, SOCKET_BUFFER_BYTES, TransportLimits
@@ -32,7 +32,8 @@ from bettercompute.world import World
 
 log = structlog.get_logger(__name__)
 
-BACKLOG = 1024
+# A client that finds the backlog full tries again only after seconds. The kernel lowers this to net.core.somaxconn.
+BACKLOG = 16_384
 ACCEPTS_PER_TURN = 64
 # How long to stop accepting when file descriptors run out. Retrying at once would be a busy loop.
 ACCEPT_PAUSE_S = 0.1
@@ -144,6 +145,11 @@ class Server(Listener):
         return self._anonymous_count
 
     @property
+    def handshakes(self) -> HandshakeQueue:
+        """Return the queue before TLS."""
+        return self._handshakes
+
+    @property
     def waiting_count(self) -> int:
         """Return the number of connections that wait for their TLS handshake."""
         return self._handshakes.waiting
@@ -239,6 +245,8 @@ class Server(Listener):
             # A client that left or was too slow is not worth a log line. A refused client is.
             level = log.info if isinstance(error, ssl.SSLError) else log.debug
             level("transport.handshake-refused", peer=address[0], why=explain_client_refusal(error))
+            if isinstance(error, ConnectionAbortedError):  # how asyncio ends a handshake that has stalled
+                self._handshakes.cut_off(address[0])
             alert = getattr(error, "alert", b"")
             self._handshakes.handshake_ended()
             await self._send_alert(alert_sock, alert)
@@ -273,6 +281,8 @@ class Server(Listener):
 
     def _on_link_closed(self, link: ServerProtocol) -> None:
         self._links.discard(link)
+        if link.core.ended is not None and link.core.ended.kind in ABUSE_KINDS:
+            self._handshakes.cut_off(link.peer.address)
         if not link.peer.certificate_chain:
             self._anonymous_count -= 1
 
@@ -372,6 +382,8 @@ def tune_garbage_collector() -> None:
 
 def _plain_address(address: str) -> str:
     """Return an IPv4-mapped IPv6 address as IPv4, and an IPv6 address without its zone."""
+    if ":" not in address:
+        return address
     plain = ipaddress.ip_address(address.partition("%")[0])
     mapped = plain.ipv4_mapped if isinstance(plain, ipaddress.IPv6Address) else None
     return str(mapped or plain)

@@ -71,7 +71,7 @@ class TlsDial:
                 sock=sock,
                 ssl=context,
                 server_hostname=self._name,
-                ssl_handshake_timeout=self._limits.handshake_ms / 1000,
+                ssl_handshake_timeout=(self._limits.queued_ms + self._limits.handshake_ms) / 1000,
                 ssl_shutdown_timeout=self._limits.close_ms / 1000,
             )
         except ssl.SSLError as error:

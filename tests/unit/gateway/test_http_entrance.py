@@ -18,7 +18,8 @@ from bettercompute.daemon.config import DaemonConfig, WebSocketSettings
 from bettercompute.daemon.identity.store import IdentityStore
 from bettercompute.daemon.identity.websocket import NodeHandshake, by_websocket
 from bettercompute.errors import Unavailable
-from bettercompute.gateway.http_entrance import RENEWALS_PER_HOUR_MAX, HttpEndpoint, RenewalLimit
+from bettercompute.gateway import places
+from bettercompute.gateway.http_entrance import PROOFS_AT_ONCE, RENEWALS_PER_HOUR_MAX, HttpEndpoint, RenewalLimit
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.router import CallRouter
 from bettercompute.gateway.server_time import ServerTime
@@ -334,6 +335,25 @@ async def test_without_its_database_a_gateway_says_so(site):
     with pytest.raises(InvalidStatus) as refused:
         await site.dial(site.headers())
     assert (refused.value.response.status_code, refused.value.response.headers["x-bc-reason"]) == (503, "database")
+
+
+async def test_a_herd_waits_before_the_database_and_is_told_when_to_return(site, monkeypatch):
+    asked, answer = asyncio.Semaphore(0), asyncio.Event()
+
+    async def slow(*_, **__):
+        asked.release()
+        await answer.wait()
+
+    monkeypatch.setattr(site.queries, "fetch_one", slow)
+    monkeypatch.setattr(places, "WAIT_MS", 10)
+    first = asyncio.gather(*(site.dial(site.headers()) for _ in range(PROOFS_AT_ONCE)), return_exceptions=True)
+    for _ in range(PROOFS_AT_ONCE):
+        await asked.acquire()
+    with pytest.raises(InvalidStatus) as refused:
+        await site.dial(site.headers())
+    answer.set()
+    await first
+    assert refused.value.response.headers["x-bc-reason"] == Reason.HANDSHAKES
 
 
 async def closes_with(site, message: bytes | str) -> int:

@@ -31,6 +31,7 @@ from bench import (
     herd_sim,
     journal,
     machine_rollout,
+    overload,
     placement,
     rollouts,
     scale_ratios,
@@ -64,6 +65,8 @@ ROWS = {
         name: {"mb_per_s", "gateway_api_cpu_ms_per_mb", "bcd_cpu_ms_per_mb", "client_cpu_ms_per_mb"}
         for name in ("tunnel", "tunnel_50ms", "tunnel_unshared", "tunnel_50ms_unshared")
     },
+    "overload_herd_within_0s": {"all_connected_s", "cpu_ms", "refusals_max", "dials_given_up", "slowest_command_s"},
+    **{f"overload_ping_{seconds}s": {"slowest_s", "refused", "slowest_command_s"} for seconds in (0.5, 2)},
     "herd": {"nodes", "rate", "all_connected_s", "ratio_to_n_over_rate", "attempts_max"},
     **{
         herd_sim.row_name(story): {
@@ -178,6 +181,12 @@ def test_herd_sim(printed: Printed, postgres_server: postgres.TestServer) -> Non
     rows = printed()
     assert rows.keys() == {herd_sim.row_name(story) for story in herd_sim.STORIES}
     assert rows["herd_sim_power_on"]["ratio_to_n_over_rate"] <= 1.5
+
+
+@pytest.mark.long
+def test_overload(printed: Printed, postgres_server: postgres.TestServer) -> None:
+    overload.measure(replace(overload.QUICK, cores=0.5, apart=True), repeats=1, server=postgres_server)
+    assert printed()["overload_ping_2s"]["refused"] == 0
 
 
 def test_rollouts(printed: Printed, postgres_server: postgres.TestServer) -> None:

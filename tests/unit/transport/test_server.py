@@ -255,6 +255,24 @@ async def test_more_handshakes_than_places_wait_their_turn(start: Start):
         await assert_serves(server)
 
 
+async def test_a_stalled_handshake_counts_as_abuse(start: Start):
+    server = await start(limits=TransportLimits(handshake_ms=200))
+    with raw_connection(server) as sock:
+        sock.sendall(client_hello())
+        await until(lambda: server.handshakes.cut_offs == 1)
+
+
+async def test_abuse_is_held_against_its_source_and_a_node_at_that_address_is_served(start: Start, raw: Raw):
+    server = await start()
+    await assert_serves(server)
+    client = await raw(server)
+    client.writer.write(PingFrame(0, opaque_data=b"12345678").serialize() * 1_000)
+    await client.goaway()
+    await until(lambda: server.connection_count == 0)
+    assert (server.handshakes.cut_offs, server.handshakes.last_cut_off) == (1, "127.0.0.1")
+    await assert_serves(server)
+
+
 async def test_a_closed_door_and_an_unwelcome_address(start: Start):
     server = await start(admit=lambda address: address != "127.0.0.1")
     with raw_connection(server) as sock:

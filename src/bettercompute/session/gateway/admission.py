@@ -98,6 +98,8 @@ class GatewayCondition:
     """Near this number a stream gets no token, because its Hello would be refused."""
     held: int = 0
     """The number of held streams, which are admitted before all others."""
+    recent_hello_ms: float = 0.0
+    """The recent median of `hello_time_ms`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -157,7 +159,7 @@ def admit_session(
     may_enter = has_priority or not (condition.held or (attempt == 0 and state.next_at_ms > now_ms))
     if may_enter and _wait_ms(state, condition, has_priority=has_priority) == 0:
         return replace(state, tokens=state.tokens - 1), None
-    return _refuse_with_appointment(state, now_ms=now_ms, drawn=drawn)
+    return _refuse_with_appointment(state, slot_ms=_slot_ms(state, condition), now_ms=now_ms, drawn=drawn)
 
 
 def may_be_held(state: AdmissionState, condition: GatewayCondition, *, attempt: int | None) -> bool:
@@ -170,6 +172,22 @@ def hold_ms(state: AdmissionState, condition: GatewayCondition, *, now_ms: int) 
     if _refused_by_condition(condition, drawn=0.0) is not None:
         return 0
     return _wait_ms(_refill(state, now_ms=now_ms), condition, has_priority=True)
+
+
+def queue_length_ms(state: AdmissionState, condition: GatewayCondition, *, now_ms: int) -> float:
+    """Return how long the gateway needs for the daemons with an appointment, and for the held streams."""
+    return max(0.0, state.next_at_ms - now_ms) + condition.held * _slot_ms(state, condition)
+
+
+def hello_connections(*, pool_size: int) -> int:
+    """Return how many connections Hellos may use at once. A fifth of the pool stays free for connected nodes."""
+    return max(1, pool_size * 4 // 5)
+
+
+def _slot_ms(state: AdmissionState, condition: GatewayCondition) -> float:
+    """Return the time between two appointments. While Hellos pile up, their measured pace is the limit."""
+    piled_up = 2 * condition.hellos_pending >= condition.hellos_max
+    return max(1000 / state.rate_per_s, condition.recent_hello_ms if piled_up else 0.0)
 
 
 def _has_priority(attempt: int | None) -> bool:
@@ -362,9 +380,11 @@ def _ask_to_return(
     return replace(state, outage_queue_until_ms=now_ms + queue_ms), refused
 
 
-def _refuse_with_appointment(state: AdmissionState, *, now_ms: int, drawn: float) -> tuple[AdmissionState, Refused]:
+def _refuse_with_appointment(
+    state: AdmissionState, *, slot_ms: float, now_ms: int, drawn: float
+) -> tuple[AdmissionState, Refused]:
     """Refuse a stream with the next free appointment, or with a random delay if that is beyond `HORIZON_MS`."""
-    next_at_ms = max(state.next_at_ms, now_ms) + 1000 / state.rate_per_s
+    next_at_ms = max(state.next_at_ms, now_ms) + slot_ms
     if next_at_ms - now_ms > HORIZON_MS:
         wait_ms = _random_between(BEYOND_HORIZON_MS, drawn)
     else:
@@ -372,8 +392,8 @@ def _refuse_with_appointment(state: AdmissionState, *, now_ms: int, drawn: float
         state = replace(state, next_at_ms=next_at_ms)
     return state, refuse(
         Reason.HANDSHAKES,
-        f"the gateway accepts {state.rate_per_s:g} handshakes a second and other nodes are queued; retry in {wait_ms} "
-        "ms",
+        f"the gateway accepts {round(1000 / slot_ms, 2):g} handshakes a second and other nodes are queued; retry in "
+        f"{wait_ms} ms",
         pushback_ms=wait_ms,
     )
 
