@@ -93,6 +93,9 @@ class _KeyedRequest:
         self._receive = receive
         self._send = send
         self._key = headers[HEADER]
+        # Programs of earlier releases may send one key, such as an order's number, to several of these routes.
+        target = json.dumps([self._key, scope["method"], scope["path"], scope["query_string"].hex()])
+        self._digest = hashlib.sha256(target.encode()).digest()
         self._why_ignored = _WHY_IGNORED.get((scope["method"], scope["path"]))
         bearer = headers.get("authorization", "").partition(" ")[2].strip().encode()
         self._cipher = Fernet(base64.urlsafe_b64encode(hmac.digest(b"repeated request", bearer, "sha256")))
@@ -110,13 +113,14 @@ class _KeyedRequest:
                 Reason.BAD_REQUEST, f"an Idempotency-Key has 1 to {KEY_BYTES_MAX} printable characters: send another"
             )
         principal = authenticated(request).name
-        target = json.dumps([request.method, request.scope["path"], request.scope["query_string"].hex()])
-        digest = hashlib.sha256(target.encode()).digest()
+        digest = self._digest
 
         async def take(transaction: Transaction) -> Mapping[str, Any] | None:
-            stored = await idempotency.claim(transaction, principal=principal, key=self._key, request_sha256=digest)
+            stored = await idempotency.claim(transaction, principal=principal, key=digest.hex(), request_sha256=digest)
             if stored is None:
-                await idempotency.complete(transaction, principal=principal, key=self._key, response={"running": True})
+                await idempotency.complete(
+                    transaction, principal=principal, key=digest.hex(), response={"running": True}
+                )
             return stored
 
         for _ in range(round(_WAIT_S / _POLL_S)):
@@ -191,6 +195,6 @@ class _KeyedRequest:
         elif json.loads(body)["reason"] in {Reason.DATABASE, "bug"}:
             stored = {"running": False}  # the work may have been committed
         else:
-            await idempotency.release(transaction, principal=self._claimed_by, key=self._key)
+            await idempotency.release(transaction, principal=self._claimed_by, key=self._digest.hex())
             return
-        await idempotency.complete(transaction, principal=self._claimed_by, key=self._key, response=stored)
+        await idempotency.complete(transaction, principal=self._claimed_by, key=self._digest.hex(), response=stored)

@@ -24,8 +24,11 @@ def label(client, value="7"):
     return client.patch("/v1/nodes/n1/labels", json={"set": {"rack": value}}, headers=KEY)
 
 
-async def test_every_changing_route_honours_a_key_or_says_that_it_does_not(clients, context):
-    assert (await label(clients["admin"])).status_code == 200
+async def test_every_changing_route_honours_a_key_or_says_that_it_does_not(clients, context, monkeypatch):
+    async def interrupted_before(*_, **__):
+        return {"running": False}
+
+    monkeypatch.setattr(repeated_requests.idempotency, "claim", interrupted_before)
     ignoring = set()
     for route in warm_app(context).state.routes:
         for method in route.methods - {"GET", "HEAD"} if isinstance(route, APIRoute) else ():
@@ -38,7 +41,7 @@ async def test_every_changing_route_honours_a_key_or_says_that_it_does_not(clien
             if "idempotency-key-ignored" in answer.headers:
                 ignoring.add(route.path)
             else:
-                assert "order-17 was used for another request" in answer.text, (method, route.path)
+                assert "order-17 has no answer" in answer.text, (method, route.path)
     previews = {"/v1/commands/preview", "/v1/specs/preview", "/v1/capacity/preview", "/v1/machine-lists"}
     assert ignoring == {*previews, "/v1/sessions/oidc", "/v1/sessions/oidc/device"}
 
@@ -50,6 +53,13 @@ async def test_a_repeated_delete_spares_the_next_thing_of_that_name(clients):
         assert (await admin.post("/v1/networks", json=network)).status_code == 201
         assert (await admin.delete("/v1/networks/web", headers=KEY)).status_code == 204
     assert (await admin.delete("/v1/networks/web")).status_code == 204
+
+
+async def test_an_orders_key_serves_its_creation_and_its_deletion(clients):
+    admin, network = clients["admin"], {"name": "web", "ranges": ["172.29.0.0/24"], "nat": True}
+    assert (await admin.post("/v1/networks", json=network, headers=KEY)).status_code == 201
+    assert (await label(admin)).status_code == 200
+    assert (await admin.delete("/v1/networks/web", headers=KEY)).status_code == 204
 
 
 async def test_a_key_is_for_one_body_and_one_caller(clients):
