@@ -111,7 +111,11 @@ async def begin(database, tmp_path):
 
 
 def test_every_kind_of_work_has_a_row():
-    driven = {"rollouts": set(WORK), "instance_workflows": {*instance_workflows._TYPES, "drain"}}
+    driven = {
+        "rollouts": set(WORK),
+        "instance_workflows": {*instance_workflows._TYPES, "drain"},
+        "backup_checks": {"backup"},
+    }
     assert {module.name for module in pkgutil.iter_modules(controllers.__path__)} == WITHOUT_WORK | driven.keys()
     assert set().union(*driven.values()) <= TABLE.keys()
 

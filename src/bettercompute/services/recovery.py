@@ -137,7 +137,13 @@ def _about_work(work: WaitingWork) -> Decision:
 def _about_machine(machine: MachineSummary) -> Decision:
     was = f"rented to {machine.tenant}" if machine.tenant else f"{machine.state}, and had no tenant"
     confirm = f"machines confirm {machine.name}"
-    choices = _choices({"unchanged": confirm, "rented since": f"{confirm} --tenant TENANT"})
+    choices = _choices(
+        {
+            "unchanged": confirm,
+            "rented since": f"{confirm} --tenant TENANT",
+            "in your own use, or unsure": f"{confirm} --own",
+        }
+    )
     return Decision(kind="machine", id=machine.name, text=f"At the backup it was {was}.", choices=choices)
 
 
