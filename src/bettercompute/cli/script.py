@@ -220,7 +220,7 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], folder: OutputFo
     outcome.print_rest()
     if interrupted:
         return EXIT_INTERRUPTED
-    if not report.answered:
+    if not report.answered and len(outcome.occupied) < outcome.rollout["nodes"]["total"]:
         return output.EXIT_UNAVAILABLE
     return 0 if outcome.succeeded and not report.has_incomplete_output else output.EXIT_FAILED
 
