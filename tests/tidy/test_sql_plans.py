@@ -162,6 +162,8 @@ INSERT INTO machines (name, site, mac_address, ramdisk_id, created_by)
   SELECT 'n' || i, 'site' || i % 10, to_hex(i), 'm-' || i, 'ops' FROM generate_series(1, {NODES}) i;
 INSERT INTO erasures SELECT 'c' || i, 'n' || i, 'm-' || i, 'ops', compute_now(), compute_now(), 'x', 'x'
   FROM generate_series(1, {NODES}) i;
+INSERT INTO bmc_password_numbers SELECT name, 8 FROM machines;
+INSERT INTO bmc_password_searches SELECT name, 1, 16 FROM machines;
 INSERT INTO tenant_disks SELECT 's' || i, '', 1, 'n' || i, 'acme' FROM generate_series(1, {NODES}) i;
 INSERT INTO store_files (name, workflow_id, command_id, image)
   SELECT 'f' || i, 'v' || i, 'c' || i, 'm' || i FROM generate_series(1, {NODES}) i;

@@ -39,10 +39,14 @@ logs.configure = lambda level, configure=logs.configure: configure(level="debug"
 better_compute.main()
 """
 # Stands before the real zstd. While the file `hold` exists, a ramdisk gets only the beginning of its image.
-# The site agent passes, because it writes the option as -d.
-HOLDING_ZSTD = """#!/bin/sh
+# The site agent passes, because it writes the option as -d. The check before a wipe reads too little to be held.
+HOLDING_ZSTD = """#!/bin/bash
 [ "$1" = --decompress ] && [ -e {hold} ] || exec {zstd} "$@"
-{zstd} "$@" | {{ head -c {bytes}; touch {hold}.reached; while [ -e {hold} ]; do sleep 0.05; done; cat; }}
+exec {zstd} "$@" > >(
+  exec 3>&1
+  [ "$(head -c {bytes} | tee /dev/fd/3 | wc -c)" = {bytes} ] || exit
+  touch {hold}.reached; while [ -e {hold} ]; do sleep 0.05; done; cat
+)
 """
 
 
