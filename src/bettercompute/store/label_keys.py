@@ -10,7 +10,7 @@ __all__ = ["of_machines", "of_nodes"]
 
 
 async def of_nodes(queries: Queries, keys: Collection[str]) -> set[str]:
-    """Return those of the keys that an operator has given to some node."""
+    """Return those of the keys that some node has."""
     return {row["key"] for row in await queries.fetch("label_keys.of_nodes", keys=list(keys))}
 
 

@@ -4,7 +4,7 @@
 -- other: read; the order makes it use the index of selectors
 SELECT found.key FROM unnest(:keys::text[]) AS asked (key)
  CROSS JOIN LATERAL (
-       SELECT l.key FROM node_labels l WHERE l.key = asked.key AND l.source = 'operator' ORDER BY l.value LIMIT 1) found;
+       SELECT l.key FROM node_labels l WHERE l.key = asked.key ORDER BY l.value LIMIT 1) found;
 
 -- name: label_keys.of_machines
 -- other: read
