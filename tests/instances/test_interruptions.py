@@ -1,5 +1,6 @@
 """Every kind of lasting work against every interruption, as docs/interruptions.md promises."""
 
+import json
 import pkgutil
 
 import pytest
@@ -9,9 +10,9 @@ from bettercompute.capacity.changes import Settings
 from bettercompute.controllers import instance_workflows
 from bettercompute.errors import Refused
 from bettercompute.services import api_tokens, dispatch_pauses, nodes, recovery, rollouts, users
-from bettercompute.services.instances import lifecycle
+from bettercompute.services.instances import lifecycle, moves
 from bettercompute.services.workflow_types import WORK
-from bettercompute.store import dumps
+from bettercompute.store import dumps, images
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.users import Account, Rights
 from tests.instances.lasting_work import (
@@ -26,6 +27,7 @@ from tests.instances.lasting_work import (
     MoveOnto,
     Rollout,
 )
+from tests.instances.made_up_hosts import add_host
 from tests.unit.controllers.made_up_rack import MadeUpRack
 
 TOKEN, USER = "cron", "user/ops@example.com"
@@ -217,3 +219,27 @@ async def test_a_move_takes_a_suspension_and_leaves_the_guest_off(begin):
     await work.play()
     instance = await work.instance()
     assert ((await work.workflow()).reason, instance.state, instance.entry.suspended) == ("store-full", "stopped", True)
+
+
+async def test_an_uploaded_backup_outlives_its_host(begin, dsn):
+    work = await begin("backup")
+    await work.play()
+    [copy] = (await work.workflow()).data["copies"]
+    uploaded = {"uploaded": True, "copies": [copy | {"sha256": "00" * 32, "format": "raw"}]}
+    await work.database.query("UPDATE workflows SET data = data || $1::text::jsonb", json.dumps(uploaded))
+    await work.database.query("UPDATE instances SET state = 'lost'")
+    await revoked_node(work, dsn)
+    await work.control()
+    assert len(await images.backups(work.database, work.instance_id)) == 1
+
+
+async def test_restored_rows_do_not_speak_for_a_host_that_has_not_reported(begin, dsn):
+    work = await begin("move")
+    await add_host(work.database, "empty")
+    await restore(work, dsn)
+    await work.rack.disconnect("h1", "empty")
+    with pytest.raises(Refused, match="h1 has not reported how far"):
+        async with work.database.transaction() as transaction:
+            await moves.cancel(work.context, transaction, await work.instance(), asked_by="admin")
+    with pytest.raises(Refused, match="may not know all instances of empty"):
+        await nodes.forget(work.context, node_id="empty", forgotten_by="admin")

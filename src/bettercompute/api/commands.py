@@ -65,7 +65,7 @@ async def run(
     return answer
 
 
-@router.post("/commands/preview")
+@router.post("/commands/preview", response_model_exclude_unset=True)
 async def preview(
     request: RunRequest,
     context: Context,
@@ -84,14 +84,15 @@ async def preview(
             found.update(some)
             shapes.update({node_id: occupancy_shape(one) for node_id, one in some.items()})
         await asyncio.sleep(0)
-    return Preview(
+    answer = Preview(
         kind=plan.kind.name,
         nodes=asked,
         approvals_required=plan.approvals_required,
         destructive=plan.kind.destructive,
-        affects=summarize(found) if plan.kind.disturbs else "",
-        occupancy=shapes,
     )
+    if plan.kind.disturbs or with_occupancy:
+        answer.affects, answer.occupancy = summarize(found) if plan.kind.disturbs else "", shapes
+    return answer
 
 
 async def _enqueue_request(

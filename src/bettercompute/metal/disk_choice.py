@@ -52,7 +52,9 @@ def built_in(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     fixed = [
         disk
         for disk in _physical(disks)
-        if disk.transport not in _VISITORS and not _is_optical(disk) and not (disk.removable and disk.read_only)
+        if disk.transport not in _VISITORS
+        and not _is_optical(disk)
+        and not (disk.removable and (disk.read_only or not (disk.serial or disk.wwn)))
     ]
     return sorted(fixed, key=lambda disk: (disk.size_bytes, disk.serial, disk.wwn))
 
@@ -69,7 +71,10 @@ def on_usb(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
 
 def local(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     """Return the disks that could carry data from one user of the machine to the next."""
-    return [*built_in(disks), *on_usb(disks)]
+    fixed = built_in(disks)
+    # No wipe can reach a removable disk without a name, so it must be written off.
+    nameless = [disk for disk in writable(disks) if disk.transport not in _VISITORS and disk not in fixed]
+    return [*fixed, *nameless, *on_usb(disks)]
 
 
 def for_image(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[messages.Disk]:

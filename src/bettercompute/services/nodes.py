@@ -89,7 +89,7 @@ async def forget_in(
 ) -> RevokedWork:
     """Like `forget`, but in the caller's transaction. `wiped`: its disks are empty, so its identity is gone already."""
     notice = rules.forgotten_notice(node_id, by=forgotten_by)
-    await hosts.check_empty(transaction, node_id)
+    await hosts.check_empty(transaction, node_id, wiped=wiped)
     if not await nodes.lock_session(transaction, node_id=node_id):
         raise await no_node(transaction, [node_id])
     gateway_id = await node_locks.holder(transaction, node_id=node_id)

@@ -30,6 +30,8 @@ _COMMAND_COLUMNS: Final = _NODE_COLUMNS | {"command", "kind", "reason", "age", "
 _MACHINE_COLUMNS: Final = _SHARED_COLUMNS.union(
     ("machine", "mac", "hardware_address", "power", "image", "step", "boot_step", "reason", "labels", "disks")
 )
+# No list of nodes shows these, and they are common labels. Only a negation would choose too much.
+_CUSTOMER_KEYS: Final = ("owner", "tenant")
 _MACHINE_FIELDS: Final = ("name", "tenant", "image")
 
 
@@ -58,6 +60,7 @@ async def check_for_nodes(
     queries: Queries, requirements: Sequence[Requirement], *, columns: Collection[str] = _NODE_COLUMNS
 ) -> None:
     """Refuse the name of a column, unless it is a field or some node has such a label."""
+    requirements = [item for item in requirements if item.negated or item.key not in _CUSTOMER_KEYS]
     if (keys := _column_keys(requirements, columns)) and (absent := keys - await label_keys.of_nodes(queries, keys)):
         raise _refusal(min(absent), noun="node", fields=NODE_FIELDS)
 

@@ -63,12 +63,16 @@ def default_name(instance: str, *, now_ms: int, random: bytes) -> str:
     return f"{instance[:_INSTANCE_CHARS_MAX]}-{time:%Y%m%d-%H%M%S}-{random.hex()}"
 
 
-def interruption(state: State | None, *, is_same_allocation: bool, cancelled_by: str) -> Cancelled | Failed | None:
-    """Return what ends a running backup before its disks are copied. `state` is None if the instance is unknown."""
+def interruption(
+    state: State | None, *, is_same_allocation: bool, cancelled_by: str, is_uploaded: bool = False
+) -> Cancelled | Failed | None:
+    """Return what ends a running backup. `state` is None if the instance is unknown."""
     if cancelled_by:
         return Cancelled("cancelled", f"{cancelled_by} has cancelled it")
     if state is None or state in {State.DELETING, State.DELETED}:
         return Cancelled("deleted", "the instance was deleted")
+    if is_uploaded:
+        return None
     if not is_same_allocation:
         return Cancelled("repaired", "the instance was made again on another host")
     if state is State.LOST:

@@ -81,3 +81,16 @@ async def test_an_image_that_would_not_boot_is_refused_before_the_power_is_cut(r
     rack.fails["disk.wipe"] = "duplicate-root"
     await rack.do("deploy", "m1", **WIPE)
     assert await rack.outcome() == ("deployed", "duplicate-root"), "the ramdisk's refusal leaves the state too"
+
+
+async def test_odd_disks_keep_nobody_from_reinstalling_or_taking_back(rack):
+    await attach(rack, {"removable": True})
+    await rack.do("deploy", "m1", tenant="a")
+    rack.machines["m1"].odd_disks.append(SD_MODULE)
+    await rack.do("deploy", "m1", tenant="a", interrupt=True)
+    assert await rack.outcome() == ("deployed", "succeeded")
+    rack.machines["m1"].odd_disks.pop()
+    with pytest.raises(Refused, match="--write-off unnamed"):
+        await rack.begin("wipe", "m1", **WIPE)
+    await rack.do("wipe", "m1", write_off=["unnamed"], **WIPE)
+    assert (await stored(rack)).tenant == ""

@@ -55,6 +55,7 @@ async def test_no_confirmation_gives_one_partys_data_to_another(rack, former):
     await confirm(rack, tenant="thief")
     with pytest.raises(Refused, match=r"no record shows that large-1 .* before thief got it"):
         await rack.begin("deploy", "m1", tenant="thief", interrupt=True)
+    await rack.do("inspect", "m1", interrupt=True)
     await machines.mark_unconfirmed(rack.database)
     with pytest.raises(Refused, match="only a wipe ends that"):
         await confirm(rack, own=True)

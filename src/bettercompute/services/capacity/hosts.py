@@ -82,7 +82,7 @@ async def disable(context: ServiceContext, transaction: Transaction, node_ids: S
     await _record(context, transaction, changed, actor=asked_by, action="capacity.disable")
 
 
-async def check_empty(transaction: Transaction, node_id: str) -> None:
+async def check_empty(transaction: Transaction, node_id: str, *, wiped: bool = False) -> None:
     """Refuse to forget a node whose allocations count. It takes the node's first lock, so no new one can come."""
     # A row that is inserted only to be locked goes with the node, or with the rollback.
     await capacity.insert(transaction, node_ids=[node_id])
@@ -95,6 +95,12 @@ async def check_empty(transaction: Transaction, node_id: str) -> None:
                 f"node {node_id} has {sold.describe(noun)}: {cure} what `better-compute {noun}s list --node {node_id}` "
                 f"shows. If the machine is destroyed, first run `better-compute capacity lost {node_id} --why REASON`",
             )
+    if found.enabled and found.unconfirmed and not wiped:
+        raise refuse(
+            Reason.CONFLICT,
+            f"the database was restored, and may not know all instances of {node_id}: wait until it has reported. If "
+            f"the machine is destroyed, first run `better-compute capacity lost {node_id} --why REASON`",
+        )
 
 
 async def _record(

@@ -72,17 +72,21 @@ async def take_step(
 ) -> bool:
     """Take a step of a running backup. See `workflows.TakeStep`. `answer` is what `confirm` has learned."""
     instance = await instances.get(transaction, workflow.instance_id)
+    # Copies that are in the store need no host, and may be all that is left of it.
+    is_uploaded = bool(workflow.data.get("uploaded"))
+    node_ids = () if is_uploaded else workflow.node_ids
+    workflow, verdict = await workflows.ask(transaction, workflow, node_ids=node_ids, uploads=not is_uploaded)
     outcome: backup.Cancelled | Copied | Failed | None = backup.interruption(
         None if instance is None else instance.state,
         is_same_allocation=instance is not None and instance.entry.allocation_id == workflow.data["allocation_id"],
         cancelled_by=workflow.cancelled_by,
+        is_uploaded=is_uploaded,
     )
-    if outcome is None:
-        workflow, verdict = await workflows.ask(transaction, workflow, node_ids=workflow.node_ids)
-        if isinstance(verdict, Wait):
-            return False
-        if isinstance(verdict, Cancel):
-            outcome = (Failed if verdict.reason == NODE_REVOKED else backup.Cancelled)(verdict.reason, verdict.message)
+    # Ending deletes its files, and those of a restored backup may be complete by now.
+    if isinstance(verdict, Wait) and (outcome is None or (workflow.restored and isinstance(outcome, Failed))):
+        return False
+    if outcome is None and isinstance(verdict, Cancel):
+        outcome = (Failed if verdict.reason == NODE_REVOKED else backup.Cancelled)(verdict.reason, verdict.message)
     if outcome is None and instance is not None and not copies.of(workflow):
         waited_ms = await controller_runs.now_ms(transaction) - (workflow.started_at_ms or 0)
         ready = backup.may_copy(instance.state, waited_ms=waited_ms)

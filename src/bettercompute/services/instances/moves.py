@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -112,6 +113,8 @@ async def cancel(
 ) -> Workflow:
     """Ask a move to turn back. `host_is_off`: the old guest may start without the new host's word."""
     workflow = await workflows.cancel(context, transaction, instance, workflow_type=TYPE, asked_by=asked_by)
+    if workflow.restored:
+        await _check_reported(transaction, workflow.node_ids[:1] if host_is_off else workflow.node_ids)
     if not host_is_off:
         return workflow
     target = workflow.node_ids[1]
@@ -126,6 +129,18 @@ async def cancel(
         node_ids=workflow.node_ids,
     )
     return await instance_workflows.update(transaction, replace(workflow, data={**workflow.data, "host_is_off": True}))
+
+
+async def _check_reported(transaction: Transaction, node_ids: Sequence[str]) -> None:
+    """Turning back overrules what a host knows, so a restored move must hear from its hosts first."""
+    for host in await capacity.hosts(transaction, node_ids=node_ids):
+        has_reported = host.away_since_ms is None and host.is_reported
+        if not (has_reported or await capacity.is_lost(transaction, node_id=host.node_id)):
+            raise refuse(
+                Reason.CONFLICT,
+                f"the database was restored, and {host.node_id} has not reported how far this move got: wait until it "
+                "has, or, if it never will, run `better-compute recovery resume move ID` and cancel then",
+            )
 
 
 def with_entry(workflow: Workflow, *, before: messages.InstanceSpec, after: messages.InstanceSpec) -> Workflow:

@@ -118,8 +118,10 @@ async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachi
         readable = f"it has {write_offs.described(back)} again, written off with another tenant's data"
         cure = "erase it with `better-compute machines wipe NAME --disk all`, or take it out and inspect the machine"
         refuse_each(_NOT_WIPED, {machine.name: readable}, cure=cure)
-    if machine.tenant and (
-        earlier := await tenant_disks.owed(queries, machine=machine.name, except_tenant=machine.tenant)
+    if (
+        request.tenant
+        and machine.tenant
+        and (earlier := await tenant_disks.owed(queries, machine=machine.name, except_tenant=machine.tenant))
     ):
         unproven = f"no record shows that {write_offs.described(earlier)} was erased before {machine.tenant} got it"
         refuse_each(_NOT_WIPED, {machine.name: unproven}, cure=_CURES[_NOT_WIPED])

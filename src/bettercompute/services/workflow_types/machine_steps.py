@@ -35,7 +35,7 @@ from bettercompute.protocol.capabilities import REBOOT
 from bettercompute.protocol.kinds import BMC_POWER_KIND, BMC_STATUS_KIND, PREPARE_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import RolloutState
-from bettercompute.rollouts.workflows import SUPERSEDED, WorkflowState
+from bettercompute.rollouts.workflows import SUPERSEDED, WorkflowState, WorkflowType
 from bettercompute.services import site_section
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.workflow_types.machine_commands import Terms
@@ -182,7 +182,9 @@ async def _take(
             agent=None if report is None else report.about(workflow.workflow_id),
             system=_system(machine),
             command=_command(machine),
-            findings=None if found is None else _findings(await machines.get(transaction, name=workflow.name), found),
+            findings=None
+            if found is None
+            else _findings(await machines.get(transaction, name=workflow.name), found, order.action),
             misfit=await misfit(transaction, machine),
             joined=machine.joined,
             root_on_array=await _root_on_array(transaction, workflow.name) if order.mirror and machine.joined else None,
@@ -319,7 +321,7 @@ async def _current_inventory(queries: Queries, node_id: str, sections: Sequence[
     return found
 
 
-def _findings(machine: Machine | None, found: messages.NodeInventory) -> Findings | None:
+def _findings(machine: Machine | None, found: messages.NodeInventory, action: WorkflowType) -> Findings | None:
     if machine is None:
         return None
     # Suppliers list the serial of the system, of its chassis or of its board.
@@ -327,7 +329,8 @@ def _findings(machine: Machine | None, found: messages.NodeInventory) -> Finding
     serials = {each.strip().lower() for each in (system.serial, system.chassis_serial, system.board_serial)}
     other = machine.serial and system.serial and machine.serial.strip().lower() not in serials
     differences = [] if machine.hardware is None else hardware.differences(machine.hardware, found)
-    if machine.tenant and machine.hardware is not None:
+    # A fresh system for the same tenant hands no disk to anybody else.
+    if machine.tenant and machine.hardware is not None and action is not WorkflowType.DEPLOY:
         differences += hardware.new_usb_disks(machine.hardware, found)
     return Findings(
         differences=tuple(differences),
