@@ -2,7 +2,8 @@
 
 Each figure gets a new gateway. Five connected nodes run a command each second beside the load. Each flood runs for a
 short and for a long time, while a good node connects over and over: its wait must not grow with the flood's length.
-With `--cores`, only that last target applies.
+With `--cores`, only that last target applies. The connected nodes share this process with the herd, so the time of
+their commands includes its delays.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A queue for connections before their TLS handshake. One handshake begins in each turn of the event loop.
+"""A queue for connections before their TLS handshake. Only a few handshakes begin in each turn of the event loop.
 
 A connection waits here until its whole ClientHello has arrived. The kernel reports that (SO_RCVLOWAT), so a client that
 sends nothing, or half of it, occupies a socket but no handshake slot. Such a connection is called silent. If the queue
@@ -21,6 +21,10 @@ from bettercompute.transport.handshake_order import HandshakeOrder
 from bettercompute.transport.limits import TLS_RECORD_BYTES_MAX, TLS_RECORD_HEADER_BYTES, TransportLimits
 
 TLS_HANDSHAKE_RECORD = 0x16
+# Handshakes that share a turn cost about a fifth less. Under overload, short turns matter more, and only one begins.
+HANDSHAKES_PER_TURN = 8
+# A wait of this length means overload.
+BEHIND_S = 0.25
 # The resolution of the event loop's timers.
 _TIMER_S = 0.001
 # Only Linux reports the end of a connection that has unread data.
@@ -47,6 +51,7 @@ class HandshakeQueue:
         self._silent: OrderedDict[int, _Waiting] = OrderedDict()
         self._ready: HandshakeOrder[_Waiting] = HandshakeOrder()
         self._in_handshake = 0
+        self._taken_this_turn = 0
         self._next_turn: asyncio.Handle | None = None
         self._pause_end: asyncio.TimerHandle | None = None
         self.dropped = 0
@@ -156,23 +161,26 @@ class HandshakeQueue:
         entry.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, entry.needed_bytes)
 
     def _begin_next(self) -> None:
-        if self._next_turn is not None or not self._ready or self._in_handshake >= self._limits.handshakes_max:
-            return
         now_s = self._loop.time()
-        # Suspects may stall their handshakes, so they leave half of the slots to others.
-        entry = self._ready.take(now_s=now_s, suspects=2 * self._in_handshake < self._limits.handshakes_max)
-        if entry is None:
-            if self._pause_end is None and (pause_s := self._ready.pause_s(now_s=now_s)):
-                self._pause_end = self._loop.call_later(pause_s + _TIMER_S, self._on_pause_end)
-            return
-        self._next_turn = self._loop.call_soon(self._on_next_turn)
-        if _has_left(entry.sock):
-            self._drop(entry)
-        else:
-            self._begin(entry)
+        per_turn = 1 if self._ready.longest_wait_s(now_s=now_s) > BEHIND_S else HANDSHAKES_PER_TURN
+        while self._ready and self._taken_this_turn < per_turn and self._in_handshake < self._limits.handshakes_max:
+            # Suspects get one handshake a turn. They may stall it, so they leave half of the slots to others.
+            suspects = not self._taken_this_turn and 2 * self._in_handshake < self._limits.handshakes_max
+            entry = self._ready.take(now_s=now_s, suspects=suspects)
+            if entry is None:
+                if self._pause_end is None and (pause_s := self._ready.pause_s(now_s=now_s)):
+                    self._pause_end = self._loop.call_later(pause_s + _TIMER_S, self._on_pause_end)
+                return
+            if not self._taken_this_turn:
+                self._next_turn = self._loop.call_soon(self._on_next_turn)
+            self._taken_this_turn += 1
+            if _has_left(entry.sock):
+                self._drop(entry)
+            else:
+                self._begin(entry)
 
     def _on_next_turn(self) -> None:
-        self._next_turn = None
+        self._taken_this_turn = 0
         self._begin_next()
 
     def _on_pause_end(self) -> None:

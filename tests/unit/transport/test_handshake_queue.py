@@ -8,6 +8,7 @@ import socket
 
 import pytest
 
+from bettercompute.transport import handshake_queue
 from bettercompute.transport.handshake_queue import HandshakeQueue
 from bettercompute.transport.limits import TransportLimits
 from tests.unit.transport.test_server import until
@@ -39,15 +40,17 @@ async def stack():
         yield opened
 
 
-async def test_one_handshake_begins_in_each_turn(stack):
+@pytest.mark.parametrize(("behind_s", "per_turn"), [(600, 8), (-1, 1)], ids=["keeping-up", "behind"])
+async def test_a_few_handshakes_begin_in_each_turn_and_one_under_overload(stack, monkeypatch, behind_s, per_turn):
+    monkeypatch.setattr(handshake_queue, "BEHIND_S", behind_s)
     door = Door(stack)
-    for number in range(20):
+    for number in range(24):
         door.knock(number)
     seen = set()
-    for _ in range(25):
+    for _ in range(30):
         seen.add(len(door.begun))
         await asyncio.sleep(0)
-    assert seen == set(range(21))
+    assert seen == set(range(0, 25, per_turn))
 
 
 async def test_a_client_that_has_left_costs_no_handshake(stack):
