@@ -243,3 +243,12 @@ async def test_restored_rows_do_not_speak_for_a_host_that_has_not_reported(begin
             await moves.cancel(work.context, transaction, await work.instance(), asked_by="admin")
     with pytest.raises(Refused, match="may not know all instances of empty"):
         await nodes.forget(work.context, node_id="empty", forgotten_by="admin")
+
+
+async def test_a_wipe_is_named_by_a_revocation_and_with_its_tenant_after_a_restore(begin, dsn):
+    work = await begin("wipe")
+    revoked = await revoked_token(work, dsn)
+    await work.database.query("UPDATE machines SET tenant = 'acme'")
+    await restore(work, dsn)
+    [decision] = await waiting(work)
+    assert (revoked.rollouts_paused, decision.text) == ([decision.id], "cron asked for wipe on m1 (tenants: acme).")

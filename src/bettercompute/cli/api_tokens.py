@@ -119,15 +119,17 @@ def revoke(
         f"unsent commands cancelled: {revoked['commands_cancelled']}; unused join tokens revoked: "
         f"{revoked['join_tokens_revoked']}. Specs that it has set stay: see `better-compute audit --actor {actor}`"
     )
-    note_instance_work(revoked)
+    note_interrupted_work(revoked)
     if paused := revoked.get("webhooks_paused"):
         output.note(f"webhooks that it has added or changed are paused: {', '.join(paused)}. See `webhooks show NAME`")
     if revoked["api_tokens_left"]:
         output.note(f"API tokens that it has created are not revoked: {', '.join(revoked['api_tokens_left'])}")
 
 
-def note_instance_work(revoked: dict[str, Any]) -> None:
-    """Say which backups, moves and drains a revocation has ended."""
+def note_interrupted_work(revoked: dict[str, Any]) -> None:
+    """Say which rollouts, backups, moves and drains a revocation has interrupted."""
+    if paused := revoked.get("rollouts_paused"):
+        output.note(f"rollouts paused: {', '.join(paused)}. `better-compute rollouts cancel ID` ends one")
     if count := revoked.get("workflows_cancelled"):
         output.note(f"backups and moves cancelled: {count}")
     if hosts := revoked.get("drains_ended"):

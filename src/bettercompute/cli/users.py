@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from bettercompute.cli import output
-from bettercompute.cli.api_tokens import note_instance_work
+from bettercompute.cli.api_tokens import note_interrupted_work
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
@@ -68,7 +68,7 @@ def revoke(
         f"unsent commands cancelled: {revoked['commands_cancelled']}; unused join tokens revoked: "
         f"{revoked['join_tokens_revoked']}"
     )
-    note_instance_work(revoked)
+    note_interrupted_work(revoked)
     if paused := revoked.get("webhooks_paused"):
         output.note(
             f"webhooks that this person added or changed are paused: {', '.join(paused)}. See `webhooks show NAME`"

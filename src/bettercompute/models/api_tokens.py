@@ -103,3 +103,5 @@ class RevokedToken(Model):
     """How many of its backups and moves are cancelled."""
     drains_ended: list[str] = Field(default_factory=list)
     """The hosts that it was emptying. They stay disabled."""
+    rollouts_paused: list[str] = Field(default_factory=list)
+    """The rollouts that it last started or resumed. They wait until somebody resumes or cancels them."""

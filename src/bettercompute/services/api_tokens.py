@@ -116,6 +116,7 @@ class RevokedToken:
     workflows_cancelled: int = 0
     """Its backups and moves that end at their next step."""
     drains_ended: list[str] = field(default_factory=list)
+    rollouts_paused: list[str] = field(default_factory=list)
 
 
 async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_work: bool = False) -> RevokedToken:
@@ -167,6 +168,7 @@ async def finish_revocation(
         webhooks_paused=paused,
         workflows_cancelled=workflows,
         drains_ended=drained,
+        rollouts_paused=await api_tokens.running_rollouts(transaction, name=name),
     )
 
 

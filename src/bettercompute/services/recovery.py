@@ -28,7 +28,8 @@ _CANCEL: Final = {
 }
 _DOUBTS: Final = {
     Topic.CHANGES: "Revocations, locks, pauses of dispatch, approvers, tokens, secrets, labels and specs are as they "
-    "were at the backup. Repeat what was changed since, and the revocations first.",
+    "were at the backup. Repeat what was changed since, and the revocations first. Listed backups of "
+    "instances may have been removed since: back the instances up again.",
     Topic.ADDRESSES: "Instances made since the backup have public addresses that only their hosts know. Join and "
     "enable the hosts that were added since.",
     Topic.BOOKINGS: "Bookings made since the backup are gone unless they had begun. Make them again from your own "
@@ -128,6 +129,7 @@ def _about_work(work: WaitingWork) -> Decision:
     what = f"a {work.kind} of {work.subject}" if work.what == work.kind else f"{work.what} on {work.subject}{others}"
     if not work.subjects:
         what = f"{work.what}, with no node waiting"
+    what += f" ({work.details})" if work.details else ""
     text = f"{work.asked_by} asked for {what}." + (" Its guest may be off meanwhile." if work.kind == "move" else "")
     go_on = f"rollouts resume {work.id}" if work.kind == "rollout" else f"recovery resume {work.kind} {work.id}"
     choices = _choices({"go on": go_on, "drop it": _CANCEL[work.kind].format(work.cancel_id)})
@@ -137,13 +139,11 @@ def _about_work(work: WaitingWork) -> Decision:
 def _about_machine(machine: MachineSummary) -> Decision:
     was = f"rented to {machine.tenant}" if machine.tenant else f"{machine.state}, and had no tenant"
     confirm = f"machines confirm {machine.name}"
-    choices = _choices(
-        {
-            "unchanged": confirm,
-            "rented since": f"{confirm} --tenant TENANT",
-            "in your own use, or unsure": f"{confirm} --own",
-        }
-    )
+    if machine.tenant:
+        choices = _choices({"rented to another since": f"{confirm} --tenant TENANT", "otherwise": confirm})
+    else:
+        own = {"in your own use, or unsure": f"{confirm} --own"}
+        choices = _choices({"unchanged": confirm, "rented since": f"{confirm} --tenant TENANT"} | own)
     return Decision(kind="machine", id=machine.name, text=f"At the backup it was {was}.", choices=choices)
 
 

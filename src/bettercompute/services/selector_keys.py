@@ -21,17 +21,44 @@ __all__ = ["check_for_nodes", "machine_fields", "parse_for_commands", "parse_for
 
 # What plans and previews say of nodes and of machines alike.
 _SHARED_COLUMNS: Final = frozenset(
-    {*NODE_FIELDS, "name", "node", "tenant", "owner", "instances", "bookings", "enabled", "unconfirmed", "note"}
+    {*NODE_FIELDS, "name", "node", "tenant", "owner", "instances", "bookings", "enabled", "unconfirmed", "note", "id"}
 )
 _NODE_COLUMNS: Final = _SHARED_COLUMNS.union(
-    ("standing", "daemon", "gateway", "epoch", "seen", "host", "address", "system", "since", "hardware")
+    (
+        "standing",
+        "daemon",
+        "gateway",
+        "epoch",
+        "seen",
+        "host",
+        "address",
+        "system",
+        "since",
+        "hardware",
+        "gpus",
+        "model",
+    )
 )
 _COMMAND_COLUMNS: Final = _NODE_COLUMNS | {"command", "kind", "reason", "age", "by", "batch", "message"}
 _MACHINE_COLUMNS: Final = _SHARED_COLUMNS.union(
-    ("machine", "mac", "hardware_address", "power", "image", "step", "boot_step", "reason", "labels", "disks")
+    (
+        "machine",
+        "mac",
+        "hardware_address",
+        "power",
+        "image",
+        "step",
+        "boot_step",
+        "reason",
+        "labels",
+        "disks",
+        "serial",
+        "agent",
+        "bmc",
+    )
 )
 # No list of nodes shows these, and they are common labels. Only a negation would choose too much.
-_CUSTOMER_KEYS: Final = ("owner", "tenant")
+_COMMON_LABELS: Final = ("owner", "tenant", "id", "gpus", "model")
 _MACHINE_FIELDS: Final = ("name", "tenant", "image")
 
 
@@ -45,14 +72,8 @@ async def parse_for_nodes(queries: Queries, text: str | None) -> tuple[Requireme
 async def parse_for_commands(queries: Queries, text: str | None) -> tuple[Requirement, ...]:
     """Like `parse_for_nodes`, for the list of commands, whose column `state` is not the node's."""
     requirements = () if text is None else selectors.parse(text)
+    _check_states(requirements, hint=", or give the state of commands with --state")
     await check_for_nodes(queries, requirements, columns=_COMMAND_COLUMNS)
-    states = {value for item in requirements if item.key == "state" for value in item.values or ()}
-    if unknown := states - set(NODE_STATES):
-        raise refuse(
-            Reason.BAD_REQUEST,
-            f"selector: no node has the state {shown(min(unknown))}: use one of {', '.join(NODE_STATES)}, or give the "
-            "state of commands with --state",
-        )
     return requirements
 
 
@@ -60,7 +81,8 @@ async def check_for_nodes(
     queries: Queries, requirements: Sequence[Requirement], *, columns: Collection[str] = _NODE_COLUMNS
 ) -> None:
     """Refuse the name of a column, unless it is a field or some node has such a label."""
-    requirements = [item for item in requirements if item.negated or item.key not in _CUSTOMER_KEYS]
+    _check_states([item for item in requirements if item.negated])
+    requirements = [item for item in requirements if item.negated or item.key not in _COMMON_LABELS]
     if (keys := _column_keys(requirements, columns)) and (absent := keys - await label_keys.of_nodes(queries, keys)):
         raise _refusal(min(absent), noun="node", fields=NODE_FIELDS)
 
@@ -72,6 +94,15 @@ async def machine_fields(queries: Queries, requirements: Sequence[Requirement]) 
     if unknown := absent.difference(_MACHINE_FIELDS):
         raise _refusal(min(unknown), noun="machine", fields=("site", "state", *_MACHINE_FIELDS))
     return absent
+
+
+def _check_states(requirements: Sequence[Requirement], *, hint: str = "") -> None:
+    states = {value for item in requirements if item.key == "state" for value in item.values or ()}
+    if unknown := states - set(NODE_STATES):
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"selector: no node has the state {shown(min(unknown))}: use one of {', '.join(NODE_STATES)}{hint}",
+        )
 
 
 def _column_keys(requirements: Sequence[Requirement], columns: Collection[str]) -> set[str]:

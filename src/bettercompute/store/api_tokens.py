@@ -122,6 +122,11 @@ async def revoke(queries: Queries, *, name: str) -> bool:
     return await queries.fetch_one("api_tokens.revoke", name=name) is not None
 
 
+async def running_rollouts(queries: Queries, *, name: str) -> list[str]:
+    """Return the rollouts that run in a caller's name."""
+    return [row["rollout_id"] for row in await queries.fetch("api_tokens.running_rollouts", name=name)]
+
+
 async def still_allowed(queries: Queries, *, name: str, session_id: str | None) -> bool:
     """Return whether a caller may still act: it is neither revoked nor expired, and its session lasts."""
     [row] = await queries.fetch("api_tokens.still_allowed", name=name, session_id=session_id)

@@ -54,6 +54,8 @@ class WaitingWork:
     subject: str
     """The first node, machine or instance that it has yet to finish."""
     subjects: int
+    details: str
+    """What else a person needs in order to decide, such as the customer."""
 
 
 async def mark(queries: Queries) -> None:

@@ -82,3 +82,13 @@ async def test_acts_refuse_a_column_as_lists_do(rack):
         ("networks", {"name": "lan", "ranges": ["10.9.0.0/24"]} | selector),
     ):
         assert "'node' is a column" in (await rack.admin.post(f"/v1/{path}", json=body)).text, path
+
+
+async def test_an_exclusion_that_could_exclude_nothing_is_refused(rack):
+    for path, selector in (
+        ("nodes", "state!=ready"),
+        ("nodes", "!gpus"),
+        ("nodes", "id!=a"),
+        ("machines", "serial!=1"),
+    ):
+        assert (await rack.admin.get(f"/v1/{path}", params={"selector": selector})).status_code == 400, selector

@@ -97,7 +97,8 @@ async def _check_taken(queries: Queries, taken: Sequence[MachineSummary], *, ten
             for one in taken
             if one.tenant and not (tenant and one.unconfirmed)
         },
-        cure="confirm it as it is listed, then run `better-compute machines wipe NAME --interrupt`",
+        cure="leave it as it is listed, and wipe it only when nobody uses it; to correct a wrong confirmation, see "
+        'docs/tenants.md, "After a restore"',
     )
     names = [one.name for one in taken]
     # Open work was planned, and perhaps signed, for the former party.

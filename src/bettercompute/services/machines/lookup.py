@@ -52,7 +52,7 @@ async def check_idle(queries: Queries, names: Sequence[str]) -> None:
             name: f"it is part of the {rollout.state} rollout {rollout.rollout_id} ({rollout.type})"
             for name, rollout in busy.items()
         },
-        cure="wait for its end, or take the machine out with `better-compute machines cancel NAME`; "
+        cure="take the machine out with `better-compute machines cancel NAME`, or wait for its end; "
         "`better-compute rollouts cancel ID` takes out all that wait",
     )
 

@@ -54,3 +54,9 @@ SELECT c.id, c.batch_id FROM commands c
 UPDATE join_tokens SET revoked_at = compute_now(), revoked_by = :revoked_by
  WHERE created_by = :name AND revoked_at IS NULL AND used_at IS NULL AND expires_at > compute_now()
 RETURNING token_id;
+
+-- name: api_tokens.running_rollouts
+-- other: read at a revocation; those that it last started or resumed
+SELECT rollout_id FROM rollouts
+ WHERE ended_at IS NULL AND state = 'running' AND coalesce(nullif(changed_by, ''), created_by) = :name
+ ORDER BY rollout_id;

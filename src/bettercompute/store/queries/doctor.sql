@@ -160,7 +160,7 @@ SELECT a.node_id, min(i.name || ' (' || w.reason || ')') AS name, count(*) - 1 A
   FROM workflows w JOIN instances i ON i.instance_id = substr(w.subject, length('instance/') + 1)
        JOIN allocations a USING (allocation_id)
  WHERE w.rollout_id IS NULL AND w.ended_at > compute_now() - ms(:within_ms::bigint)
-   AND w.type = :type AND w.state = 'failed' AND i.state NOT IN ('deleting', 'deleted')
+   AND w.type = :type AND w.state = 'failed' AND w.reason <> 'overtaken' AND i.state NOT IN ('deleting', 'deleted')
    AND NOT EXISTS (SELECT FROM workflows l
                     WHERE l.rollout_id IS NULL AND l.subject = w.subject AND l.workflow_id > w.workflow_id
                       AND l.type = w.type AND l.state IN ('succeeded', 'failed'))

@@ -62,23 +62,30 @@ ORDER BY node_id LIMIT :at_most;
 -- other: read for a person; a command counts by itself only if the work that it belongs to does not wait
 WITH parents AS MATERIALIZED (
   SELECT 'rollout' AS kind, rollout_id::text AS id, coalesce(nullif(kind, ''), type)::text AS what,
-         created_by::text AS asked_by, rollout_id::text AS cancel_id, w.*
+         created_by::text AS asked_by, rollout_id::text AS cancel_id, w.subject, w.subjects,
+         concat_ws('; ', 'sets ' || nullif(array_to_string(sections, ', '), ''),
+                   CASE WHEN type = 'follow' THEN 'on ' || coalesce(nullif(payload ->> 'selector', ''), 'all nodes') END,
+                   'tenants: ' || left(w.tenants, 200), nullif(why, '')) AS details
     FROM rollouts r CROSS JOIN LATERAL (
-      SELECT coalesce(min(subject), '')::text AS subject, count(*) AS subjects FROM workflows
+      SELECT coalesce(min(subject), '')::text AS subject, count(*) AS subjects,
+             string_agg(DISTINCT (SELECT nullif(tenant, '') FROM machines WHERE name = subject), ', ') AS tenants
+        FROM workflows
        WHERE rollout_id = r.rollout_id AND state IN ('waiting', 'running')) w
    WHERE restored AND ended_at IS NULL AND state <> 'cancelled'
   UNION ALL
-  SELECT w.type, w.workflow_id, w.type, w.data ->> 'asked_by', i.instance_id, i.name, 1
+  SELECT w.type, w.workflow_id, w.type, w.data ->> 'asked_by', i.instance_id, i.name, 1,
+         concat_ws('; ', 'owner: ' || nullif(i.owner, ''), '--keep ' || (w.data ->> 'keep'))
     FROM workflows w JOIN instances i ON i.instance_id = substr(w.subject, length('instance/') + 1)
    WHERE w.restored AND w.rollout_id IS NULL AND w.ended_at IS NULL AND w.data ->> 'cancelled_by' = ''
   UNION ALL
-  SELECT 'drain', node_id, 'drain', drain_by, node_id, node_id, 1 FROM capacity
+  SELECT 'drain', node_id, 'drain', drain_by, node_id, node_id, 1, '' FROM capacity
    WHERE drain_restored AND drain_since IS NOT NULL
 ), waiting AS (
   SELECT * FROM parents
   UNION ALL
   SELECT CASE WHEN min(batch_id) IS NULL THEN 'command' ELSE 'run' END, restored_with, min(kind), min(created_by),
-         coalesce(min(batch_id), min(id)), min(node_id), count(*)
+         coalesce(min(batch_id), min(id)), min(node_id), count(*),
+         'see `better-compute commands show ' || min(id) || '`'
     FROM commands
    WHERE (state = 1 AND not_after < 'infinity' OR state IN (2, 3, 4)) AND restored_with IS NOT NULL AND cancel_requested_at IS NULL
      AND restored_with NOT IN (SELECT id FROM parents)
