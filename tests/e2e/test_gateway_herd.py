@@ -46,8 +46,8 @@ async def test_a_herd_is_let_in_at_the_buckets_rate(
             await power_on(site, daemons, spread_s=spread_s)
     refusals = [sum(ended.status is not None for ended in daemon.endings) for daemon in daemons]
     reasons = Counter(ended.reason for daemon in daemons for ended in daemon.endings)
-    # A daemon ends its own dial after 20 s. That depends on the machine's speed, so the bench counts it.
-    assert set(reasons) <= {Reason.HANDSHAKES, Reason.HELLOS, DialKind.TIMEOUT}, reasons
+    # A daemon ends its own dial after 20 s, and a third of a core may need longer for all handshakes.
+    assert set(reasons) <= {Reason.HANDSHAKES, Reason.HELLOS, *([DialKind.TIMEOUT] if cores else [])}, reasons
     assert max(refusals) <= REFUSALS_MAX, reasons
     assert all(daemon.welcomes == 1 for daemon in daemons)
     await site.until_agreed()
