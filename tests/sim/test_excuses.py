@@ -57,3 +57,12 @@ def test_a_command_is_sent_again_to_a_machine_whose_copy_was_busy(copied: bool, 
     assert (not violations.found) == excused
     rules.received("n", messages.ServerFrame(command=command), stream=2, machine="n")
     assert violations.found  # once, and no more
+
+
+@pytest.mark.parametrize(("stored_epoch", "excused"), [(19, True), (18, False)])
+def test_a_welcome_may_arrive_after_its_node_was_forgotten(stored_epoch: int, excused: bool) -> None:
+    violations = Violations(lambda: START_MS)
+    ledger = Ledger(ended_sessions={"n": {"session_epoch": stored_epoch}})
+    rules = FrameRules(ledger, violations, monotonic_ms=lambda: 0)
+    rules.received("n", messages.ServerFrame(welcome=messages.Welcome(epoch=19)), stream=1, machine="n")
+    assert (not violations.found) == excused

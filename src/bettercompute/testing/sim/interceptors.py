@@ -213,6 +213,9 @@ class FrameRules:
             if row is None or row["state"] >= TERMINAL_FROM or command_id in self._dispatch_lost:
                 self._streams_short_of_credit.add(stream)
         session = self._ledger.row("node_sessions", node_id)
+        if session is None and (session := self._ledger.ended_sessions.get(node_id)):
+            # The node was forgotten while this Welcome was on the way, so the database has lost that too.
+            self._forgotten[node_id] = self._monotonic_ms()
         if stream > self._last_stale_stream and (session is None or session["session_epoch"] < welcome.epoch):
             text = f"{node_id} was welcomed at {welcome.epoch}, the row says {session}"
             self._violations.add("no welcome before it is durable", text)

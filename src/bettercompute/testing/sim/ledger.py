@@ -100,6 +100,8 @@ class Ledger:
     rows: dict[str, dict[tuple[Any, ...], Values]] = field(
         default_factory=lambda: {watched.table: {} for watched in WATCHED}
     )
+    ended_sessions: dict[str, Values] = field(default_factory=dict)
+    """The last row of `node_sessions` of each node that was forgotten."""
 
     def row(self, table: str, *key: Any) -> Values | None:
         """Return a row."""
@@ -119,7 +121,9 @@ class Ledger:
             )
         for change in changes.values():
             if change.new is None:
-                self.rows[change.table].pop(change.key, None)
+                removed = self.rows[change.table].pop(change.key, None)
+                if removed is not None and change.table == "node_sessions":
+                    self.ended_sessions[change.key[0]] = removed
             else:
                 self.rows[change.table][change.key] = change.new
         return list(changes.values())
