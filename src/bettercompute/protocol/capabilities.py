@@ -43,6 +43,9 @@ INSTANCE_NETWORK_POLICY = "instance.network-policy"
 INSTANCE_SSH_HOST_ONLY = "instance.ssh-host-only"
 INSTANCE_PLACEMENT = "instance.placement"
 INSTANCE_VOLUMES = "instance.volumes"
+INSTANCE_CPU_LIMIT = "instance.cpu-limit"
+INSTANCE_CONNECTION_LIMIT = "instance.connection-limit"
+INSTANCE_SHUTDOWN = "instance.shutdown"
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +92,9 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
                 INSTANCE_PLACEMENT, _INSTANCE_HOST, "placing an instance that asks for processors or NUMA nodes"
             ),
             Capability(INSTANCE_VOLUMES, _INSTANCE_HOST, "placing an instance with volumes"),
+            Capability(INSTANCE_CPU_LIMIT, _INSTANCE_HOST, "an instance with `--cpu-limit`"),
+            Capability(INSTANCE_CONNECTION_LIMIT, _INSTANCE_HOST, "an instance with `--connections`"),
+            Capability(INSTANCE_SHUTDOWN, _INSTANCE_HOST, "`--shutdown-timeout`, and `--force` of a stop or restart"),
         )
     }
 )

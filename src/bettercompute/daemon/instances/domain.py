@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Sequence
 from pathlib import Path
 from string import ascii_lowercase
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
+from bettercompute.capacity.hardware import first_uuid
 from bettercompute.daemon.instances.passthrough import Card
 from bettercompute.daemon.instances.runtime import Plan
 from bettercompute.daemon.inventory.findings import listed_numbers
@@ -16,14 +16,13 @@ from bettercompute.protocol import messages
 __all__ = ["NAME_PREFIX", "domain_uuid", "domain_xml"]
 
 NAME_PREFIX = "bc-"
-_UUID_NAMESPACE = uuid.UUID("6f1d0c0e-5b7a-4c52-9d43-8e2f6a3b71c4")
 # The size of OVMF's 64-bit PCI window by default. The emulated devices keep that much.
 _WINDOW_BYTES = 32 << 30
 
 
 def domain_uuid(allocation_id: str) -> str:
     """Return the UUID of our domain. Another's domain may have any name, but has this UUID only on purpose."""
-    return str(uuid.uuid5(_UUID_NAMESPACE, allocation_id))
+    return first_uuid(allocation_id)
 
 
 def domain_xml(

@@ -29,6 +29,9 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_SSH_HOST_ONLY,
     capabilities.INSTANCE_PLACEMENT,
     capabilities.INSTANCE_VOLUMES,
+    capabilities.INSTANCE_CPU_LIMIT,
+    capabilities.INSTANCE_CONNECTION_LIMIT,
+    capabilities.INSTANCE_SHUTDOWN,
 )
 
 
@@ -96,8 +99,9 @@ class LocalHosting:
         return [messages.DriverManifest(name=name, version=version, kind=RUNTIME_KIND) for name in names]
 
     def capabilities(self) -> list[str]:
-        """Return what the host enforces. A driver is not told of processors to pin."""
-        return [name for name in CAPABILITIES if not (self._by_driver and name == capabilities.INSTANCE_PLACEMENT)]
+        """Return what the host enforces. A driver is not told of processors to pin or to limit."""
+        untold = (capabilities.INSTANCE_PLACEMENT, capabilities.INSTANCE_CPU_LIMIT) if self._by_driver else ()
+        return [name for name in CAPABILITIES if name not in untold]
 
     async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
         """Return the host's room and the space for disks."""

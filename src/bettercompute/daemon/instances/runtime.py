@@ -57,6 +57,8 @@ class Tap:
     name: str
     mac_address: str
     """The guest's."""
+    queues: int = 1
+    """More than one: the tap was made with `multi_queue`, and whoever opens it must ask for that too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

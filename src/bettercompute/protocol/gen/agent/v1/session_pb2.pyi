@@ -1746,6 +1746,10 @@ class InstanceSpec(_message.Message):
     MADE_FIELD_NUMBER: _builtins.int
     PROTECTED_FIELD_NUMBER: _builtins.int
     SUSPENDED_FIELD_NUMBER: _builtins.int
+    MACHINE_UUID_FIELD_NUMBER: _builtins.int
+    MACHINE_TYPE_FIELD_NUMBER: _builtins.int
+    SHUTDOWN_TIMEOUT_S_FIELD_NUMBER: _builtins.int
+    FORCED_AT_MS_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Names the instance."""
     allocation_id: _builtins.str
@@ -1784,6 +1788,14 @@ class InstanceSpec(_message.Message):
     """The control plane refuses delete and rebuild. The host only keeps it, for a database that was restored."""
     suspended: _builtins.bool
     """The owner may only look at the instance. The host only keeps it, as above."""
+    machine_uuid: _builtins.str
+    """The UUID that the guest sees in SMBIOS; empty: the one that follows from `allocation_id`."""
+    machine_type: _builtins.str
+    """QEMU's versioned machine type, as a host has reported it; empty: the host's newest."""
+    shutdown_timeout_s: _builtins.int
+    """How long the guest may take to shut down before its power is cut; 0: 60. Needs `instance.shutdown`."""
+    forced_at_ms: _builtins.int
+    """`changed_at_ms` of the last stop or restart that cuts the power at once; 0: none. Needs `instance.shutdown`."""
     @_builtins.property
     def image(self) -> Global___InstanceImage:
         """The image."""
@@ -1850,10 +1862,14 @@ class InstanceSpec(_message.Message):
         made: _builtins.bool = ...,
         protected: _builtins.bool = ...,
         suspended: _builtins.bool = ...,
+        machine_uuid: _builtins.str = ...,
+        machine_type: _builtins.str = ...,
+        shutdown_timeout_s: _builtins.int = ...,
+        forced_at_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "limits", b"limits", "network_policy", b"network_policy", "placement", b"placement", "rescue_image", b"rescue_image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "image", b"image", "instance_id", b"instance_id", "limits", b"limits", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "protected", b"protected", "rebuilds", b"rebuilds", "rescue_image", b"rescue_image", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "state", b"state", "suspended", b"suspended", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "forced_at_ms", b"forced_at_ms", "image", b"image", "instance_id", b"instance_id", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "protected", b"protected", "rebuilds", b"rebuilds", "rescue_image", b"rescue_image", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_s", b"shutdown_timeout_s", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "state", b"state", "suspended", b"suspended", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1868,22 +1884,30 @@ class InstanceLimits(_message.Message):
     DISK_IOPS_FIELD_NUMBER: _builtins.int
     DISK_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
     BANDWIDTH_BITS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    CPU_PERCENT_FIELD_NUMBER: _builtins.int
+    CONNECTIONS_FIELD_NUMBER: _builtins.int
     disk_iops: _builtins.int
     """Reads and writes a second, of each disk."""
     disk_bytes_per_second: _builtins.int
     """Bytes a second, of each disk."""
     bandwidth_bits_per_second: _builtins.int
     """Bits a second, in each direction."""
+    cpu_percent: _builtins.int
+    """Processor time of all vCPUs together, in percent of one processor. Needs `instance.cpu-limit`."""
+    connections: _builtins.int
+    """Tracked connections; 0: the host's default. Needs `instance.connection-limit`."""
     def __init__(
         self,
         *,
         disk_iops: _builtins.int = ...,
         disk_bytes_per_second: _builtins.int = ...,
         bandwidth_bits_per_second: _builtins.int = ...,
+        cpu_percent: _builtins.int = ...,
+        connections: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bandwidth_bits_per_second", b"bandwidth_bits_per_second", "disk_bytes_per_second", b"disk_bytes_per_second", "disk_iops", b"disk_iops"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bandwidth_bits_per_second", b"bandwidth_bits_per_second", "connections", b"connections", "cpu_percent", b"cpu_percent", "disk_bytes_per_second", b"disk_bytes_per_second", "disk_iops", b"disk_iops"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2392,6 +2416,7 @@ class InstanceStatus(_message.Message):
     USAGE_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     MADE_FIELD_NUMBER: _builtins.int
+    MACHINE_TYPE_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Which."""
     state: Global___InstanceState.ValueType
@@ -2408,6 +2433,8 @@ class InstanceStatus(_message.Message):
     """`changed_at_ms` of the entry that this is about."""
     made: _builtins.bool
     """The host has made its root disk."""
+    machine_type: _builtins.str
+    """QEMU's versioned machine type, once the guest has started."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its addresses."""
@@ -2434,10 +2461,11 @@ class InstanceStatus(_message.Message):
         usage: Global___InstanceUsage | None = ...,
         spec: Global___InstanceSpec | None = ...,
         made: _builtins.bool = ...,
+        machine_type: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "allocation_id", b"allocation_id", "changed_at_ms", b"changed_at_ms", "instance_id", b"instance_id", "made", b"made", "message", b"message", "reason", b"reason", "since_ms", b"since_ms", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "allocation_id", b"allocation_id", "changed_at_ms", b"changed_at_ms", "instance_id", b"instance_id", "machine_type", b"machine_type", "made", b"made", "message", b"message", "reason", b"reason", "since_ms", b"since_ms", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,29 @@
+"""What a guest knows its machine by. Licences and backup agents depend on it, so it stays the same for life."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from typing import Final
+
+from bettercompute.protocol import messages
+
+__all__ = ["first_uuid", "is_machine_type", "machine_uuid"]
+
+_UUID_NAMESPACE: Final = uuid.UUID("6f1d0c0e-5b7a-4c52-9d43-8e2f6a3b71c4")
+_MACHINE_TYPE: Final = re.compile(r"pc-q35-[a-z0-9][a-z0-9.-]{0,31}")
+
+
+def first_uuid(allocation_id: str) -> str:
+    """Return the UUID of a machine that was first started in this allocation."""
+    return str(uuid.uuid5(_UUID_NAMESPACE, allocation_id))
+
+
+def machine_uuid(entry: messages.InstanceSpec) -> str:
+    """Return the UUID that the guest sees. An entry names it only after the instance has left its first allocation."""
+    return entry.machine_uuid or first_uuid(entry.allocation_id)
+
+
+def is_machine_type(text: str) -> bool:
+    """Return whether a text names a version of QEMU's machine `q35`, such as `pc-q35-7.2` or `pc-q35-rhel9.6.0`."""
+    return _MACHINE_TYPE.fullmatch(text) is not None
