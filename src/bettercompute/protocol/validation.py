@@ -59,6 +59,7 @@ COUNTS: Mapping[str, int] = {
     "Hello.running_command_ids": limits.MAX_RUNNING_COMMANDS,
     "HostRoom.devices": limits.MAX_DEVICES,
     "HostRoom.huge_pages": limits.MAX_LABELS,
+    "HostRoom.lacks": limits.MAX_LABELS,
     "HostRoom.processors": limits.MAX_LABELS,
     "HostRoom.runtimes": limits.MAX_DRIVERS,
     "InstanceNetwork.addresses": limits.MAX_ADDRESSES,

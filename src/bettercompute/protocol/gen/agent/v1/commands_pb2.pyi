@@ -792,6 +792,85 @@ class InstanceSnapshotResult(_message.Message):
 Global___InstanceSnapshotResult: _TypeAlias = InstanceSnapshotResult  # noqa: Y015
 
 @_typing.final
+class CapacityCheckPayload(_message.Message):
+    """Payload of `capacity.check`: try out whether the host can run guests."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CapacityCheckPayload: _TypeAlias = CapacityCheckPayload  # noqa: Y015
+
+@_typing.final
+class CapacityCheckResult(_message.Message):
+    """Result of `capacity.check`, also if it has failed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostCheck]:
+        """In the order in which they ran."""
+
+    def __init__(
+        self,
+        *,
+        checks: _abc.Iterable[Global___HostCheck] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CapacityCheckResult: _TypeAlias = CapacityCheckResult  # noqa: Y015
+
+@_typing.final
+class HostCheck(_message.Message):
+    """One thing that a host has looked at or tried."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    RUNTIME_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """What was checked, for example `kvm` or `guest`."""
+    runtime: _builtins.str
+    """The runtime that it concerns; empty: all."""
+    outcome: _builtins.str
+    """`ok`, `failed`, `warning` (some guests can run all the same) or `skipped`."""
+    reason: _builtins.str
+    """Short and stable, for example `no-kvm`; empty if the outcome is `ok`."""
+    message: _builtins.str
+    """What was seen, with the cure."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        runtime: _builtins.str = ...,
+        outcome: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "name", b"name", "outcome", b"outcome", "reason", b"reason", "runtime", b"runtime"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostCheck: _TypeAlias = HostCheck  # noqa: Y015
+
+@_typing.final
 class DaemonUpgradePayload(_message.Message):
     """Payload of `daemon.upgrade`: replace the daemon's own program. Refused by a daemon that pins no release key."""
 

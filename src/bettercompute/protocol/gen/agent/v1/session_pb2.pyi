@@ -1925,6 +1925,7 @@ class InstanceImage(_message.Message):
     FIRMWARE_FIELD_NUMBER: _builtins.int
     AUTHORIZATION_REF_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    ORIGIN_SHA256_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """Its address."""
     sha256: _builtins.bytes
@@ -1939,6 +1940,10 @@ class InstanceImage(_message.Message):
     """
     name: _builtins.str
     """Its name in the control plane, for people."""
+    origin_sha256: _builtins.bytes
+    """Of a backup or a move's copy: the SHA-256 of the ordinary image from which its disk descends; empty: not known.
+    The host only keeps it.
+    """
     def __init__(
         self,
         *,
@@ -1948,10 +1953,11 @@ class InstanceImage(_message.Message):
         firmware: _builtins.str = ...,
         authorization_ref: _builtins.str = ...,
         name: _builtins.str = ...,
+        origin_sha256: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization_ref", b"authorization_ref", "firmware", b"firmware", "format", b"format", "name", b"name", "sha256", b"sha256", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization_ref", b"authorization_ref", "firmware", b"firmware", "format", b"format", "name", b"name", "origin_sha256", b"origin_sha256", "sha256", b"sha256", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2519,6 +2525,7 @@ class HostRoom(_message.Message):
     DEVICES_FIELD_NUMBER: _builtins.int
     IN_CLUSTER_FIELD_NUMBER: _builtins.int
     TAKES_ASSIGNMENTS_FIELD_NUMBER: _builtins.int
+    LACKS_FIELD_NUMBER: _builtins.int
     memory_bytes: _builtins.int
     """Memory, reserved huge pages included."""
     disk_bytes: _builtins.int
@@ -2543,6 +2550,10 @@ class HostRoom(_message.Message):
     def devices(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostDevice]:
         """Its GPUs, by id."""
 
+    @_builtins.property
+    def lacks(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostLack]:
+        """What it lacks for some or all guests. An older daemon states nothing here."""
+
     def __init__(
         self,
         *,
@@ -2554,14 +2565,49 @@ class HostRoom(_message.Message):
         devices: _abc.Iterable[Global___HostDevice] | None = ...,
         in_cluster: _builtins.bool = ...,
         takes_assignments: _builtins.bool = ...,
+        lacks: _abc.Iterable[Global___HostLack] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "disk_bytes", b"disk_bytes", "huge_pages", b"huge_pages", "in_cluster", b"in_cluster", "memory_bytes", b"memory_bytes", "processors", b"processors", "runtimes", b"runtimes", "takes_assignments", b"takes_assignments"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "disk_bytes", b"disk_bytes", "huge_pages", b"huge_pages", "in_cluster", b"in_cluster", "lacks", b"lacks", "memory_bytes", b"memory_bytes", "processors", b"processors", "runtimes", b"runtimes", "takes_assignments", b"takes_assignments"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HostRoom: _TypeAlias = HostRoom  # noqa: Y015
+
+@_typing.final
+class HostLack(_message.Message):
+    """Something that guests need and a host does not have."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    RUNTIME_FIELD_NUMBER: _builtins.int
+    CLOSES_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """Short and stable, for example `no-kvm`."""
+    message: _builtins.str
+    """A sentence with the cure."""
+    runtime: _builtins.str
+    """The runtime whose guests it concerns; empty: all."""
+    closes: _builtins.str
+    """What the host cannot take: `instances`, or those with `uefi`, `gpus` or `huge-pages`. Any other is only a remark."""
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+        runtime: _builtins.str = ...,
+        closes: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closes", b"closes", "message", b"message", "reason", b"reason", "runtime", b"runtime"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostLack: _TypeAlias = HostLack  # noqa: Y015
 
 @_typing.final
 class NumaProcessors(_message.Message):
