@@ -567,7 +567,7 @@ COMMENTS = {
     'bettercompute.agent.v1.InstanceSpec.suspended': 'The owner may only look at the instance. The host only keeps it, as above.',
     'bettercompute.agent.v1.InstanceSpec.machine_uuid': 'The UUID that the guest sees in SMBIOS; empty: the one that follows from `allocation_id`.',
     'bettercompute.agent.v1.InstanceSpec.machine_type': "QEMU's versioned machine type, as a host has reported it; empty: the host's newest.",
-    'bettercompute.agent.v1.InstanceSpec.shutdown_timeout_s': 'How long the guest may take to shut down before its power is cut; 0: 60. Needs `instance.shutdown`.',
+    'bettercompute.agent.v1.InstanceSpec.shutdown_timeout_ms': 'How long the guest may take to shut down before its power is cut; 0: a minute. Needs `instance.shutdown`.',
     'bettercompute.agent.v1.InstanceSpec.forced_at_ms': '`changed_at_ms` of the last stop or restart that cuts the power at once; 0: none. Needs `instance.shutdown`.',
     'bettercompute.agent.v1.InstanceLimits': 'How fast an instance may use disks and network. 0: no limit.',
     'bettercompute.agent.v1.InstanceLimits.disk_iops': 'Reads and writes a second, of each disk.',

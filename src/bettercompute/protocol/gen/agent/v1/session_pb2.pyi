@@ -1748,7 +1748,7 @@ class InstanceSpec(_message.Message):
     SUSPENDED_FIELD_NUMBER: _builtins.int
     MACHINE_UUID_FIELD_NUMBER: _builtins.int
     MACHINE_TYPE_FIELD_NUMBER: _builtins.int
-    SHUTDOWN_TIMEOUT_S_FIELD_NUMBER: _builtins.int
+    SHUTDOWN_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORCED_AT_MS_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Names the instance."""
@@ -1792,8 +1792,8 @@ class InstanceSpec(_message.Message):
     """The UUID that the guest sees in SMBIOS; empty: the one that follows from `allocation_id`."""
     machine_type: _builtins.str
     """QEMU's versioned machine type, as a host has reported it; empty: the host's newest."""
-    shutdown_timeout_s: _builtins.int
-    """How long the guest may take to shut down before its power is cut; 0: 60. Needs `instance.shutdown`."""
+    shutdown_timeout_ms: _builtins.int
+    """How long the guest may take to shut down before its power is cut; 0: a minute. Needs `instance.shutdown`."""
     forced_at_ms: _builtins.int
     """`changed_at_ms` of the last stop or restart that cuts the power at once; 0: none. Needs `instance.shutdown`."""
     @_builtins.property
@@ -1864,12 +1864,12 @@ class InstanceSpec(_message.Message):
         suspended: _builtins.bool = ...,
         machine_uuid: _builtins.str = ...,
         machine_type: _builtins.str = ...,
-        shutdown_timeout_s: _builtins.int = ...,
+        shutdown_timeout_ms: _builtins.int = ...,
         forced_at_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "limits", b"limits", "network_policy", b"network_policy", "placement", b"placement", "rescue_image", b"rescue_image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "forced_at_ms", b"forced_at_ms", "image", b"image", "instance_id", b"instance_id", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "protected", b"protected", "rebuilds", b"rebuilds", "rescue_image", b"rescue_image", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_s", b"shutdown_timeout_s", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "state", b"state", "suspended", b"suspended", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "forced_at_ms", b"forced_at_ms", "image", b"image", "instance_id", b"instance_id", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "protected", b"protected", "rebuilds", b"rebuilds", "rescue_image", b"rescue_image", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "state", b"state", "suspended", b"suspended", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
