@@ -54,3 +54,5 @@ def _assemble():
 
 
 SECTOR = (_assemble().ljust(_TEXT_AT, b"\0") + b"boot 0\r\n").ljust(510, b"\0") + b"\x55\xaa"
+DEAF = SECTOR.replace(bytes.fromhex("f6 c4 01"), bytes.fromhex("f6 c4 00"))
+"""The same guest, which ignores the power button."""

@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import dataclasses
 import json
+import os
+import re
 import stat
 import uuid
 from pathlib import Path
@@ -11,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from bettercompute.daemon.instance_settings import InstancesSettings
-from bettercompute.daemon.instances import libvirt_kvm
+from bettercompute.daemon.instances import host_shutdown, libvirt_kvm
 from bettercompute.daemon.instances.disks import FileDisks
-from bettercompute.daemon.instances.domain import domain_xml
+from bettercompute.daemon.instances.domain import domain_uuid, domain_xml
 from bettercompute.daemon.instances.libvirt_kvm import LibvirtKvm
 from bettercompute.daemon.instances.ports import Seed
-from bettercompute.daemon.instances.runtime import GuestState, InstanceFailed, Plan, RuntimeDown
+from bettercompute.daemon.instances.runtime import GuestState, InstanceFailed, Plan, RuntimeDown, Tap
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.daemon.tasks import cancel_all
 from bettercompute.protocol import messages
@@ -97,12 +99,115 @@ async def test_a_panic_is_a_crash_and_libvirt_starts_nothing_by_itself(host, mac
     assert not machine.virsh("list", "--all", "--autostart", "--name")
 
 
+@contextlib.asynccontextmanager
+async def watched(host, machine):
+    """Watch as the worker does, from when a press of the power button is heard."""
+    hints = asyncio.Queue()
+    watching = asyncio.create_task(host.runtime.watch(lambda: hints.put_nowait(None)))
+    try:
+        await hints.get(), await hints.get()
+        deaf = await host.plan(image=host.images.add(sector.DEAF))
+        probe = await host.boot(deaf)
+        async with asyncio.timeout(WAIT_S):
+            while probe not in host.runtime._told_to_end_until:
+                await asyncio.to_thread(machine.virsh, "shutdown", f"bc-{probe}")
+        yield
+    finally:
+        await cancel_all(watching)
+
+
+async def test_only_a_guest_s_own_decision_counts_as_a_shutdown(host, machine):
+    async with watched(host, machine):
+        own, pressed, signalled = [await host.boot(await host.plan()) for _ in range(3)]
+        await host.press(own, sector.POWER_OFF)
+        machine.virsh("shutdown", f"bc-{pressed}")
+        machine.run("sh", "-c", f"kill -TERM {machine.guest_process(f'bc-{signalled}')}")
+        await host.until_state(own, GuestState.SHUT_DOWN)
+        await host.until_state(pressed, GuestState.OFF)
+        await host.until_state(signalled, GuestState.OFF)
+
+
+async def test_guests_shut_down_with_the_host_each_within_its_time_and_not_when_the_unit_is_stopped(host, machine):
+    obedient = await host.boot(await host.plan())
+    deaf = await host.boot(await host.plan(image=host.images.add(sector.DEAF), shutdown_timeout_ms=1000))
+    host_shutdown.release(obedient)  # as if an earlier release had started it
+    await host.runtime.look()
+    systemctl = Path("/run/systemctl")
+
+    def stop_unit(system_state):
+        systemctl.write_text(f"#!/bin/sh\necho {system_state}\n")
+        systemctl.chmod(0o755)
+        return machine.run("env", f"PATH=/run:{os.environ['PATH']}", "sh", "/run/bcd-shutdown/script")
+
+    assert not stop_unit("running")
+    assert machine.virsh("domstate", f"bc-{obedient}") == "running"
+    assert stop_unit("stopping") == f"bc-{deaf} has not shut down in time"
+    ended = [machine.virsh("domstate", "--reason", f"bc-{guest}") for guest in (obedient, deaf)]
+    assert ended == ["shut off (shutdown)", "shut off (destroyed)"]
+
+
+def arguments_of(machine, guest):
+    return machine.run("cat", f"/proc/{machine.guest_process(f'bc-{guest}')}/cmdline").replace("\0", " ")
+
+
+async def test_a_guest_keeps_its_uuid_and_machine_type_in_another_allocation(host, machine):
+    first = await host.plan(machine_type="pc-q35-6.2")
+    guest = await host.boot(first)
+    kept = re.search(r"-uuid (\S+)", arguments_of(machine, guest))[1]
+    assert kept == domain_uuid(guest)
+    second = await host.plan(machine_uuid=kept, machine_type="pc-q35-6.2")
+    with pytest.raises(InstanceFailed, match="the instance that this one has replaced"):
+        await host.runtime.start(second)
+    await host.runtime.stop(guest, force=True)
+    moved = await host.boot(second)
+    assert re.search(f"-machine pc-q35-6.2,.* -uuid {kept}", arguments_of(machine, moved))
+    # The old allocation is cleared once more, by a new bcd. That must not hit the domain which has its UUID now.
+    await LibvirtKvm(SETTINGS).stop(guest, force=True)
+    found = (await LibvirtKvm(SETTINGS).look())[moved]
+    assert (found.state, found.machine_type) == (GuestState.RUNNING, "pc-q35-6.2")
+
+
+async def test_a_machine_type_that_the_host_lacks_gives_way_to_its_newest(host):
+    unpinned = await host.boot(await host.plan())
+    guest = await host.boot(await host.plan(machine_type="pc-q35-rhel9.4.0"))
+    found = await host.runtime.look()
+    assert found[guest].machine_type == found[unpinned].machine_type != ""
+
+
+async def test_qemu_takes_its_fast_path(host, machine):
+    machine.network.ip("tuntap add bcvmfast mode tap multi_queue")
+    tap = Tap(name="bcvmfast", mac_address="52:54:00:00:00:01", queues=2)
+    guest = await host.boot(dataclasses.replace(await host.plan(vcpus=2), tap=tap))
+    arguments = arguments_of(machine, guest)
+    for wanted in ('"mq":true', '"iothread":"iothread1"', '"aio":"native"', "virtio-tablet"):
+        assert wanted in arguments
+
+
+async def test_a_serial_log_of_an_earlier_release_goes_on_in_a_folder_of_its_own(host):
+    plan = await host.plan()
+    folder = SETTINGS.folder / plan.entry.allocation_id
+    (folder / "serial.log.0").write_bytes(b"older\n")
+    (folder / "serial.log").write_bytes(b"old\n")
+    guest = await host.boot(plan)
+    assert await host.runtime.read_log(guest, last_bytes=100) == b"older\nold\nboot 1\r\n"
+    assert (folder / "serial.log").read_bytes() == (folder / "log/serial.log").read_bytes() == b"old\nboot 1\r\n"
+
+
+async def test_a_sound_copy_leaves_no_error_in_libvirt_s_log(host, machine):
+    plan = await host.plan()
+    guest = await host.boot(plan)
+    await host.runtime.copy(
+        guest, plan.disks[0], plan.disks[0].path.with_name("copy-1.qcow2"), lambda _: asyncio.sleep(0)
+    )
+    assert "no domain backup job" not in (machine.folder / "libvirtd.log").read_text()
+
+
 async def test_no_other_user_reaches_the_consoles_or_the_disks(host, machine):
     plan = await host.plan()
     guest = await host.boot(plan)
     folder = SETTINGS.folder / guest
     assert {stat.S_IMODE(path.stat().st_mode) for path in (folder, folder.parent)} == {0o711}
-    assert {stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()} == {0o600}
+    assert {stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()} == {0o600, 0o700}
     assert plan.disks[0].path.stat().st_uid == QEMU_ID
     as_nobody = "setpriv --reuid=65534 --regid=65534 --clear-groups"
     for name in ("serial", "vnc"):
@@ -122,7 +227,8 @@ async def test_a_guest_that_finds_the_disk_full_waits_and_loses_no_write(host, m
     await small.press(guest, sector.WRITE)
     until(lambda: machine.virsh("domstate", f"bc-{guest}") == "paused", what="the pause")
     (SMALL / "filler").unlink()
-    assert (await small.runtime.look())[guest].state == GuestState.RUNNING
+    found = (await small.runtime.look())[guest]
+    assert (found.state, found.stalled) == (GuestState.RUNNING, True)
     await small.until_logged(guest, sector.WRITE + b"!")
 
 
@@ -136,7 +242,7 @@ async def test_an_endless_serial_line_fills_no_disk(host):
             while written < bound * 1.5:
                 written += len(await asyncio.get_running_loop().sock_recv(console, 1 << 16))
     await host.runtime.stop(guest, force=True)
-    assert sum(path.stat().st_size for path in (SETTINGS.folder / guest).glob("serial.log*")) <= bound
+    assert sum(path.stat().st_size for path in (SETTINGS.folder / guest).glob("log/*")) <= bound
     assert await host.runtime.read_log(guest, last_bytes=SERIAL_LOG_BYTES // 2) == sector.FLOOD * (
         SERIAL_LOG_BYTES // 2
     )
@@ -209,6 +315,14 @@ async def test_libvirt_accepts_the_definition_of_a_guest_that_needs_hardware(hos
     xml = domain_xml(plan, accelerator="tcg", serial_socket=Path("/s"), serial_log=Path("/l"), direct_io=True)
     machine.virsh("define", "--validate", "/dev/stdin", stdin=xml)
     assert machine.virsh("vcpupin", f"bc-{plan.entry.allocation_id}", "--config").split() == ["0", "4"]
+
+
+async def test_pages_of_any_size_need_no_mount(host, machine):
+    plan = await host.plan(memory_bytes=1 << 30, placement=messages.InstancePlacement(huge_page_bytes=1 << 30))
+    xml = domain_xml(plan, accelerator="tcg", serial_socket=Path("/s"), serial_log=Path("/l"), direct_io=True)
+    arguments = machine.virsh("domxml-to-native", "qemu-argv", "/dev/stdin", stdin=xml)
+    assert '"memory-backend-memfd"' in arguments
+    assert f'"hugetlbsize":{1 << 30}' in arguments
 
 
 @pytest.mark.long

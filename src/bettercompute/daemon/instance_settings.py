@@ -45,6 +45,8 @@ class InstancesSettings:
     keep_deleted_s: int = 86_400
     firmware: Path = Path("/usr/share/cloud-hypervisor/CLOUDHV.fd")
     """The file by which `cloud-hypervisor` boots its guests."""
+    nested: bool = True
+    """Whether guests may run virtual machines of their own, where the host's KVM allows it."""
 
 
 def runtimes_of(settings: InstancesSettings, root: HostRoot) -> tuple[str, ...]:

@@ -52,6 +52,9 @@ class MemoryGuest:
     plan: Plan
     started_ms: int
     state: GuestState = GuestState.RUNNING
+    stalled: bool = False
+    """It waits for space on the host's disk."""
+    machine_type: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,6 +90,8 @@ class MemoryHost:
         self.runtime_name = LIBVIRT_KVM
         self.room, self._storage = pretended_room()
         self.claims = list(CAPABILITIES)
+        self.machine_type = ""
+        """What a guest gets whose plan names none."""
         # What the host has, by allocation id.
         self.guests: dict[str, MemoryGuest] = {}
         self.disks: dict[str, MemoryDisk] = {}
@@ -176,7 +181,11 @@ class MemoryHost:
         allocation_id = plan.entry.allocation_id
         await self._runtime_call("start", allocation_id)
         if allocation_id not in self.running():
-            self.guests[allocation_id] = MemoryGuest(plan=plan, started_ms=self._clock.monotonic_ms())
+            self.guests[allocation_id] = MemoryGuest(
+                plan=plan,
+                started_ms=self._clock.monotonic_ms(),
+                machine_type=plan.entry.machine_type or self.machine_type,
+            )
             self.starts[allocation_id] += 1
             for volume_id in self.contents.get(allocation_id, {}):
                 self.contents[allocation_id][volume_id] += b"boot\n"
@@ -219,7 +228,12 @@ class MemoryHost:
         """Return the guests as they were when the call began."""
         now_ms = self._clock.monotonic_ms()
         guests = {
-            key: Guest(state=guest.state, cpu_ms=max(0, now_ms - guest.started_ms) // 10)
+            key: Guest(
+                state=guest.state,
+                cpu_ms=max(0, now_ms - guest.started_ms) // 10,
+                stalled=guest.stalled,
+                machine_type=guest.machine_type,
+            )
             for key, guest in self.guests.items()
         }
         await self._runtime_call("look")

@@ -6,6 +6,7 @@ import ipaddress
 import re
 from collections.abc import Callable, Iterator
 
+from bettercompute.capacity.hardware import is_machine_type
 from bettercompute.protocol import limits, messages
 
 __all__ = ["is_backup", "is_id", "is_obeyed", "problem_of"]
@@ -51,6 +52,8 @@ def _checks(entry: messages.InstanceSpec) -> Iterator[tuple[str, bool]]:
     yield "instance_id", is_id(entry.instance_id)
     yield "allocation_id", is_id(entry.allocation_id)
     yield "state", entry.state in _STATES
+    yield "machine_uuid", not entry.machine_uuid or is_id(entry.machine_uuid)
+    yield "machine_type", not entry.machine_type or is_machine_type(entry.machine_type)
     yield "name", _NAME.fullmatch(entry.name) is not None
     yield "owner", _is_line(entry.owner, limits.MAX_NAME_CHARS)
     yield "vcpus", 0 < entry.vcpus <= _VCPUS_MAX

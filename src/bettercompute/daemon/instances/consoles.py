@@ -8,10 +8,10 @@ import os
 import socket
 from pathlib import Path
 
-from bettercompute.daemon.instances.folders import file_errors
+from bettercompute.daemon.instances.folders import file_errors, make_folder
 from bettercompute.daemon.instances.runtime import InstanceFailed
 
-__all__ = ["SERIAL_LOG", "connect_console", "read_serial_log"]
+__all__ = ["SERIAL_LOG", "connect_console", "own_log_folder", "read_serial_log"]
 
 SERIAL_LOG = "serial.log"
 
@@ -24,6 +24,20 @@ def connect_console(path: str | Path, name: str) -> socket.socket:
         raise InstanceFailed("console-busy", f"the {name} console is in use: close it and try again") from None
     except OSError:
         raise InstanceFailed("not-running", "the guest does not run: start it") from None
+
+
+def own_log_folder(folder: Path) -> Path:
+    """Return where an allocation's log is written, and leave a link at its usual place. Raises `OSError`.
+
+    Rotating it takes rights on its folder, which SELinux does not give virtlogd for a folder of disks.
+    """
+    log, link = folder / "log" / SERIAL_LOG, folder / SERIAL_LOG
+    make_folder(log.parent, 0o700)
+    if not link.is_symlink():
+        for earlier in folder.glob(f"{SERIAL_LOG}*"):
+            earlier.rename(log.with_name(earlier.name))
+        link.symlink_to(log.relative_to(folder))
+    return log
 
 
 async def read_serial_log(folder: Path, last_bytes: int) -> bytes:
@@ -48,7 +62,7 @@ def _connect(path: str | Path) -> socket.socket:
 
 
 def _read_end(log: Path, last_bytes: int) -> bytes:
-    end = b""
+    end, log = b"", log.resolve()
     for path in (log, log.with_name(f"{log.name}.0")):  # The log may just have begun a new file.
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
             wanted = last_bytes - len(end)

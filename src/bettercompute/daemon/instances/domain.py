@@ -2,40 +2,82 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from string import ascii_lowercase
-from xml.etree.ElementTree import Element, SubElement, indent, tostring
+from xml.etree.ElementTree import Element, SubElement, fromstring, indent, tostring
 
-from bettercompute.capacity.hardware import first_uuid
+from bettercompute.capacity.hardware import first_uuid, is_machine_type, machine_uuid
 from bettercompute.daemon.instances.passthrough import Card
-from bettercompute.daemon.instances.runtime import Plan
+from bettercompute.daemon.instances.runtime import Plan, cpu_weight
 from bettercompute.daemon.inventory.findings import listed_numbers
 from bettercompute.protocol import messages
 
-__all__ = ["NAME_PREFIX", "domain_uuid", "domain_xml"]
+__all__ = ["CPU_PERIOD_US", "NAME_PREFIX", "Definition", "definitions", "domain_uuid", "domain_xml"]
 
 NAME_PREFIX = "bc-"
+CPU_PERIOD_US = 100_000
+_OUR_NAMESPACE = "urn:better-compute:instance:1"
 # The size of OVMF's 64-bit PCI window by default. The emulated devices keep that much.
 _WINDOW_BYTES = 32 << 30
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Definition:
+    """What matters of a domain that libvirt has."""
+
+    is_ours: bool
+    """Another's domain may have any name, but has our mark or our UUID only on purpose."""
+    machine_type: str
+    vcpus: int
+    is_weighed: bool
+
+
 def domain_uuid(allocation_id: str) -> str:
-    """Return the UUID of our domain. Another's domain may have any name, but has this UUID only on purpose."""
+    """Return the UUID of our domain, unless its instance has come from another allocation."""
     return first_uuid(allocation_id)
 
 
+def definitions(text: str) -> dict[str, Definition]:
+    """Read the output of `virsh dumpxml` for some domains. The keys are their names without our prefix."""
+    found = {}
+    for xml in re.findall(r"^<domain .*?^</domain>", text, re.MULTILINE | re.DOTALL):
+        domain = fromstring(xml)  # noqa: S314 - libvirt has written it
+        name = domain.findtext("name", "").removeprefix(NAME_PREFIX)
+        machine_type = next((each.get("machine", "") for each in domain.iterfind("os/type")), "")
+        found[name] = Definition(
+            is_ours=domain.findtext(f"metadata/{{{_OUR_NAMESPACE}}}allocation") == name
+            or domain.findtext("uuid") == domain_uuid(name),
+            machine_type=machine_type if is_machine_type(machine_type) else "",
+            vcpus=int(domain.findtext("vcpu", "1")),
+            is_weighed=domain.find("cputune/shares") is not None,
+        )
+    return found
+
+
 def domain_xml(
-    plan: Plan, *, accelerator: str, serial_socket: Path, serial_log: Path, direct_io: bool, cards: Sequence[Card] = ()
+    plan: Plan,
+    *,
+    accelerator: str,
+    serial_socket: Path,
+    serial_log: Path,
+    direct_io: bool,
+    cards: Sequence[Card] = (),
+    nested: bool = True,
 ) -> str:
     """Return the definition of a guest. `direct_io` says whether its file system can bypass the host's page cache."""
     entry, emulated = plan.entry, accelerator == "tcg"
     domain = Element("domain", type="qemu" if emulated else "kvm")
     _add(domain, "name", NAME_PREFIX + entry.allocation_id)
-    _add(domain, "uuid", domain_uuid(entry.allocation_id))
+    _add(domain, "uuid", machine_uuid(entry))
+    _add(_add(domain, "metadata"), "bc:allocation", entry.allocation_id).set("xmlns:bc", _OUR_NAMESPACE)
     _add(domain, "title", "".join(filter(str.isprintable, entry.name)) or entry.allocation_id)
     _add_memory(domain, entry)
-    _add_processors(domain, entry, emulated=emulated)
+    _add_processors(domain, entry, emulated=emulated, nested=nested)
+    # Otherwise one thread serves the disks and all else, and a guest that writes much stalls its own screen and card.
+    _add(domain, "iothreads", 1)
     _add_firmware(domain, plan, cards)
     features = _add(domain, "features")
     _add(features, "acpi")
@@ -57,6 +99,9 @@ def domain_xml(
         _add(interface, "mac", address=plan.tap.mac_address)
         _add(interface, "target", dev=plan.tap.name, managed="no")
         _add(interface, "model", type="virtio")
+        if plan.tap.queues > 1:
+            # libvirt adds vhost wherever the host has it.
+            _add(interface, "driver", queues=plan.tap.queues)
         _add(interface, "rom", enabled="no")
     _add_cards(devices, cards)
     serial = _add(devices, "serial", type="unix")
@@ -66,6 +111,8 @@ def domain_xml(
     _add(_add(devices, "graphics", type="vnc"), "listen", type="socket")
     _add(_add(devices, "video"), "model", type="vga")
     _add(_add(devices, "rng", model="virtio"), "backend", "/dev/urandom", model="random")
+    # Without it the pointer in VNC drifts from the viewer's. On USB it would move the disks to other PCI addresses.
+    _add(devices, "input", type="tablet", bus="virtio")
     _add(devices, "panic", model="isa")
     _add(devices, "controller", type="usb", model="none")
     _add(devices, "memballoon", model="none")
@@ -80,15 +127,21 @@ def _add_memory(domain: Element, entry: messages.InstanceSpec) -> None:
     _add(backing, "nosharepages")
     if entry.placement.huge_page_bytes:
         _add(_add(backing, "hugepages"), "page", size=entry.placement.huge_page_bytes // 1024, unit="KiB")
+        # This needs no mount of hugetlbfs, which systemd makes only for the default size of pages.
+        _add(backing, "source", type="memfd")
     if entry.placement.HasField("numa_node"):
         _add(_add(domain, "numatune"), "memory", mode="strict", nodeset=entry.placement.numa_node)
 
 
-def _add_processors(domain: Element, entry: messages.InstanceSpec, *, emulated: bool) -> None:
+def _add_processors(domain: Element, entry: messages.InstanceSpec, *, emulated: bool, nested: bool) -> None:
     vcpu = _add(domain, "vcpu", entry.vcpus)
+    tuning = _add(domain, "cputune")
+    _add(tuning, "shares", cpu_weight(entry.vcpus))
+    if entry.limits.cpu_percent:
+        _add(tuning, "global_period", CPU_PERIOD_US)
+        _add(tuning, "global_quota", entry.limits.cpu_percent * CPU_PERIOD_US // 100)
     if entry.placement.cpus:
         vcpu.set("cpuset", entry.placement.cpus)
-        tuning = _add(domain, "cputune")
         for index, processor in zip(range(entry.vcpus), listed_numbers(entry.placement.cpus), strict=False):
             _add(tuning, "vcpupin", vcpu=index, cpuset=processor)
     cpu = _add(domain, "cpu", mode="maximum" if emulated else "host-model")
@@ -97,11 +150,13 @@ def _add_processors(domain: Element, entry: messages.InstanceSpec, *, emulated: 
         cpu.set("mode", "host-passthrough")
         _add(cpu, "maxphysaddr", mode="passthrough")
     _add(cpu, "topology", sockets=1, cores=entry.vcpus, threads=1)
+    for feature in () if nested else ("vmx", "svm"):
+        _add(cpu, "feature", policy="disable", name=feature)
 
 
 def _add_firmware(domain: Element, plan: Plan, cards: Sequence[Card]) -> None:
     system = _add(domain, "os")
-    _add(system, "type", "hvm", arch="x86_64", machine="q35")
+    _add(system, "type", "hvm", arch="x86_64", machine=plan.entry.machine_type or "q35")
     image = plan.entry.rescue_image if plan.entry.HasField("rescue_image") else plan.entry.image
     if image.firmware == "uefi" or cards:
         system.set("firmware", "efi")
@@ -136,8 +191,9 @@ def _add_disks(devices: Element, plan: Plan, *, direct_io: bool) -> None:
     limits = plan.entry.limits
     for index, disk in enumerate(plan.disks):
         element = _add(devices, "disk", type="file", device="disk")
-        cache = "none" if direct_io else "writeback"
-        _add(element, "driver", name="qemu", type=disk.format, cache=cache, discard="unmap")
+        # Not io_uring, which RHEL's kernel and QEMU turn off. Native I/O is asynchronous only without the page cache.
+        cache, io = ("none", "native") if direct_io else ("writeback", "threads")
+        _add(element, "driver", name="qemu", type=disk.format, cache=cache, io=io, iothread=1, discard="unmap")
         _add(element, "source", file=disk.path)
         # Without it libvirt would read the file's header, and open any backing file that is named there.
         _add(element, "backingStore")

@@ -75,6 +75,7 @@ class Instance:
         self._around = around
         self._ports = around.ports
         self._meter = Meter()
+        self._machine_type = ""
         self._disks: tuple[Disk, ...] = ()
         self._last_failure: Failure | None = None
         self._save_due = False
@@ -126,23 +127,30 @@ class Instance:
         situation, state = self.situation, None if guest is None else guest.state
         if situation.record is None:
             return
-        self._count(running=state is GuestState.RUNNING, traffic=traffic)
+        stalled = guest is not None and guest.stalled
+        self._count(running=state is GuestState.RUNNING and not stalled, traffic=traffic)
         if guest is not None and state is GuestState.RUNNING:
             self._meter, situation.cleared = self._meter.with_cpu(guest.cpu_ms), False
+            if guest.machine_type and guest.machine_type != self._machine_type:
+                self._machine_type = guest.machine_type
+                self.save_soon()
+        if situation.stalled != stalled:
+            situation.stalled = stalled
+            self._around.report_soon()
         if not situation.looked or situation.guest is not state:
             situation.looked, situation.guest = True, state
             self._wake.set()
 
     def save_soon(self) -> None:
         """Store the usage if it has grown."""
-        if self.situation.record is not None and self.situation.record.meter != self._meter:
+        if self._is_unsaved:
             self._save_due = True
             self._wake.set()
 
     async def save(self) -> None:
         """Store the usage if it has grown. No step may be under way."""
         self._save_due = False
-        if self.situation.record is None or self.situation.record.meter == self._meter:
+        if not self._is_unsaved:
             return
         try:
             async with self._around.places.quick:
@@ -292,7 +300,10 @@ class Instance:
             tap = await self._attach()
             if self._record.entry.device_ids and self._around.lend_devices is not None:
                 await self._around.lend_devices(self._record.entry)
-            await self._ports.runtime.start(Plan(entry=self._record.entry, disks=self._disks, tap=tap))
+            entry = rules.changed(
+                self._record.entry, machine_type=self._machine_type or self._record.entry.machine_type
+            )
+            await self._ports.runtime.start(Plan(entry=entry, disks=self._disks, tap=tap))
             self._count(running=True, traffic=None)
             await self._store(phase=Phase.UP, done_ms=self._record.entry.changed_at_ms)
         _log.info("a guest was started", allocation_id=self._id, name=self._record.entry.name)
@@ -326,20 +337,24 @@ class Instance:
 
     async def _note_crash(self) -> None:
         changed_at_ms = self._record.entry.changed_at_ms
+        message = "the guest has crashed and is started again: see `console --log`"
+        if self.situation.guest is GuestState.OFF:
+            message = "something on the host has ended the guest, which is started again: see the host's journal"
         await self._store(phase=Phase.STOPPING)
         if self.situation.entry.changed_at_ms == changed_at_ms:
-            self._fail(Step.START, "crashed", "the guest has crashed and is started again: see `console --log`")
+            self._fail(Step.START, "crashed", message)
 
     async def _clear(self) -> None:
-        situation, network = self.situation, self._ports.network
+        situation, network, record = self.situation, self._ports.network, self._record
+        is_late = situation.guest is GuestState.RUNNING and situation.first_press_ms is not None and not record.forced
         async with self._touching():
             await self._ports.runtime.stop(self._id, force=True)
             self._count(running=False, traffic=(await network.traffic([self._id])).get(self._id))
             situation.attached = False
             await network.detach(self._record.entry)
             self._meter = self._meter.without_readings()
-            await self._store(phase=Phase.DOWN)
-        situation.cleared, situation.first_press_ms = True, None
+            await self._store(phase=Phase.DOWN, power_cut_ms=record.entry.changed_at_ms if is_late else 0)
+        situation.cleared, situation.first_press_ms, situation.stalled = True, None, False
 
     async def _rest(self) -> None:
         record = self._record
@@ -362,9 +377,14 @@ class Instance:
         assert self.situation.record is not None, "the first step makes it"
         return self.situation.record
 
+    @property
+    def _is_unsaved(self) -> bool:
+        record = self.situation.record
+        return record is not None and (record.meter, record.machine_type) != (self._meter, self._machine_type)
+
     def _restore(self, stored: Record) -> None:
         record = self.situation.record = rules.after_boot(stored, self._around.boot_id)
-        self._meter = record.meter
+        self._meter, self._machine_type = record.meter, record.machine_type
         if record.entry.changed_at_ms > self.situation.entry.changed_at_ms:
             self.situation.entry = record.entry
 
@@ -374,7 +394,7 @@ class Instance:
         await self._write(replace(self._record, **values))
 
     async def _write(self, record: Record) -> None:
-        record = replace(record, meter=self._meter)
+        record = replace(record, meter=self._meter, machine_type=self._machine_type)
         await self._ports.records.write(record)
         self.situation.record = record
 

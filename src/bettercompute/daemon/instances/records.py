@@ -7,9 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import dataclasses
+import errno
 import hashlib
 import json
+import shutil
+import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, TypeVar
@@ -20,6 +24,7 @@ from google.protobuf.message import DecodeError
 from bettercompute.daemon.instances.checks import is_id
 from bettercompute.daemon.instances.rules import Phase, Record
 from bettercompute.daemon.instances.usage import Meter
+from bettercompute.daemon.journal.files import Ballast
 from bettercompute.pki.durable_files import LocalFiles, replace_file
 from bettercompute.protocol import messages
 
@@ -31,6 +36,10 @@ _RECORD: Final = "record.json"
 _SECRET_PREFIX: Final = "secret-"  # noqa: S105 - the start of a file name
 # The emulator runs as another user, and must reach its disks by their names.
 _FOLDER_MODE: Final = 0o711
+# A hundredth of a small file system. It goes in slices, because guests take whatever is freed.
+_BALLAST_BYTES: Final = 16 << 20
+_BALLAST_SLICES: Final = 256
+_DAMAGED: Final = (ValueError, TypeError, KeyError, DecodeError)
 
 _T = TypeVar("_T")
 
@@ -42,6 +51,7 @@ class FileRecords:
         self._folder = folder
         self._deleted = folder / "deleted"
         self._files = LocalFiles()
+        self._ballast_lock = threading.Lock()
 
     async def allocation_ids(self) -> list[str]:
         """Return the allocations that have a folder."""
@@ -54,17 +64,17 @@ class FileRecords:
                 continue
             try:
                 record = _decode(data)
-            except (ValueError, TypeError, KeyError, DecodeError) as error:
+            except _DAMAGED as error:
                 _log.warning("the record of an instance is damaged: its spec counts", file=str(path), why=repr(error))
             else:
                 return record if record.entry.allocation_id == allocation_id else None
         return None
 
     async def write(self, record: Record) -> None:
-        """Store a record."""
+        """Store a record. A ballast file gives way on a full disk, so that guests can be stopped and deleted."""
         allocation_id = record.entry.allocation_id
         path = self._deleted / f"{allocation_id}.json" if record.deleted else self._folder / allocation_id / _RECORD
-        await _to_the_end(lambda: self._replace(path, _encode(record)))
+        await _to_the_end(lambda: self._write(path, record))
 
     async def secret(self, allocation_id: str, ref: str) -> bytes | None:
         """Return the value that was kept for a reference."""
@@ -92,6 +102,33 @@ class FileRecords:
                     path.unlink()
 
         await asyncio.to_thread(forget)
+
+    def _write(self, path: Path, record: Record) -> None:
+        while True:
+            try:
+                self._replace(path, _encode(record))
+                break
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not self._is_urgent(path, record):
+                    raise
+                with self._ballast_lock:
+                    ballast = self._ballast()
+                    if not ballast.give(ballast.size_bytes // _BALLAST_SLICES):
+                        raise
+        with self._ballast_lock:
+            if not (ballast := self._ballast()).held():
+                ballast.take()
+
+    def _is_urgent(self, path: Path, record: Record) -> bool:
+        """A new instance can wait for space. So can usage, which would use the ballast up by itself."""
+        if (data := self._files.read(path)) is None:
+            return record.deleted
+        with contextlib.suppress(*_DAMAGED):
+            return record.phase is not Phase.UP or dataclasses.replace(_decode(data), meter=record.meter) != record
+        return True
+
+    def _ballast(self) -> Ballast:
+        return Ballast(self._folder / "ballast", min(_BALLAST_BYTES, shutil.disk_usage(self._folder).total // 100))
 
     def _replace(self, path: Path, data: bytes) -> None:
         for folder in reversed([folder for folder in path.parents if not folder.is_dir()]):
@@ -131,7 +168,12 @@ def _decode(data: bytes) -> Record:
     values["meter"] = _of_known_fields(Meter, values["meter"])
     record = _of_known_fields(Record, values)
     # A number of the wrong type or size is refused here, and not in each report of the node.
-    messages.InstanceStatus(usage=record.meter.usage(), since_ms=record.since_ms, changed_at_ms=record.done_ms)
+    messages.InstanceStatus(
+        usage=record.meter.usage(),
+        since_ms=record.since_ms,
+        changed_at_ms=record.done_ms,
+        machine_type=record.machine_type,
+    )
     return record
 
 

@@ -11,8 +11,9 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
 from typing import Final
 
+from bettercompute.capacity.hardware import machine_uuid
 from bettercompute.daemon.instances.checks import is_backup, problem_of
-from bettercompute.daemon.instances.runtime import GuestState
+from bettercompute.daemon.instances.runtime import GuestState, shutdown_s
 from bettercompute.daemon.instances.usage import Meter
 from bettercompute.protocol import limits, messages
 
@@ -40,7 +41,6 @@ LOST: Final = "lost"
 
 _RUNNING: Final = messages.INSTANCE_STATE_RUNNING
 _DELETED: Final = messages.INSTANCE_STATE_DELETED
-_SHUTDOWN_MS: Final = 60_000
 # A guest that is still booting does not hear the power button.
 _PRESS_AGAIN_MS: Final = 10_000
 _PAUSE_MS_MIN: Final = 1_000
@@ -104,6 +104,10 @@ class Record:
     done_ms: int = 0
     """`changed_at_ms` of the last entry that was carried out."""
     meter: Meter = field(default_factory=Meter)
+    machine_type: str = ""
+    """The one with which the guest has last run here."""
+    power_cut_ms: int = 0
+    """`changed_at_ms` of the last entry for which the guest did not shut down in time."""
 
     @property
     def deleted(self) -> bool:
@@ -114,6 +118,11 @@ class Record:
     def rests(self) -> bool:
         """Whether the guest is meant not to run."""
         return self.turned_off or self.entry.state != _RUNNING
+
+    @property
+    def forced(self) -> bool:
+        """Whether a stop or restart that cuts the power at once has yet to be carried out."""
+        return self.entry.forced_at_ms > self.done_ms
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,9 +159,11 @@ class Situation:
     """A disk of the stopped guest is being copied, so no step may write to its disks."""
     disks_fit: messages.InstanceSpec | None = None
     """While `held`: the entry that the disks are known to fit."""
+    stalled: bool = False
+    """The guest waits for space on the host's disk."""
 
 
-def changed(entry: messages.InstanceSpec, **values: int) -> messages.InstanceSpec:
+def changed(entry: messages.InstanceSpec, **values: int | str) -> messages.InstanceSpec:
     """Return a copy of an entry with other values. A copy also does not keep the memory of its whole spec alive."""
     copy = messages.InstanceSpec.FromString(entry.SerializeToString())
     for name, value in values.items():
@@ -185,11 +196,12 @@ def leaves_network(record: Record, entry: messages.InstanceSpec) -> bool:
 
 
 def stands_in_way(other: Situation, entry: messages.InstanceSpec) -> bool:
-    """Return whether another guest is about to end, and still has an address or a GPU that an entry needs."""
+    """Return whether another guest is about to end, and still has an address, a GPU or the UUID that an entry needs."""
     if other.record is None or other.record.phase is Phase.DOWN or other.entry.state == _RUNNING or other.failure:
         return False
     held = other.record.entry
-    return bool(_addresses(held) & _addresses(entry) or set(held.device_ids) & set(entry.device_ids))
+    shared = _addresses(held) & _addresses(entry) or set(held.device_ids) & set(entry.device_ids)
+    return bool(shared) or (held.allocation_id != entry.allocation_id and machine_uuid(held) == machine_uuid(entry))
 
 
 def _addresses(entry: messages.InstanceSpec) -> set[str]:
@@ -230,7 +242,8 @@ def next_step(situation: Situation, *, now_ms: int) -> tuple[Step | None, int]:
     """Return the next step and how many milliseconds from now it is due. None: there is nothing to do."""
     step, due_ms = _step_of(situation), now_ms
     if step is Step.PRESS and situation.first_press_ms is not None:
-        press_ms, cut_ms = situation.last_press_ms + _PRESS_AGAIN_MS, situation.first_press_ms + _SHUTDOWN_MS
+        press_ms = situation.last_press_ms + _PRESS_AGAIN_MS
+        cut_ms = situation.first_press_ms + 1000 * shutdown_s(situation.entry)
         step, due_ms = (Step.PRESS, press_ms) if max(now_ms, press_ms) < cut_ms else (Step.CLEAR, cut_ms)
     failure = situation.failure
     # What a failed start has left behind is cleared at once; only the next attempt waits.
@@ -267,7 +280,7 @@ def _step_of_deleted(situation: Situation, record: Record) -> Step | None:
 
 def _step_of_running(situation: Situation, record: Record) -> Step | None:
     if record.phase is Phase.STOPPING or record.entry.state != _RUNNING:
-        return Step.PRESS
+        return Step.CLEAR if record.forced else Step.PRESS
     adjusted = record.phase is Phase.UP and situation.attached and record.done_ms == record.entry.changed_at_ms
     return None if adjusted else Step.ADJUST
 
@@ -330,7 +343,7 @@ def status_of(situation: Situation, *, runtime_down: str = "") -> messages.Insta
             "its disk is being copied for a backup: the change follows after that",
         )
     if record is not None:
-        status.made, status.since_ms = record.made, record.since_ms
+        status.made, status.since_ms, status.machine_type = record.made, record.since_ms, record.machine_type
         status.usage.CopyFrom(record.meter.usage())
         if not record.deleted:
             status.addresses.extend(text.partition("/")[0] for net in record.entry.networks for text in net.addresses)
@@ -346,11 +359,28 @@ def _state_of(situation: Situation) -> tuple[messages.InstanceState.ValueType, s
     if failure is not None:
         return _DELETED if failure.reason == LOST else messages.INSTANCE_STATE_FAILED, failure.reason, failure.message
     if record is not None and not record.deleted and record.done_ms == entry.changed_at_ms:
+        if record.phase is Phase.UP and situation.stalled:
+            cure = "it goes on by itself, and loses no data, when you have freed space there"
+            return (
+                messages.INSTANCE_STATE_FAILED,
+                "disk-full",
+                f"the host's disk is full, so the guest is paused: {cure}",
+            )
         if record.phase is Phase.UP:
-            return _RUNNING, "", ""
+            return _RUNNING, *_remark(record)
         if record.phase is Phase.DOWN and record.rests:
-            return messages.INSTANCE_STATE_STOPPED, "", "the guest has turned itself off" if record.turned_off else ""
+            return messages.INSTANCE_STATE_STOPPED, *_remark(record)
     return messages.INSTANCE_STATE_CHANGING, "", ""
+
+
+def _remark(record: Record) -> tuple[str, str]:
+    """Return the reason and the sentence for an entry that was carried out."""
+    if record.turned_off:
+        return "", "the guest has turned itself off"
+    if record.power_cut_ms == record.entry.changed_at_ms:
+        problem = f"the guest did not shut down within {shutdown_s(record.entry)} s, so its power was cut"
+        return "power-cut", f"{problem}: `instances set --shutdown-timeout` gives it more time"
+    return "", ""
 
 
 def fit(statuses: Sequence[messages.InstanceStatus]) -> None:

@@ -7,11 +7,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Literal, Protocol, runtime_checkable
+from typing import Final, Literal, Protocol, runtime_checkable
 
 from bettercompute.protocol import messages
 
 __all__ = [
+    "SHUTDOWN_S",
+    "SHUTDOWN_S_MAX",
     "CopyingRuntime",
     "Disk",
     "Guest",
@@ -22,8 +24,15 @@ __all__ = [
     "RuntimeDown",
     "Tap",
     "copies_only_stopped",
+    "cpu_weight",
     "no_such_disk",
+    "shutdown_s",
 ]
+
+SHUTDOWN_S: Final = 60
+SHUTDOWN_S_MAX: Final = 1_800
+# The weight of a control group by default, and the greatest.
+_WEIGHT, _WEIGHT_MAX = 100, 10_000
 
 
 class InstanceFailed(Exception):
@@ -76,10 +85,10 @@ class GuestState(StrEnum):
 
     RUNNING = "running"
     SHUT_DOWN = "shut-down"
-    """It turned itself off, or obeyed the power button."""
+    """It turned itself off, or obeyed the power button of `stop`."""
     CRASHED = "crashed"
     OFF = "off"
-    """Its power was cut, or the runtime has forgotten the reason."""
+    """Something on the host has ended it, or the runtime has forgotten the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,6 +98,10 @@ class Guest:
     state: GuestState
     cpu_ms: int = 0
     """Processor time since its last start."""
+    stalled: bool = False
+    """It is paused until the host's disk has space for its write."""
+    machine_type: str = ""
+    """QEMU's, with its version."""
 
 
 class Runtime(Protocol):
@@ -106,7 +119,7 @@ class Runtime(Protocol):
         ...
 
     async def limit(self, plan: Plan) -> None:
-        """Apply the plan's disk limits to the running guest."""
+        """Apply the plan's limits to the running guest."""
         ...
 
     async def look(self) -> Mapping[str, Guest]:
@@ -139,6 +152,16 @@ class CopyingRuntime(Protocol):
     async def end_copy(self, allocation_id: str) -> None:
         """Abort what `copy` has begun, also in an earlier process. It is no error if nothing is being copied."""
         ...
+
+
+def cpu_weight(vcpus: int) -> int:
+    """Return a guest's claim on busy processors, which follows what was sold."""
+    return min(vcpus * _WEIGHT, _WEIGHT_MAX)
+
+
+def shutdown_s(entry: messages.InstanceSpec) -> int:
+    """Return how long a guest may take to shut down before its power is cut."""
+    return min(entry.shutdown_timeout_ms // 1000 or SHUTDOWN_S, SHUTDOWN_S_MAX)
 
 
 def no_such_disk(volume_id: str) -> InstanceFailed:

@@ -77,6 +77,7 @@ class Worker:
             is_blocked=lambda entry: any(rules.stands_in_way(one.situation, entry) for one in self._instances.values()),
         )
         self._snapshots = Snapshots(ports, self._around.places)
+        self._tidy_due = asyncio.Event()
         self._began, self._ended = asyncio.Event(), asyncio.Event()
         self._instances: dict[str, Instance] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -166,6 +167,7 @@ class Worker:
                 self.ports.network.watch(),
                 self._watch_firewall(),
                 self._keep_books(),
+                self._tidy(),
                 self._remove_abandoned_copies(),
             )
         finally:
@@ -256,6 +258,8 @@ class Worker:
         for allocation_id, (instance, touches) in untouched.items():
             if instance.touches == touches:
                 instance.see(guests.get(allocation_id), traffic.get(allocation_id))
+        if any(guest.stalled for guest in guests.values()):
+            self._tidy_due.set()
         return ""
 
     async def _watch(self) -> None:
@@ -321,6 +325,10 @@ class Worker:
             await asyncio.sleep(_USAGE_S)
             for instance in self._instances.values():
                 instance.save_soon()
+
+    async def _tidy(self) -> None:
+        while True:
+            await wait_for_event(self._tidy_due, timeout_s=_USAGE_S)
             try:
                 await self.ports.records.forget_deleted(before_ms=self._around.clock.now_ms() - _REMEMBER_DELETED_MS)
                 await self.ports.disks.tidy()

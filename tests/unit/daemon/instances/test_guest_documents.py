@@ -36,7 +36,7 @@ def test_a_placed_guest_is_pinned_to_its_processors_and_their_memory():
     ]
     assert placed.find("numatune/memory").attrib == {"mode": "strict", "nodeset": "0"}
     assert placed.find("memoryBacking/hugepages/page").attrib == {"size": "2048", "unit": "KiB"}
-    assert not {"cputune", "numatune", "hugepages"} & {element.tag for element in domain().iter()}
+    assert not {"vcpupin", "numatune", "hugepages"} & {element.tag for element in domain().iter()}
 
 
 def test_a_rescue_boots_by_the_firmware_of_its_own_image():

@@ -38,7 +38,8 @@ async def test_the_room_is_that_of_the_machine_and_of_the_file_system_that_will_
 
 def test_a_driver_lists_its_runtime_itself_and_pins_no_processors():
     served = hosting("libvirt-kvm", DaemonConfig(drivers={"libvirt-kvm": Path("/run/s")}))
-    assert (served.manifests(), set(CAPABILITIES) - set(served.capabilities())) == ([], {"instance.placement"})
+    assert served.manifests() == []
+    assert set(CAPABILITIES) - set(served.capabilities()) == {"instance.placement", "instance.cpu-limit"}
 
 
 async def test_a_node_becomes_a_host_when_virsh_is_found_and_signs_its_room_in_each_session(tmp_path):

@@ -215,7 +215,7 @@ async def test_a_deaf_guest_loses_its_power_after_a_minute_and_holds_nobody_up(b
     await asyncio.sleep(58)
     assert bench.host.running() == {A, B, *deaf[1:]}
     await asyncio.sleep(2)
-    assert (bench.host.running(), bench.state(deaf[1])) == ({A, B}, STOPPED)
+    assert (bench.host.running(), bench.state(deaf[1])) == ({A, B}, (STOPPED, "power-cut"))
 
 
 @on_bench

@@ -1,0 +1,32 @@
+"""Give files the SELinux types that libvirt's processes may use. docs/hosts.md names the process for each path.
+
+It is done before each start, so it needs no rule of `semanage`, and a relabelling of the host does no lasting harm.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+from typing import Final
+
+__all__ = ["IMAGES", "LOGS", "SOCKETS", "label"]
+
+IMAGES: Final = "virt_image_t"
+LOGS: Final = "virt_log_t"
+SOCKETS: Final = "virt_var_run_t"
+
+_ACTIVE: Final = Path("/sys/fs/selinux/enforce")
+
+
+def label(kind: str, *paths: Path) -> None:
+    """Set the type of these files, if the host has SELinux. Raises `OSError`."""
+    if not _ACTIVE.exists():
+        return
+    for path in paths:
+        try:
+            os.setxattr(path, "security.selinux", f"system_u:object_r:{kind}:s0\0".encode(), follow_symlinks=False)
+        except OSError as error:
+            # NFS and mounts with `context=` have one label for all files. A policy without libvirt lacks the type.
+            if error.errno not in (errno.ENOTSUP, errno.EINVAL):
+                raise
