@@ -56,7 +56,13 @@ def test_an_instance_from_create_to_delete(stack, server, tmp_path):
     [volume] = changed(stack, "stop", "web")["volumes"]
     changed(stack, "set", "web", "--memory", "2GiB", "--grow-volume", f"{volume['volume_id']}=3GiB")
     shown = stack.run("instances", "show", "web").stdout
-    for fact in ("stopped since", "2 GiB", f"{volume['volume_id']}  3 GiB", "tcp/80", "network 100Mbit, disk 50 MiB/s"):
+    for fact in (
+        "stopped since",
+        "2 GiB",
+        f"{volume['volume_id']}  3 GiB",
+        "tcp/80",
+        "network 100Mbit, each disk 50 MiB/s",
+    ):
         assert fact in shown
 
     assert changed(stack, "start", "web")["state"] == changed(stack, "restart", "web")["state"] == "running"

@@ -19,6 +19,7 @@ from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.capacity import entries, rules
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.placement import Demand
+from bettercompute.capacity.settings import values_of
 from bettercompute.capacity.states import State
 from bettercompute.delivery import selectors
 from bettercompute.models.fields import AnyCase, Id, LowerText, NodeId, Text
@@ -328,14 +329,9 @@ def instance_shape(instance: Instance, caller: Principal, workflow: Workflow | N
         ],
         allow=rules.allow_texts(entry.network_policy),
         deny_out=rules.deny_out_texts(entry.network_policy),
-        ssh_host_only=entry.ssh_host_only,
-        bandwidth_bits_per_second=entry.limits.bandwidth_bits_per_second,
-        disk_iops=entry.limits.disk_iops,
-        disk_bytes_per_second=entry.limits.disk_bytes_per_second,
+        **values_of(entry),
         dedicated=bool(entry.placement.cpus),
         huge_pages=entry.placement.huge_page_bytes > 0,
-        protected=entry.protected,
-        suspended=entry.suspended,
         rebuilds=entry.rebuilds,
         changed_at=rfc3339(entry.changed_at_ms),
         created_at=rfc3339(instance.created_at_ms),

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from bettercompute.capacity import entries, rules
+from bettercompute.capacity.settings import SETTINGS, put
 from bettercompute.capacity.states import State
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -58,6 +59,9 @@ class Settings:
     disk_bytes_per_second: int | None = None
     protected: bool | None = None
     suspended: bool | None = None
+    cpu_percent: int | None = None
+    connections: int | None = None
+    shutdown_timeout_ms: int | None = None
 
 
 def start(entry: messages.InstanceSpec, state: State) -> None:
@@ -178,20 +182,10 @@ def apply(entry: messages.InstanceSpec, state: State, settings: Settings, *, vol
         ingress=entry.network_policy.ingress if settings.allow is None else rules.ingress(settings.allow),
         egress=entry.network_policy.egress if settings.deny_out is None else rules.egress(settings.deny_out),
     )
-    limits = entries.checked_limits(
-        disk_iops=_or(settings.disk_iops, entry.limits.disk_iops),
-        disk_bytes_per_second=_or(settings.disk_bytes_per_second, entry.limits.disk_bytes_per_second),
-        bits_per_second=_or(settings.bandwidth_bits_per_second, entry.limits.bandwidth_bits_per_second),
-    )
     entry.ClearField("network_policy")
-    entry.ClearField("limits")
     if policy.ByteSize():
         entry.network_policy.CopyFrom(policy)
-    if limits.ByteSize():
-        entry.limits.CopyFrom(limits)
-    entry.ssh_host_only = bool(_or(settings.ssh_host_only, entry.ssh_host_only))
-    entry.protected = bool(_or(settings.protected, entry.protected))
-    entry.suspended = bool(_or(settings.suspended, entry.suspended))
+    put(entry, {name: value for name in SETTINGS if (value := getattr(settings, name)) is not None})
     # A guest that is off would otherwise show `starting` until its host answers, and a start would do nothing.
     if entry.suspended or (state is State.OFF and entry.SerializeToString(deterministic=True) != before):
         entry.state = messages.INSTANCE_STATE_STOPPED

@@ -9,13 +9,12 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from bettercompute.capacity import backup_store, images, rules
+from bettercompute.capacity import backup_store, images, rules, settings
 from bettercompute.capacity.defaults import DEFAULT_MEMORY_BYTES
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import (
     KIB,
-    MAX_INTEGER,
     MAX_SENTENCE_CHARS,
     MAX_SSH_KEYS,
     MAX_VOLUMES,
@@ -49,10 +48,6 @@ DEFAULT_DISK_BYTES: Final = 10 << 30
 _VCPUS_MAX: Final = 255
 _MEMORY_BYTES: Final = (16 * MIB, 64 << 40)
 _DISK_BYTES: Final = (MIB, 1 << 50)
-# Lower limits would keep a guest from booting. They are usually a number whose unit was forgotten.
-_DISK_IOPS: Final = (10, MAX_INTEGER)
-_DISK_BYTES_PER_SECOND: Final = (64 * KIB, 1 << 40)
-_BITS_PER_SECOND: Final = (64_000, 10**12)
 _USER_DATA_BYTES_MAX: Final = 64 * KIB
 # Keys are the largest part of an entry, and a host's entries share one budget (`sections`).
 _SSH_KEYS_CHARS_MAX: Final = 16 * KIB
@@ -134,19 +129,10 @@ def check_fits_image(*, disk_bytes: int, image: str, image_bytes: int | None, cu
 
 def checked_limits(*, disk_iops: int, disk_bytes_per_second: int, bits_per_second: int) -> messages.InstanceLimits:
     """Return limits, or refuse them. 0 means none."""
-    for value, (least, most), option, unit, example in (
-        (disk_iops, _DISK_IOPS, "--disk-iops", "operations", "1000"),
-        (disk_bytes_per_second, _DISK_BYTES_PER_SECOND, "--disk-rate", "bytes", "100MiB"),
-        (bits_per_second, _BITS_PER_SECOND, "--bandwidth", "bits", "100Mbit"),
-    ):
-        if value and not least <= value <= most:
-            raise _refuse(
-                f"{option} cannot be {value:,} {unit} a second: give from {least:,} to {most:,}, such as {example}, "
-                "or 0 for no limit"
-            )
-    return messages.InstanceLimits(
-        disk_iops=disk_iops, disk_bytes_per_second=disk_bytes_per_second, bandwidth_bits_per_second=bits_per_second
-    )
+    entry = messages.InstanceSpec()
+    of_disks = {"disk_iops": disk_iops, "disk_bytes_per_second": disk_bytes_per_second}
+    settings.put(entry, of_disks | {"bandwidth_bits_per_second": bits_per_second})
+    return entry.limits
 
 
 def check_user_data(user_data: bytes) -> None:
@@ -227,11 +213,7 @@ def check_entry(entry: messages.InstanceSpec) -> None:
     checked_memory(entry.memory_bytes)
     checked_disk(entry.root_disk_bytes)
     checked_volumes(volume.size_bytes for volume in entry.volumes)
-    checked_limits(
-        disk_iops=entry.limits.disk_iops,
-        disk_bytes_per_second=entry.limits.disk_bytes_per_second,
-        bits_per_second=entry.limits.bandwidth_bits_per_second,
-    )
+    settings.check(settings.values_of(entry))
     for image in backup_store.images_of(entry):
         images.check_name(image.name)
         images.check_url(image.url)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from bettercompute.capacity import gpus
+from bettercompute.capacity import gpus, settings
 from bettercompute.capacity.room import EMULATOR_BYTES, SIZE_BYTES_MAX, Host, Share, parse_cpus
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
@@ -150,6 +150,8 @@ class Outcome:
         reasons = ", ".join(f"{reason} {len(hosts)}{self._remark(reason, hosts)}" for reason, hosts in commonest)
         enabled = self.against.keys() - {DISABLED} or {DISABLED}
         cure = _CURES.get(next(iter(enabled)), "") if len(enabled) == 1 and not self.fits else ""
+        if not self.fits and any(reason.startswith(CAPABILITY) for reason in enabled):
+            cure = "upgrade the bcd of a host that lacks the capability, or do without"
         return head + (f". {reasons}" if reasons else "") + (f"; {cure}" if cure else "")
 
     def refusal(self) -> Refused:
@@ -175,7 +177,7 @@ def demand_of(entry: messages.InstanceSpec) -> Demand:
     volumes = [volume.size_bytes for volume in entry.volumes if not volume.deleted]
     needed = {
         capabilities.INSTANCE_NETWORK_POLICY: bool(entry.network_policy.ingress or entry.network_policy.egress),
-        capabilities.INSTANCE_SSH_HOST_ONLY: entry.ssh_host_only,
+        **dict.fromkeys(settings.capabilities_of(entry), True),
         capabilities.INSTANCE_VOLUMES: bool(volumes),
     }
     return Demand(

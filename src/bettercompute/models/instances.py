@@ -98,13 +98,19 @@ class InstanceRequest(PlacingRequest):
     bandwidth_bits_per_second: _Number | None = None
     """The limit of its network traffic in each direction. Null or 0: none."""
     disk_iops: _Number | None = None
-    """The limit of its disk operations in a second. Null or 0: none."""
+    """The limit of the operations of each disk in a second. Null or 0: none."""
     disk_bytes_per_second: _Number | None = None
-    """The limit of what it reads and writes. Null or 0: none."""
+    """The limit of what each disk reads and writes. Null or 0: none."""
     owner: Text | None = None
     """The customer whose tokens see it and whose usage it is. It cannot be changed. Null: none."""
     protected: bool = False
     """Refuse to delete it, to rebuild it, and to remove its volumes."""
+    cpu_percent: _Number | None = None
+    """The limit of all its vCPUs together, in percent of one processor. Null or 0: none."""
+    connections: _Number | None = None
+    """The limit of the connections that its host tracks for it. Null or 0: the host's default."""
+    shutdown_timeout_ms: _Number | None = None
+    """How long the guest may take to shut down before its power is cut, up to 30 minutes. Null or 0: a minute."""
 
 
 class SettingsRequest(Body):
@@ -131,13 +137,19 @@ class SettingsRequest(Body):
     bandwidth_bits_per_second: _Number | None = None
     """The limit of its network traffic in each direction."""
     disk_iops: _Number | None = None
-    """The limit of its disk operations in a second."""
+    """The limit of the operations of each disk in a second."""
     disk_bytes_per_second: _Number | None = None
-    """The limit of what it reads and writes."""
+    """The limit of what each disk reads and writes."""
     protected: bool | None = None
     """Refuse to delete it, to rebuild it, and to remove its volumes."""
     suspended: bool | None = None
     """Stop it, and let its owner only look at it. It stays stopped when this is lifted."""
+    cpu_percent: _Number | None = None
+    """The limit of all its vCPUs together, in percent of one processor."""
+    connections: _Number | None = None
+    """The limit of the connections that its host tracks for it. 0: the host's default."""
+    shutdown_timeout_ms: _Number | None = None
+    """How long the guest may take to shut down before its power is cut, up to 30 minutes. 0: a minute."""
 
 
 class RebuildRequest(Body):
@@ -252,9 +264,9 @@ class InstanceShape(Model):
     bandwidth_bits_per_second: int
     """The limit of its network traffic in each direction."""
     disk_iops: int
-    """The limit of its disk operations in a second."""
+    """The limit of the operations of each disk in a second."""
     disk_bytes_per_second: int
-    """The limit of what it reads and writes."""
+    """The limit of what each disk reads and writes."""
     dedicated: bool
     """Its vCPUs have processors that no other guest uses."""
     huge_pages: bool
@@ -275,6 +287,12 @@ class InstanceShape(Model):
     """The PCI addresses of its GPUs on its host."""
     workflow: WorkflowShape | None = None
     """The backup or move that is running, or else the last one. Null: it has had none lately."""
+    cpu_percent: int = 0
+    """The limit of all its vCPUs together, in percent of one processor."""
+    connections: int = 0
+    """The limit of the connections that its host tracks for it. 0: the host's default."""
+    shutdown_timeout_ms: int = 0
+    """How long the guest may take to shut down before its power is cut. 0: a minute."""
 
 
 class PasswordShape(InstanceShape):

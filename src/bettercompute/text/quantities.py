@@ -13,6 +13,7 @@ from typing import Final
 DURATION_FORMS: Final = "write 90s, 5m, 24h or 7d, also 1h30m"
 SIZE_FORMS: Final = "write 500KB, 10MiB or 2GiB"
 
+BIT_UNITS: Final = {"g": 10**9, "m": 10**6, "k": 10**3}
 SECOND_MS: Final = 1_000
 _MINUTE_MS: Final = 60_000
 _HOUR_MS: Final = 3_600_000
@@ -88,6 +89,12 @@ def format_size(size_bytes: int) -> str:
         if size_bytes >= unit:
             return f"{size_bytes / unit:,.1f}".removesuffix(".0") + f" {name}"
     return f"{size_bytes} B"
+
+
+def format_bit_rate(bits_per_second: int) -> str:
+    """Return a rate as `--bandwidth` takes it."""
+    letter, unit = next((pair for pair in BIT_UNITS.items() if bits_per_second >= pair[1]), ("k", 1_000))
+    return f"{bits_per_second / unit:g}{letter.upper()}bit"
 
 
 def format_duration(duration_ms: int) -> str:

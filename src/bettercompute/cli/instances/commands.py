@@ -60,6 +60,9 @@ def create(
         int | None, typer.Option(min=1, metavar="N", help="Pass whole GPUs through. It then boots by UEFI.")
     ] = None,
     gpu_model: Annotated[str | None, typer.Option(metavar="MODEL", help="Only such GPUs, e.g. H100.")] = None,
+    cpu_limit: options.CpuLimit = None,
+    connections: options.Connections = None,
+    shutdown_timeout: options.ShutdownTimeout = None,
 ) -> None:
     """Create an instance on a host that has room, and start it.
 
@@ -85,6 +88,9 @@ def create(
             "bandwidth_bits_per_second": bandwidth,
             "disk_iops": disk_iops,
             "disk_bytes_per_second": disk_rate,
+            "cpu_percent": cpu_limit,
+            "connections": connections,
+            "shutdown_timeout_ms": shutdown_timeout,
             "dedicated": dedicated,
             "huge_pages": huge_pages,
             "runtime": runtime,
@@ -276,13 +282,16 @@ def set_instance(
     wait: Wait = None,
     api: Api = None,
     json: Json = False,
+    cpu_limit: options.CpuLimit = None,
+    connections: options.Connections = None,
+    shutdown_timeout: options.ShutdownTimeout = None,
 ) -> None:
     """Change sizes and volumes of a stopped instance, or rules and limits of any.
 
     \b
     Examples:
       better-compute instances set web-1 --vcpus 4 --memory 8GiB --disk 40GiB
-      better-compute instances set web-1 --allow tcp/80,tcp/443 --bandwidth 100Mbit
+      better-compute instances set web-1 --allow tcp/80,tcp/443 --bandwidth 100Mbit --cpu-limit 150%
       better-compute instances set web-1 --no-protected
     """
     request = given(
@@ -299,6 +308,9 @@ def set_instance(
             "bandwidth_bits_per_second": bandwidth,
             "disk_iops": disk_iops,
             "disk_bytes_per_second": disk_rate,
+            "cpu_percent": cpu_limit,
+            "connections": connections,
+            "shutdown_timeout_ms": shutdown_timeout,
             "protected": protected,
             "suspended": suspended,
         }

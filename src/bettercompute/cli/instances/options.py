@@ -11,7 +11,7 @@ import typer
 
 from bettercompute.cli import node_names
 from bettercompute.cli.durations import parse_duration_ms
-from bettercompute.text.quantities import parse_size_bytes
+from bettercompute.text.quantities import BIT_UNITS, parse_size_bytes
 from bettercompute.text.quoting import shown
 
 __all__: list[str] = []
@@ -20,7 +20,7 @@ NAMES_MAX: Final = 1_000
 
 _NO_LIMIT: Final = ("none", "0")
 _BIT_RATE: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?) ?([kKmMgG])(?i:bits?(?:/s)?|(?-i:bps|b/s))?")
-_BIT_UNITS: Final = {"g": 10**9, "m": 10**6, "k": 10**3}
+_PERCENT: Final = re.compile(r"([0-9]{1,9}) ?%")
 
 
 def size(text: str) -> int:
@@ -44,13 +44,19 @@ def _bit_rate(text: str) -> int:
     found = _BIT_RATE.fullmatch(text.strip())
     if found is None:
         raise typer.BadParameter(f"{shown(text)} is not a rate in bits per second: write 100Mbit, 2.5Gbit or none")
-    return int(Decimal(found[1]) * _BIT_UNITS[found[2].lower()])
+    return int(Decimal(found[1]) * BIT_UNITS[found[2].lower()])
 
 
-def format_bit_rate(bits_per_second: int) -> str:
-    """Return a rate as `--bandwidth` takes it."""
-    letter, unit = next((pair for pair in _BIT_UNITS.items() if bits_per_second >= pair[1]), ("k", 1_000))
-    return f"{bits_per_second / unit:g}{letter.upper()}bit"
+def _cpu_percent(text: str) -> int:
+    """Other tools count whole processors, so a number without `%` is refused as ambiguous."""
+    if text.strip().lower() in _NO_LIMIT:
+        return 0
+    found = _PERCENT.fullmatch(text.strip())
+    if found is None:
+        raise typer.BadParameter(
+            f"{shown(text)} is not whole percent of one processor: write 50% for half of one, 200% for two, or none"
+        )
+    return int(found[1])
 
 
 def expand(texts: Iterable[str]) -> list[str]:
@@ -118,9 +124,34 @@ Bandwidth = Annotated[
     typer.Option("--bandwidth", parser=_bit_rate, metavar="RATE", help="Limit each direction: 100Mbit, 1Gbit or none."),
 ]
 DiskIops = Annotated[
-    int | None, typer.Option("--disk-iops", min=0, metavar="N", help="Limit disk operations per second. 0: no limit.")
+    int | None,
+    typer.Option("--disk-iops", min=0, metavar="N", help="Limit each disk's operations per second. 0: no limit."),
 ]
 DiskRate = Annotated[
     int | None,
-    typer.Option("--disk-rate", parser=_byte_rate, metavar="SIZE", help="Limit disk bytes per second: 200MiB or none."),
+    typer.Option(
+        "--disk-rate", parser=_byte_rate, metavar="SIZE", help="Limit each disk's bytes per second: 200MiB or none."
+    ),
+]
+CpuLimit = Annotated[
+    int | None,
+    typer.Option(
+        "--cpu-limit",
+        parser=_cpu_percent,
+        metavar="PERCENT",
+        help="Limit all vCPUs together: 50% is half a processor, 200% is two, or none.",
+    ),
+]
+Connections = Annotated[
+    int | None,
+    typer.Option("--connections", min=0, metavar="N", help="Limit its tracked connections. 0: the host's default."),
+]
+ShutdownTimeout = Annotated[
+    int | None,
+    typer.Option(
+        "--shutdown-timeout",
+        parser=parse_duration_ms,
+        metavar="DURATION",
+        help="Cut the power if a shutdown takes longer, up to 30m. 0: the default of 60s.",
+    ),
 ]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from bettercompute.capacity.settings import SETTINGS
 from bettercompute.cli import output
-from bettercompute.cli.instances.options import format_bit_rate
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, relative
 from bettercompute.text.quantities import format_size
@@ -80,12 +80,9 @@ def _workflow_fact(workflow: Mapping[str, Any]) -> tuple[str, str]:
 def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, Any]] = ()) -> None:
     """Print everything about one instance, and the newest of each type among its workflows, which come newest first."""
     newest = {one["type"]: one for one in reversed(workflows)}
-    limits = (
-        instance["bandwidth_bits_per_second"] and f"network {format_bit_rate(instance['bandwidth_bits_per_second'])}",
-        instance["disk_iops"] and f"disk {instance['disk_iops']:,} IOPS",
-        instance["disk_bytes_per_second"] and f"disk {format_size(instance['disk_bytes_per_second'])}/s",
-    )
-    flags = ("dedicated", "huge_pages", "ssh_host_only", "protected", "suspended")
+    # An older control plane lacks the newer settings.
+    limits = [row.number.show(instance[name]) for name, row in SETTINGS.items() if row.number and instance.get(name)]
+    flags = ("dedicated", "huge_pages", *(name for name, row in SETTINGS.items() if row.number is None))
     creator = instance.get("created_by")
     output.print_facts(
         {
@@ -110,7 +107,7 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "addresses": ", ".join(instance["addresses"]),
             "allow": ", ".join(instance["allow"]),
             "deny out": ", ".join(instance["deny_out"]),
-            "limits": ", ".join(filter(None, limits)),
+            "limits": ", ".join(limits),
             "options": ", ".join(flag.replace("_", "-") for flag in flags if instance[flag]),
             "runtime": instance["runtime"],
             "allocation": instance["allocation_id"],

@@ -1,0 +1,124 @@
+"""The plain settings of an instance: those that are one number or one switch in its entry.
+
+Requests, the check of a host's entry, placement and the displays all read this table. The command line imports it, so
+it loads no generated code.
+
+A customer's token changes none of them. Limits are what was sold, and a drain or a suspension waits for the shutdown
+time of a guest that ignores the power button.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final
+
+from bettercompute.protocol import capabilities
+from bettercompute.protocol.limits import KIB, MAX_INTEGER
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text.quantities import format_bit_rate, format_duration, format_size
+
+if TYPE_CHECKING:
+    from bettercompute.protocol import messages
+
+__all__ = ["SETTINGS", "Number", "Setting", "capabilities_of", "check", "put", "values_of"]
+
+
+@dataclass(frozen=True, slots=True)
+class Number:
+    """What a setting may be besides 0, and how it is shown."""
+
+    least: int
+    """Less would keep a guest from working. It is usually a number whose unit was forgotten."""
+    most: int
+    unit: str
+    example: str
+    show: Callable[[int], str]
+    zero: str = "no limit"
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One row of the table."""
+
+    option: str
+    place: str
+    """The path of its field in the entry."""
+    number: Number | None = None
+    """None: it is a switch."""
+    capability: str = ""
+    """What a host must claim while it is set."""
+
+
+SETTINGS: Final[Mapping[str, Setting]] = {
+    "bandwidth_bits_per_second": Setting(
+        "--bandwidth",
+        "limits.bandwidth_bits_per_second",
+        Number(64_000, 10**12, "bits a second", "100Mbit", lambda bits: f"network {format_bit_rate(bits)}"),
+    ),
+    "connections": Setting(
+        "--connections",
+        "limits.connections",
+        Number(100, 10**7, "connections", "50000", "{:,} connections".format, zero="the host's default"),
+        capabilities.INSTANCE_CONNECTION_LIMIT,
+    ),
+    "disk_iops": Setting(
+        "--disk-iops",
+        "limits.disk_iops",
+        Number(10, MAX_INTEGER, "operations a second", "1000", "each disk {:,} IOPS".format),
+    ),
+    "disk_bytes_per_second": Setting(
+        "--disk-rate",
+        "limits.disk_bytes_per_second",
+        Number(64 * KIB, 1 << 40, "bytes a second", "100MiB", lambda size: f"each disk {format_size(size)}/s"),
+    ),
+    "cpu_percent": Setting(
+        "--cpu-limit",
+        "limits.cpu_percent",
+        Number(5, 25_500, "percent of one processor", "50%", "{}% of one processor".format),
+        capabilities.INSTANCE_CPU_LIMIT,
+    ),
+    "shutdown_timeout_ms": Setting(
+        "--shutdown-timeout",
+        "shutdown_timeout_ms",
+        Number(1_000, 1_800_000, "ms", "5m (30m at most)", lambda ms: f"shutdown {format_duration(ms)}", "a minute"),
+        capabilities.INSTANCE_SHUTDOWN,
+    ),
+    "ssh_host_only": Setting("--ssh-host-only", "ssh_host_only", capability=capabilities.INSTANCE_SSH_HOST_ONLY),
+    "protected": Setting("--protected", "protected"),
+    "suspended": Setting("--suspended", "suspended"),
+}
+"""By their names in the API."""
+
+
+def values_of(entry: messages.InstanceSpec) -> dict[str, Any]:
+    """Return every plain setting of an entry, by name."""
+    return {name: attrgetter(setting.place)(entry) for name, setting in SETTINGS.items()}
+
+
+def check(values: Mapping[str, int]) -> None:
+    """Refuse the first of these settings that is out of its range."""
+    for name, value in values.items():
+        number = SETTINGS[name].number
+        if number is not None and value and not number.least <= value <= number.most:
+            raise refuse(
+                Reason.BAD_REQUEST,
+                f"{SETTINGS[name].option} cannot be {value:,} {number.unit}: give from {number.least:,} to "
+                f"{number.most:,}, such as {number.example}, or 0 for {number.zero}",
+            )
+
+
+def put(entry: messages.InstanceSpec, values: Mapping[str, int]) -> None:
+    """Write settings into an entry, or refuse them."""
+    check(values)
+    for name, value in values.items():
+        part, _, field = SETTINGS[name].place.rpartition(".")
+        setattr(getattr(entry, part) if part else entry, field, value)
+    if not entry.limits.ByteSize():
+        entry.ClearField("limits")  # an empty message would count as a change
+
+
+def capabilities_of(entry: messages.InstanceSpec) -> tuple[str, ...]:
+    """Return what a host must claim for the plain settings of an entry."""
+    return tuple(row.capability for row in SETTINGS.values() if row.capability and attrgetter(row.place)(entry))
