@@ -50,7 +50,11 @@ class SealedPurpose:
     lifetime_ms_max: int
     refused_as: Reason
     clock_checked: bool
-    """Whether the recipient checks the times. Not for Join, because a new node's clock may be wrong."""
+    """Whether the recipient checks the times.
+
+    Not for Join, because a new node's clock may be wrong. Nor for what a node has asked for: it is sealed to a key
+    that the node drops after a short wait, and a node does not hear of a step of the server's clock during a session.
+    """
 
 
 JOIN_TOKEN = SealedPurpose(
@@ -65,14 +69,14 @@ SECRET = SealedPurpose(
     content_bytes_max=96 * 1024,
     lifetime_ms_max=2 * 60 * 1000,
     refused_as=Reason.BAD_REQUEST,
-    clock_checked=True,
+    clock_checked=False,
 )
 WORKLOAD_TOKEN = SealedPurpose(
     typ="bcworkload+jwe",
     content_bytes_max=16 * 1024,
     lifetime_ms_max=2 * 60 * 1000,
     refused_as=Reason.BAD_REQUEST,
-    clock_checked=True,
+    clock_checked=False,
 )
 
 CLOCK_SKEW_MS = 60 * 1000  # accepted difference between two hosts with synchronised clocks

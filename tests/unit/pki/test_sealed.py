@@ -21,6 +21,7 @@ from joserfc.jwk import ECKey, OctKey, OKPKey
 from bettercompute.errors import Refused
 from bettercompute.pki import jwe as pki_jwe
 from bettercompute.pki.jwe import JOIN_TOKEN, SECRET, WORKLOAD_TOKEN
+from bettercompute.pki.tunnel_cipher import TUNNEL_KEY
 from bettercompute.protocol.statuses import Reason, Status
 
 NOW_MS = 1_800_000_000_000
@@ -83,7 +84,8 @@ def unseal(compact: str, purpose: pki_jwe.SealedPurpose = JOIN_TOKEN, *, now_ms:
 def refused(compact: str, why: str, purpose: pki_jwe.SealedPurpose = JOIN_TOKEN, *, now_ms: int = NOW_MS) -> None:
     with pytest.raises(Refused, match=why) as caught:
         unseal(compact, purpose, now_ms=now_ms)
-    assert (caught.value.status, caught.value.reason) == (Status.INVALID_ARGUMENT, purpose.refused_as)
+    status = Status.UNAUTHENTICATED if purpose is TUNNEL_KEY else Status.INVALID_ARGUMENT
+    assert (caught.value.status, caught.value.reason) == (status, purpose.refused_as)
 
 
 @settings(max_examples=50)
@@ -269,12 +271,18 @@ def test_other_content_is_refused(content):
 
 
 @pytest.mark.parametrize(("now_ms", "good"), [(-60_000, True), (-60_001, False), (119_999, True), (120_000, False)])
-def test_a_secret_is_good_for_its_time(now_ms, good):
-    compact = seal({}, SECRET)
+def test_a_tunnel_key_is_good_for_its_time(now_ms, good):
+    compact = seal({}, TUNNEL_KEY)
     if good:
-        unseal(compact, SECRET, now_ms=NOW_MS + now_ms)
+        unseal(compact, TUNNEL_KEY, now_ms=NOW_MS + now_ms)
     else:
-        refused(compact, "expired or is not valid yet", SECRET, now_ms=NOW_MS + now_ms)
+        refused(compact, "expired or is not valid yet", TUNNEL_KEY, now_ms=NOW_MS + now_ms)
+
+
+@pytest.mark.parametrize("purpose", [SECRET, WORKLOAD_TOKEN], ids=lambda purpose: purpose.typ)
+@pytest.mark.parametrize("step_ms", [-180_000, 180_000])
+def test_a_node_gets_its_answer_after_the_clock_of_the_server_has_stepped(purpose, step_ms):
+    assert unseal(seal({"a": "b"}, purpose), purpose, now_ms=NOW_MS - step_ms)["a"] == "b"
 
 
 def test_a_node_without_a_clock_may_join():
