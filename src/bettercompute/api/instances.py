@@ -6,7 +6,7 @@ import base64
 from collections.abc import Awaitable, Callable
 from datetime import date
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from fastapi import APIRouter, Depends, Path, Query
 from starlette.requests import HTTPConnection
@@ -20,7 +20,7 @@ from bettercompute.capacity import entries, rules
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.placement import Demand
 from bettercompute.capacity.settings import values_of
-from bettercompute.capacity.states import State
+from bettercompute.capacity.states import DISK_FULL, POWER_CUT, State
 from bettercompute.delivery import selectors
 from bettercompute.models.fields import AnyCase, Id, LowerText, NodeId, Text
 from bettercompute.models.instances import (
@@ -31,6 +31,7 @@ from bettercompute.models.instances import (
     RebuildRequest,
     RescueRequest,
     SettingsRequest,
+    StopRequest,
     UsageShape,
     VolumeShape,
     WorkflowShape,
@@ -59,6 +60,11 @@ __all__ = [
 
 router = APIRouter(prefix="/v1/instances", tags=["instances"])
 usage_router = APIRouter(prefix="/v1/usage", tags=["instances"])
+
+_FOR_CUSTOMERS: Final = {
+    POWER_CUT: "the guest did not shut down in time, so its power was cut: your provider can give it more time",
+    DISK_FULL: "the guest is paused, and goes on by itself without losing data when your provider has freed space",
+}
 
 
 def scope_of(caller: Principal) -> Scope:
@@ -177,15 +183,19 @@ async def start_instance(context: Context, caller: _Operator, instance: VisibleI
 
 
 @router.post("/{instance_id}/stop")
-async def stop_instance(context: Context, caller: _Operator, instance: VisibleInstance, once: Once) -> InstanceShape:
-    """Ask the guest to shut down, and cut its power after a minute. It keeps its room."""
-    return await once(InstanceShape, _simply("stop", context, caller, instance))
+async def stop_instance(
+    context: Context, caller: _Operator, instance: VisibleInstance, once: Once, request: StopRequest | None = None
+) -> InstanceShape:
+    """Ask the guest to shut down, and cut its power after its `shutdown_timeout_ms`. It keeps its room."""
+    return await once(InstanceShape, _simply("stop", context, caller, instance, request))
 
 
 @router.post("/{instance_id}/restart")
-async def restart_instance(context: Context, caller: _Operator, instance: VisibleInstance, once: Once) -> InstanceShape:
+async def restart_instance(
+    context: Context, caller: _Operator, instance: VisibleInstance, once: Once, request: StopRequest | None = None
+) -> InstanceShape:
     """Stop the guest if it runs, and start it."""
-    return await once(InstanceShape, _simply("restart", context, caller, instance))
+    return await once(InstanceShape, _simply("restart", context, caller, instance, request))
 
 
 @router.post("/{instance_id}/rebuild")
@@ -309,7 +319,7 @@ def instance_shape(instance: Instance, caller: Principal, workflow: Workflow | N
         owner=entry.owner,
         state=instance.state,
         reason=instance.reason,
-        message=instance.message if caller.owner is None else "",
+        message=instance.message if caller.owner is None else _FOR_CUSTOMERS.get(instance.reason, ""),
         state_since=rfc3339(instance.state_since_ms),
         node_id=instance.node_id,
         allocation_id=entry.allocation_id,
@@ -394,9 +404,12 @@ def _shaped(
 
 
 def _simply(
-    verb: str, context: ApiContext, caller: Principal, instance: Instance
+    verb: str, context: ApiContext, caller: Principal, instance: Instance, request: StopRequest | None = None
 ) -> Callable[[Transaction], Awaitable[InstanceShape]]:
-    return _shaped(partial(lifecycle.change, _asker(context, caller), instance=instance, verb=verb), caller)
+    force = request is not None and request.force
+    return _shaped(
+        partial(lifecycle.change, _asker(context, caller), instance=instance, verb=verb, force=force), caller
+    )
 
 
 async def _with_password(

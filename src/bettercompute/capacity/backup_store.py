@@ -21,6 +21,7 @@ __all__ = [
     "length_of",
     "no_store",
     "not_kept",
+    "origin_of",
 ]
 
 AUTHORIZATION_REF: Final = "secret://system.store"
@@ -74,6 +75,11 @@ def images_of(entry: messages.InstanceSpec) -> list[messages.InstanceImage]:
     """Return every image that an entry names."""
     rescue = [entry.rescue_image] if entry.HasField("rescue_image") else []
     return [entry.image, *rescue, *(volume.image for volume in entry.volumes if volume.HasField("image"))]
+
+
+def origin_of(image: messages.InstanceImage) -> bytes:
+    """Return the hash of the ordinary image whose file system ids a disk from this image has. Empty: not known."""
+    return image.origin_sha256 if image.authorization_ref else image.sha256
 
 
 def length_of(status: int, headers: Mapping[str, str]) -> int | None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from bettercompute.capacity import entries, rules
+from bettercompute.capacity import backup_store, entries, rules
 from bettercompute.capacity.settings import SETTINGS, put
 from bettercompute.capacity.states import State
 from bettercompute.errors import Refused
@@ -24,6 +24,7 @@ __all__ = [
     "apply",
     "cancel_rebuild",
     "could_not_rebuild",
+    "cut_power",
     "delete",
     "end_rescue",
     "rebuild",
@@ -83,6 +84,12 @@ def stop(entry: messages.InstanceSpec, state: State) -> None:
     """Stop a guest, and keep it off when its host boots."""
     _check_usable(entry, state)
     entry.state = messages.INSTANCE_STATE_STOPPED
+
+
+def cut_power(entry: messages.InstanceSpec, state: State) -> None:
+    """Let the stop or restart of this entry go without a shutdown. Later ones are gentle again."""
+    if state is not State.STOPPED:
+        entry.forced_at_ms = entry.changed_at_ms
 
 
 def delete(entry: messages.InstanceSpec, state: State) -> None:
@@ -154,7 +161,7 @@ def rescue(entry: messages.InstanceSpec, state: State, *, image: messages.Instan
     restart(entry, state)
     if image.authorization_ref:
         raise _conflict(entry, f"cannot be rescued with {image.name}, which is a backup: choose an ordinary image")
-    if image.sha256 == entry.image.sha256:
+    if image.sha256 == backup_store.origin_of(entry.image):
         raise _conflict(
             entry,
             f"was made from the same file as {image.name}, so the file systems have equal ids and its own disk might "

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from bettercompute.capacity import backup_store, images, rules, settings
+from bettercompute.capacity import backup_store, hardware, images, rules, settings
 from bettercompute.capacity.defaults import DEFAULT_MEMORY_BYTES
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -207,6 +207,12 @@ def check_entry(entry: messages.InstanceSpec) -> None:
         raise _refuse("it lacks a wanted state or a time")
     if len(set(filter(_PCI_ADDRESS.fullmatch, entry.device_ids))) != len(entry.device_ids):
         raise _refuse("its devices are not the PCI addresses of different GPUs")
+    if entry.machine_uuid and not _ID.fullmatch(entry.machine_uuid):
+        raise _refuse("its machine's UUID is not a UUID")
+    if entry.machine_type and not hardware.is_machine_type(entry.machine_type):
+        raise _refuse("its machine type is not a version of q35")
+    if entry.forced_at_ms > entry.changed_at_ms:
+        raise _refuse("it would cut the power at later stops")
     check_name(entry.name)
     check_owner(entry.owner)
     checked_vcpus(entry.vcpus)
@@ -217,7 +223,7 @@ def check_entry(entry: messages.InstanceSpec) -> None:
     for image in backup_store.images_of(entry):
         images.check_name(image.name)
         images.check_url(image.url)
-        if len(image.sha256) != SHA256_BYTES:
+        if len(image.sha256) != SHA256_BYTES or len(image.origin_sha256) not in {0, SHA256_BYTES}:
             raise _refuse("an image lacks its hash")
         # The entry goes into a signed spec. The broker checks that the file is in the store.
         if image.authorization_ref and not (

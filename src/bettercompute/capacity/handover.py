@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final
 
+from bettercompute.capacity import hardware
+from bettercompute.capacity.backup_store import origin_of
 from bettercompute.capacity.entries import plain_addresses
 from bettercompute.protocol import messages
 from bettercompute.text.quantities import format_size
@@ -37,6 +39,8 @@ def aside(entry: messages.InstanceSpec, *, instance_id: str, name: str, now_ms: 
     """Return the entry that keeps an allocation's disks, stopped, under another id. It has none of the secrets."""
     kept = later(entry, now_ms=now_ms, state=messages.INSTANCE_STATE_STOPPED)
     kept.instance_id, kept.name = instance_id, name
+    # The machine's UUID leaves with the instance, and libvirt runs no two guests with the same one.
+    kept.machine_uuid = hardware.first_uuid(instance_id)
     kept.user_data_ref = kept.password_ref = ""
     kept.ClearField("rescue_image")
     return kept
@@ -72,7 +76,9 @@ def make_from(entry: messages.InstanceSpec, images: Mapping[str, messages.Instan
     del entry.volumes[:]
     entry.volumes.extend(volumes)
     if "" in images:
+        origin_sha256 = origin_of(entry.image)
         entry.image.CopyFrom(images[""])
+        entry.image.origin_sha256 = origin_sha256
     entry.made = False
 
 

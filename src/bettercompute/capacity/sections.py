@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from bettercompute.capacity import entries
+from bettercompute.capacity import entries, hardware
 from bettercompute.capacity.handover import suffixed
 from bettercompute.capacity.states import NOTHING
 from bettercompute.errors import Refused
@@ -25,7 +25,7 @@ HOST_BYTES_MAX: Final = MAX_COMMAND_BODY_BYTES - 64 * KIB
 """What the entries of one host may weigh. After a restore, one signed report must be able to bring them all back."""
 assert HOST_BYTES_MAX <= MAX_SPEC_BODY_BYTES // 4, "the other sections keep most of the spec"
 _STATUS_BYTES: Final = 512
-# Stopping, deleting and `made` are never refused, and make an entry a few bytes longer.
+# Stopping, deleting, `made` and the machine type are never refused, and make an entry a few bytes longer.
 _SLACK_BYTES: Final = 32 * KIB
 
 
@@ -190,9 +190,12 @@ def _identity(entry: messages.InstanceSpec, *, has_passed: bool) -> tuple[object
 
 
 def _learn(entry: messages.InstanceSpec, status: messages.InstanceStatus, *, adopted: bool) -> Learned:
-    if status.made and not entry.made:
+    # A host whose QEMU lacks the entry's machine type takes another, and the guest has got used to that one.
+    machine_type = status.machine_type if hardware.is_machine_type(status.machine_type) else entry.machine_type
+    if (status.made and not entry.made) or machine_type != entry.machine_type:
         entry = messages.InstanceSpec.FromString(entry.SerializeToString())
-        entry.made = True
+        entry.made |= status.made
+        entry.machine_type = machine_type
     usage = status.usage if status.HasField("usage") else None
     if status.changed_at_ms != entry.changed_at_ms or status.state not in messages.InstanceState.values():
         return Learned(entry=entry, adopted=adopted, usage=usage)

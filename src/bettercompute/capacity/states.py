@@ -11,10 +11,14 @@ from typing import Final
 
 from bettercompute.protocol import messages
 
-__all__ = ["NOTHING", "State", "state_of"]
+__all__ = ["DISK_FULL", "NOTHING", "POWER_CUT", "State", "is_paused", "state_of"]
 
 NOTHING: Final = messages.INSTANCE_STATE_UNSPECIFIED
 """The host has not reported on the current entry."""
+POWER_CUT: Final = "power-cut"
+"""The reason of a stop or restart that was carried out, but for which the guest did not shut down in time."""
+DISK_FULL: Final = "disk-full"
+"""The reason of a failed instance whose guest is only paused."""
 
 
 class State(StrEnum):
@@ -60,3 +64,8 @@ def state_of(*, wanted: int, reported: int) -> State:
     """Return the state for two values of `InstanceState`. A report that this release does not know is as none."""
     underway, settled = _STATES[wanted]
     return settled.get(reported, underway)
+
+
+def is_paused(state: State | None, *, reason: str) -> bool:
+    """Return whether a guest waits for space on its host. It has run, holds unwritten data, and goes on by itself."""
+    return state is State.FAILED and reason == DISK_FULL

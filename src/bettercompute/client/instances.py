@@ -39,12 +39,14 @@ class Instances(Area[Transport]):
         user_data: str | bytes | None = None,
         wait: Duration | None = None,
         idempotency_key: str | None = None,
+        shutdown_timeout: Duration | None = None,
         **fields: Any,
     ) -> InstanceShape:
         """Find room for an instance and start it. `fields` are the others of `InstanceRequest`."""
         wait_ms = in_ms(wait)
         body = given(name=name, image=image, vcpus=vcpus, owner=owner, ssh_keys=ssh_keys, **fields)
         body |= given(memory_bytes=in_bytes(memory), disk_bytes=in_bytes(disk), user_data=_base64(user_data))
+        body |= given(shutdown_timeout_ms=in_ms(shutdown_timeout))
         instance = await self._session.once(InstanceShape, "/v1/instances", body, key=idempotency_key)
         return await self._wait(instance, "running", wait_ms)
 
@@ -72,10 +74,18 @@ class Instances(Area[Transport]):
 
     @call
     async def update(
-        self, /, instance: str, *, memory: Size | None = None, disk: Size | None = None, **fields: Any
+        self,
+        /,
+        instance: str,
+        *,
+        memory: Size | None = None,
+        disk: Size | None = None,
+        shutdown_timeout: Duration | None = None,
+        **fields: Any,
     ) -> InstanceShape:
         """Change sizes, volumes, rules, limits, protection or suspension. `fields` are those of `SettingsRequest`."""
         body = fields | given(memory_bytes=in_bytes(memory), disk_bytes=in_bytes(disk))
+        body |= given(shutdown_timeout_ms=in_ms(shutdown_timeout))
         return await self._session.once(InstanceShape, path_of("instances", instance), body, method="PATCH")
 
     @call
@@ -84,14 +94,17 @@ class Instances(Area[Transport]):
         return await self._change(instance, "start", "running", in_ms(wait))
 
     @call
-    async def stop(self, instance: str, *, wait: Duration | None = None) -> InstanceShape:
-        """Ask the guest to shut down, and cut its power after a minute."""
-        return await self._change(instance, "stop", "stopped", in_ms(wait))
+    async def stop(self, instance: str, *, wait: Duration | None = None, force: bool = False) -> InstanceShape:
+        """Ask the guest to shut down. If it takes too long, its power is cut, and `reason` is then `power-cut`.
+
+        `force` cuts the power at once.
+        """
+        return await self._change(instance, "stop", "stopped", in_ms(wait), force=force)
 
     @call
-    async def restart(self, instance: str, *, wait: Duration | None = None) -> InstanceShape:
-        """Stop the guest if it runs, and start it."""
-        return await self._change(instance, "restart", "running", in_ms(wait))
+    async def restart(self, instance: str, *, wait: Duration | None = None, force: bool = False) -> InstanceShape:
+        """Stop the guest as `stop` does, and start it."""
+        return await self._change(instance, "restart", "running", in_ms(wait), force=force)
 
     @call
     async def rebuild(
@@ -128,8 +141,11 @@ class Instances(Area[Transport]):
     async def _get(self, instance: str) -> InstanceShape:
         return await self._session.get(InstanceShape, path_of("instances", instance))
 
-    async def _change(self, instance: str, verb: str, wanted: str, wait_ms: int | None) -> InstanceShape:
-        changed = await self._session.once(InstanceShape, path_of("instances", instance, verb))
+    async def _change(
+        self, instance: str, verb: str, wanted: str, wait_ms: int | None, *, force: bool = False
+    ) -> InstanceShape:
+        body = {"force": True} if force else None
+        changed = await self._session.once(InstanceShape, path_of("instances", instance, verb), body)
         return await self._wait(changed, wanted, wait_ms)
 
     async def _wait(self, instance: InstanceShape, wanted: str, wait_ms: int | None) -> InstanceShape:

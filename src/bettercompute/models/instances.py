@@ -25,6 +25,7 @@ __all__ = [
     "RebuildRequest",
     "RescueRequest",
     "SettingsRequest",
+    "StopRequest",
     "UsageShape",
     "VolumeShape",
     "WorkflowShape",
@@ -152,6 +153,13 @@ class SettingsRequest(Body):
     """How long the guest may take to shut down before its power is cut, up to 30 minutes. 0: a minute."""
 
 
+class StopRequest(Body):
+    """How the guest is turned off."""
+
+    force: bool = False
+    """Cut its power at once, also if it is shutting down already. It loses what it has not written to its disks."""
+
+
 class RebuildRequest(Body):
     """What the new root disk is made from. What is left out stays as the instance has it."""
 
@@ -226,9 +234,11 @@ class InstanceShape(Model):
     """`off`: the guest has turned itself off. `lost`: its host has its disk no more. `starting`, `stopping` and
     `deleting` last until the host has signed the result."""
     reason: str
-    """A word for programs that says why it has failed or waits. Empty: nothing is wrong."""
+    """A word for programs that says why it has failed or waits. Empty: nothing is wrong. `power-cut`: the last stop
+    or restart was carried out, but the guest did not shut down in time. `disk-full`: the guest is only paused."""
     message: str
-    """The host's sentence about `reason`. It may name the host's files, so it is empty for a customer's token."""
+    """The host's sentence about `reason`. It may name the host's files, so a customer's token gets a fixed one or
+    none."""
     state_since: Time
     """When `state` last changed."""
     node_id: str

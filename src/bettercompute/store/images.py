@@ -35,6 +35,8 @@ class NewImage:
     """The volumes of a backup, each with its image."""
     mdadm: bool = False
     """Its initramfs assembles RAID arrays, so it boots from a mirror."""
+    origin_sha256: bytes = b""
+    """Of the ordinary image from which a backup's root disk descends. Empty: it is not known."""
 
     @property
     def message(self) -> messages.InstanceImage:
@@ -46,6 +48,7 @@ class NewImage:
             format=self.format,
             firmware=self.firmware,
             authorization_ref=AUTHORIZATION_REF if self.backup_of else "",
+            origin_sha256=self.origin_sha256,
         )
 
     def in_store(self, store: Store | None) -> Self:

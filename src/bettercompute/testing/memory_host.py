@@ -148,6 +148,11 @@ class MemoryHost:
         """Let a guest turn itself off, if it runs."""
         self._end(allocation_id, GuestState.SHUT_DOWN)
 
+    def stall(self, allocation_id: str) -> None:
+        """Let a guest meet a full disk."""
+        self.guests[allocation_id].stalled = True
+        self._changed()
+
     def running(self) -> set[str]:
         """Return the allocations whose guests run."""
         return {key for key, guest in self.guests.items() if guest.state is GuestState.RUNNING}

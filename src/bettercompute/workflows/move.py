@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, TypeAlias
 
-from bettercompute.capacity.states import State
+from bettercompute.capacity.states import State, is_paused
 from bettercompute.delivery.interruptions import RESTORED, Cancel, Verdict, Wait
 
 __all__ = [
@@ -202,7 +202,8 @@ def _before_switch(facts: Facts) -> Step:
 
 def _starting(facts: Facts) -> Step:
     source, target = facts.source, facts.target
-    if target.state in (State.RUNNING, State.OFF, State.STOPPED) and target.is_present:
+    has_started = is_paused(target.state, reason=target.reason) or target.state in (State.RUNNING, State.OFF)
+    if (has_started or target.state is State.STOPPED) and target.is_present:
         return Clean()
     if target.state in (State.FAILED, State.LOST) and (target.is_present or target.is_lost):
         step = _failure(target, "the new host")

@@ -146,15 +146,22 @@ def test_copied_commands_do_what_the_forms_say(stack, signed_in):
     typed = {"Name": "copied", "Host": "node-2", "Volumes": "1, 2GiB", "Allow in": "tcp/80", "Bandwidth": "1.5Gbit"}
     for label, text in (typed | {"SSH keys": KEY, "User data": "#!/bin/sh\necho 'hi' $HOME\n"}).items():
         form(page).get_by_role("textbox", name=label, exact=True).fill(text)
+    for label, text in {"CPU limit": "50", "Connections": "2000", "Shutdown time": "90s"}.items():
+        form(page).get_by_role("textbox", name=label, exact=True).fill(text)
     form(page).get_by_label("Protected").check()
     made = paste(form(page))
+    assert (made["cpu_percent"], made["connections"], made["shutdown_timeout_ms"]) == (50, 2_000, 90_000)
     assert [volume["size_bytes"] for volume in made["volumes"]] == [1 << 30, 2 << 30]
     assert (made["allow"], made["bandwidth_bits_per_second"], made["protected"]) == (["tcp/80"], 1_500_000_000, True)
 
     link(page, "copied").click()
     dialog = page.get_by_role("dialog")
+    expect(page.get_by_role("main")).to_contain_text("50% of one processor, 2,000 connections, 90s to shut down")
     button(page, "Stop…").click()
+    expect(dialog).to_contain_text("loses its power after 90s")
+    dialog.get_by_label("Cut the power at once").check()
     paste(dialog)
+    assert stack.client.get("/v1/audit", action="instance.stop")["items"][0]["details"]["force"]
     expect(headline(page)).to_contain_text("copied stopped")
     more(page, "Change…")
     dialog.get_by_label("Protected").uncheck()
@@ -164,7 +171,7 @@ def test_copied_commands_do_what_the_forms_say(stack, signed_in):
     more(page, "Change…")
     first, second = (volume["volume_id"] for volume in made["volumes"])
     typed = {"vCPUs": "2", f"Volume {second}": "3", "Add volumes": "4", "Allow in": "", "Bandwidth": ""}
-    for label, text in typed.items():
+    for label, text in (typed | {"CPU limit": "", "Shutdown time": ""}).items():
         dialog.get_by_role("textbox", name=label, exact=True).fill(text)
     dialog.get_by_label(f"Remove {first}").check()
     expect(button(dialog, "Save")).to_be_disabled()
@@ -172,6 +179,7 @@ def test_copied_commands_do_what_the_forms_say(stack, signed_in):
     assert [volume["size_bytes"] for volume in changed["volumes"]] == [3 << 30, 4 << 30]
     assert (changed["vcpus"], changed["allow"], changed["protected"]) == (2, [], False)
     assert not changed["bandwidth_bits_per_second"]
+    assert (changed["cpu_percent"], changed["connections"], changed["shutdown_timeout_ms"]) == (0, 2_000, 0)
 
 
 @pytest.mark.long

@@ -116,6 +116,8 @@ def change(
             exit_code = exit_code or output.EXIT_FAILED
         elif instance["state"] in _UNDER_WAY and instance["host_away_since"]:
             output.note(f"{instance['name']}: {_offline(instance)}; the change is carried out when it is back")
+        elif wait_ms is not None and instance["reason"] == "power-cut":
+            output.note(f"{instance['name']}: {views.cause(instance)}")
     if exit_code:
         raise typer.Exit(exit_code)
     return outcomes
@@ -145,6 +147,8 @@ def _why_not(instance: Mapping[str, Any], *, waited_ms: int) -> str:
     cause = views.cause(instance)
     if state in _UNDER_WAY:
         detail = _offline(instance) if instance["host_away_since"] else cause
+        if not detail and state != "deleting" and (shutdown_ms := instance.get("shutdown_timeout_ms", 0)) > waited_ms:
+            detail = f"a shutdown of its guest may take {format_duration(shutdown_ms)}"
         return (
             f"{name} is still {state} after {format_duration(waited_ms)}{f' ({detail})' if detail else ''}; the work "
             f"goes on, and `better-compute instances show {name}` tells how it ends"

@@ -180,27 +180,34 @@ def start(instance: Instances, wait: Wait = None, api: Api = None, json: Json = 
 
 
 @app.command()
-def stop(instance: Instances, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+def stop(
+    instance: Instances, wait: Wait = None, api: Api = None, json: Json = False, force: options.Force = False
+) -> None:
     """Shut instances down. They keep their disks, addresses and room.
 
-    A guest that ignores the power button is turned off after 60 s.
+    A guest that has not shut down after its --shutdown-timeout, by default 60 s, loses its power.
 
     \b
-    Example:
+    Examples:
       better-compute instances stop 'web-[1-3]' --wait 2m
+      better-compute instances stop web-1 --force
     """
-    _act(ApiClient.from_environment(api), expand(instance), "stop", {}, wanted=["stopped"], wait_ms=wait, json=json)
+    client, request = ApiClient.from_environment(api), given({"force": force or None})
+    _act(client, expand(instance), "stop", request, wanted=["stopped"], wait_ms=wait, json=json)
 
 
 @app.command()
-def restart(instance: Instances, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+def restart(
+    instance: Instances, wait: Wait = None, api: Api = None, json: Json = False, force: options.Force = False
+) -> None:
     """Shut instances down and start them again.
 
     \b
     Example:
       better-compute instances restart web-1 --wait 2m
     """
-    _act(ApiClient.from_environment(api), expand(instance), "restart", {}, wanted=["running"], wait_ms=wait, json=json)
+    client, request = ApiClient.from_environment(api), given({"force": force or None})
+    _act(client, expand(instance), "restart", request, wanted=["running"], wait_ms=wait, json=json)
 
 
 @app.command()

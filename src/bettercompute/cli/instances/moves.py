@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any
@@ -17,7 +18,7 @@ from bettercompute.cli.instances.options import Instances, Wait, expand, given
 from bettercompute.cli.options import Api, Json, Selector
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated
-from bettercompute.errors import Unavailable
+from bettercompute.errors import Refused, Unavailable
 from bettercompute.text.quantities import format_duration, format_size
 
 __all__ = ["drain", "move", "repair"]
@@ -77,10 +78,19 @@ def move(
             exit_code = exit_code or output.EXIT_FAILED
         elif wait is not None and cancel and not json:
             output.note(output.one_line(workflow["message"]))
+        elif wait is not None and not json:
+            _note_remark(found)
     if sent and wait is None and not json:
         output.note(f"`better-compute instances show {sent[0]['name']}` tells how it ends")
     if exit_code:
         raise typer.Exit(exit_code)
+
+
+def _note_remark(instance: Mapping[str, Any]) -> None:
+    """Print what a move that has succeeded has to say, as that the guest's power was cut."""
+    workflow = instance["workflow"]
+    if workflow and (workflow["type"], workflow["state"]) == ("move", "succeeded") and workflow["message"]:
+        output.note(f"{instance['name']}: {output.one_line(workflow['message'])}")
 
 
 def _query(skip_store_check: bool) -> str:
@@ -213,12 +223,16 @@ def drain(
     if not (json or asks):
         _print_forecast(answer)
     if wait is not None and not dry_run:
+        leaving = {one["instance_id"] for one in answer["instances"]}
         answer = _watch(
             lambda: client.get(path_of("capacity", node, "drain")),
             _has_drained,
             answer,
             until_s=time.monotonic() + wait / 1000,
         )
+        for instance_id in sorted(leaving - {one["instance_id"] for one in answer["instances"]}) if not json else ():
+            with contextlib.suppress(Refused, Unavailable):  # the outcome of the drain matters more
+                _note_remark(client.get(path_of("instances", instance_id)))
     if json:
         output.print_json(answer)
     if dry_run:

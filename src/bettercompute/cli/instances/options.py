@@ -133,6 +133,9 @@ DiskRate = Annotated[
         "--disk-rate", parser=_byte_rate, metavar="SIZE", help="Limit each disk's bytes per second: 200MiB or none."
     ),
 ]
+Force = Annotated[
+    bool, typer.Option("--force", help="Cut the power at once. The guest loses what it has not written to its disks.")
+]
 CpuLimit = Annotated[
     int | None,
     typer.Option(

@@ -37,6 +37,12 @@ export function bitRate(text = "") {
   return Math.round(Number(count) * 1_000 ** ("kmg".indexOf(letter) + 1));
 }
 
+/** `50%` or `200`; undefined for an empty text. @param {string} [text] */
+export function percent(text = "") {
+  if (!/^(\d+\s*%?)?$/.test(text.trim())) throw new Error(`"${text}" is no whole percentage: write it as 50%.`);
+  return text.trim() ? parseInt(text) : undefined;
+}
+
 /** A whole number; undefined for an empty text. @param {string} [text] */
 export function whole(text = "") {
   if (!/^\d*$/.test(text.trim())) throw new Error(`"${text}" is no whole number: write it as 4.`);

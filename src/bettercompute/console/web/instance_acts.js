@@ -11,7 +11,7 @@ import { imageChoice, keysField, limitFields, ruleFields, sizeFields, userDataFi
 import { changeBody, instanceCommand, seedOf, typedOf } from "./instance_request.js";
 import { facts, quiet } from "./lists.js";
 import { dryRun, losses } from "./preview.js";
-import { clock, counted, size } from "./words.js";
+import { clock, counted, exactDuration, size } from "./words.js";
 
 /** An instance as `GET /v1/instances/ID` answers it. @typedef {Record<string, any>} Detail */
 
@@ -33,6 +33,8 @@ export function instanceActs(instance) {
   if (isGone(instance) || suspended && customer()) return null;
   const isWanted = state !== "stopped" && state !== "stopping",
     isMoving = isBusy(instance) && instance.workflow.type === "move";
+  // Such a guest is only paused, and goes on by itself.
+  const isOn = state === "running" || state === "failed" && instance.reason === "disk-full";
   const canBoot = !suspended && state !== "lost" && !isMoving;
   /** @param {string} name @param {import("./frame.js").Right} right @param {(instance: Detail) => unknown} open */
   const button = (name, right, open) => offer(name, right, () => open(instance));
@@ -48,10 +50,11 @@ export function instanceActs(instance) {
     button("Delete…", PROVIDER, deleteDialog),
   ].flat().filter(Boolean);
   return [
-    canBoot && state !== "running" && state !== "starting" &&
+    canBoot && !isOn && state !== "starting" &&
     button("Start", OPERATOR, () => attempt(() => ask(`${pathOf(instance)}/start`, { method: "POST" }))),
     (canBoot || isMoving) && isWanted && button("Stop…", OPERATOR, stopDialog),
-    canBoot && state === "running" && button("Restart…", OPERATOR, restartDialog),
+    state === "stopping" && button("Cut the power…", OPERATOR, cutDialog),
+    canBoot && isOn && button("Restart…", OPERATOR, restartDialog),
     more.length > 0 && [h("button", { popovertarget: "more" }, "More"), h("div", { id: "more", popover: true }, more)],
   ];
 }
@@ -108,20 +111,35 @@ const suspendDialog = (instance) =>
     body: () => ({ suspended: true }),
   });
 
-/** @param {Detail} instance */
-const stopDialog = (instance) =>
-  actDialog(instance, "stop", {
-    button: "Stop",
-    content: says(
-      "The guest is asked to shut down, and loses its power after 60 s. It keeps its disks, addresses and room.",
-    ),
+const CUT = "The guest loses its power at once, and what it has not written to its disks.";
+
+/** @param {Detail} instance @param {string} button @param {string} afterwards */
+function shutdownDialog(instance, button, afterwards) {
+  const values = { force: false }, time = exactDuration(instance.shutdown_timeout_ms || 60_000);
+  const gentle = `The guest is asked to shut down, and loses its power after ${time}.`;
+  actDialog(instance, button.toLowerCase(), {
+    button,
+    content: () => [
+      h("p", null, `${values.force ? CUT : gentle} ${afterwards}`),
+      checkbox("Cut the power at once", values, "force"),
+    ],
+    body: () => filled(values),
   });
+}
 
 /** @param {Detail} instance */
-const restartDialog = (instance) =>
-  actDialog(instance, "restart", {
-    button: "Restart",
-    content: says("The guest is asked to shut down, loses its power after 60 s, and starts again."),
+const stopDialog = (instance) => shutdownDialog(instance, "Stop", "It keeps its disks, addresses and room.");
+
+/** @param {Detail} instance */
+const restartDialog = (instance) => shutdownDialog(instance, "Restart", "Then it starts again.");
+
+/** @param {Detail} instance */
+const cutDialog = (instance) =>
+  actDialog(instance, "stop", {
+    title: `Cut the power of ${instance.name}`,
+    button: "Cut the power",
+    content: says(`${CUT} It stays stopped.`),
+    body: () => ({ force: true }),
   });
 
 /** @param {Detail} instance */

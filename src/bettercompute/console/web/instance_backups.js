@@ -27,6 +27,7 @@ export function workflowNote(instance) {
   if (!instance.workflow || isGone(instance)) return false;
   const { type, state, step, reason, message, started_at, ended_at, disks, disks_copied } = instance.workflow;
   if (!isBusy(instance)) {
+    if (state === "succeeded" && message) return [`The ${type} ended at ${clock(ended_at)}`, quiet(withCode(message))];
     return state === "failed" &&
       [mark("failed"), `The ${type} failed at ${clock(ended_at)}${reason && `: ${reason}`}`, quiet(withCode(message))];
   }

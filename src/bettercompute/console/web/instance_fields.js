@@ -3,6 +3,7 @@
 import { read } from "./api.js";
 import { shortModel } from "./bookings.js";
 import { checkbox, choice, field, fields } from "./dialog.js";
+import { LIMITS } from "./instance_request.js";
 import { hosts } from "./instances.js";
 import { missing, quiet, withCode } from "./lists.js";
 
@@ -68,9 +69,9 @@ export const ruleFields = (values) => [
 ];
 
 /** @param {Values} values */
-export const limitFields = (values) =>
-  fields(
-    field("Bandwidth", values, "bandwidth_bits_per_second", { placeholder: "e.g. 100Mbit" }),
-    field("Disk IOPS", values, "disk_iops", { placeholder: "e.g. 3000", inputmode: "numeric" }),
-    field("Disk rate", values, "disk_bytes_per_second", { placeholder: "e.g. 200MiB" }),
+export function limitFields(values) {
+  const all = Object.entries(LIMITS).map(([name, { label, hint }]) =>
+    field(label, values, name, { placeholder: hint })
   );
+  return [fields(...all.slice(0, 3)), fields(...all.slice(3))];
+}

@@ -5,11 +5,12 @@ import { h } from "./dom.js";
 import { customer } from "./frame.js";
 import { instanceActs, isGone, pathOf } from "./instance_acts.js";
 import { backupsView, workflowNote } from "./instance_backups.js";
+import { LIMITS } from "./instance_request.js";
 import { usageView } from "./instance_usage.js";
 import { ownerLink } from "./instances_page.js";
 import { facts, mark, missing, nodeLink, pages, quiet, tabs, time, timelineLog, top, withCode } from "./lists.js";
 import { consoleRefusal, serialConsole } from "./serial_console.js";
-import { clock, counted, exactRate, number, size } from "./words.js";
+import { clock, counted, size } from "./words.js";
 
 /** @typedef {import("./instance_acts.js").Detail} Detail */
 
@@ -86,11 +87,7 @@ function overview(one) {
         one.deny_out.length && `denies ${one.deny_out.join(", ")} out`,
         one.ssh_host_only && "SSH only through the host",
       ].filter(Boolean).join("; "),
-      limits: joined(
-        one.bandwidth_bits_per_second && `${exactRate(one.bandwidth_bits_per_second).replace(/[\d.]+/, "$& ")}/s`,
-        one.disk_iops && `${number(one.disk_iops)} IOPS`,
-        one.disk_bytes_per_second && `${size(one.disk_bytes_per_second)}/s of each disk`,
-      ),
+      limits: joined(...Object.entries(LIMITS).map(([name, { show }]) => one[name] && show(one[name]))),
     }),
   );
 }

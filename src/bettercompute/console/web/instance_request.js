@@ -1,10 +1,65 @@
 // @ts-check
 /** What the forms of instances mean: the bodies for `/v1/instances`, and the command lines that do the same. */
-import { base64, bitRate, bytes, entries, whole } from "./inputs.js";
+import { base64, bitRate, bytes, duration_ms, entries, percent, whole } from "./inputs.js";
 import { shellLine } from "./run_request.js";
-import { exactRate, exactSize } from "./words.js";
+import { counted, exactDuration, exactRate, exactSize, number, size } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
+
+/** @typedef {(value: number) => string} Write */
+
+/** The numbers of `capacity/settings.py`, for the forms, their command lines and an instance's page. Empty means 0.
+ * @type {Record<string, {option: string, read: (text: string) => number | undefined, write: Write, label: string, hint: string, show: Write}>} */
+export const LIMITS = {
+  bandwidth_bits_per_second: {
+    option: "--bandwidth",
+    read: bitRate,
+    write: exactRate,
+    label: "Bandwidth",
+    hint: "e.g. 100Mbit",
+    show: (bits) => `${exactRate(bits).replace(/[\d.]+/, "$& ")}/s`,
+  },
+  disk_iops: {
+    option: "--disk-iops",
+    read: whole,
+    write: String,
+    label: "IOPS of each disk",
+    hint: "e.g. 3000",
+    show: (count) => `${number(count)} IOPS of each disk`,
+  },
+  disk_bytes_per_second: {
+    option: "--disk-rate",
+    read: (text) => bytes(text, "MiB"),
+    write: exactSize,
+    label: "Rate of each disk",
+    hint: "e.g. 200MiB",
+    show: (rate) => `${size(rate)}/s of each disk`,
+  },
+  cpu_percent: {
+    option: "--cpu-limit",
+    read: percent,
+    write: (share) => `${share}%`,
+    label: "CPU limit",
+    hint: "100% is one",
+    show: (share) => `${share}% of one processor`,
+  },
+  connections: {
+    option: "--connections",
+    read: whole,
+    write: String,
+    label: "Connections",
+    hint: "e.g. 50000",
+    show: (count) => counted(count, "connection"),
+  },
+  shutdown_timeout_ms: {
+    option: "--shutdown-timeout",
+    read: duration_ms,
+    write: exactDuration,
+    label: "Shutdown time",
+    hint: "1m; up to 30m",
+    show: (ms) => `${exactDuration(ms)} to shut down`,
+  },
+};
 
 /** The fields that are one number: the option, how it is read, and how it is written.
  * @type {Record<string, [string, (text: string) => number | undefined, (value: number) => string]>} */
@@ -12,12 +67,9 @@ const NUMBERS = {
   vcpus: ["--vcpus", whole, String],
   memory_bytes: ["--memory", bytes, exactSize],
   disk_bytes: ["--disk", bytes, exactSize],
-  bandwidth_bits_per_second: ["--bandwidth", bitRate, exactRate],
   gpus: ["--gpus", whole, String],
-  disk_iops: ["--disk-iops", whole, String],
-  disk_bytes_per_second: ["--disk-rate", (text) => bytes(text, "MiB"), exactSize],
+  ...Object.fromEntries(Object.entries(LIMITS).map(([name, { option, read, write }]) => [name, [option, read, write]])),
 };
-const LIMITS = ["bandwidth_bits_per_second", "disk_iops", "disk_bytes_per_second"];
 /** @type {Record<string, string>} */
 const TEXTS = {
   image: "--image",
@@ -92,7 +144,7 @@ export const typedOf = (instance) =>
 export function changeBody(instance, typed) {
   /** @type {Values} */ const body = {};
   for (const [name, [, read]] of Object.entries(NUMBERS)) {
-    const before = instance[name] ?? 0, value = read(typed[name]) ?? (LIMITS.includes(name) ? 0 : before);
+    const before = instance[name] ?? 0, value = read(typed[name]) ?? (name in LIMITS ? 0 : before);
     if (value !== before) body[name] = value;
   }
   for (const name of RULES) {
@@ -120,7 +172,7 @@ export function instanceCommand(route, instance, body = {}) {
     ...each("--remove-volume", body.remove_volumes ?? []),
     ...RULES.flatMap((name) => each(option(name), body[name]?.length === 0 ? ["default"] : body[name] ?? [])),
     ...each("--ssh-key", body.ssh_keys ?? []),
-    ...[...SWITCHES, "off", "host_is_off"].flatMap((name) => name in body ? option(name, !body[name]) : []),
+    ...[...SWITCHES, "off", "host_is_off", "force"].flatMap((name) => name in body ? option(name, !body[name]) : []),
     ...verb === "rebuild" && body.volumes ? ["--volumes"] : [],
     ...verb === "backup"
       ? ["name", "keep"].flatMap((name) => body[name] === undefined ? [] : [option(name), String(body[name])])

@@ -107,6 +107,9 @@ export function exactSize(bytes) {
   return bytes ? `${bytes / 1024 ** power}${SIZES[power]}` : "0";
 }
 
+/** The same for milliseconds. @param {number} ms */
+export const exactDuration = (ms) => ms % 60_000 ? `${ms / 1_000}s` : `${ms / 60_000}m`;
+
 /** The same for bits a second. @param {number} bits */
 export function exactRate(bits) {
   const power = bits % 1e9 === 0 ? 3 : bits % 1e6 === 0 ? 2 : 1;

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from bettercompute.capacity.backup_store import file_of, not_kept
+from bettercompute.capacity.backup_store import file_of, not_kept, origin_of
 from bettercompute.capacity.images import check_name
 from bettercompute.delivery.interruptions import NODE_REVOKED, Cancel, Wait
 from bettercompute.errors import Refused, Unavailable
@@ -173,6 +173,7 @@ def _image(name: str, workflow: Workflow, entry: messages.InstanceSpec, copied: 
         disk_bytes=root.disk_bytes,
         created_by=workflow.asked_by,
         backup_of=entry.instance_id,
+        origin_sha256=origin_of(entry.image),
         size_bytes=sum(copy.size_bytes for copy in copied.copies),
         volumes=[
             messages.InstanceVolume(volume_id=copy.volume_id, size_bytes=copy.disk_bytes, image=copy.image(name=name))

@@ -15,14 +15,14 @@ from bettercompute.capacity import backup_store, changes, entries, sections
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.placement import Demand, demand_of
 from bettercompute.capacity.sections import Learned
-from bettercompute.capacity.states import State
+from bettercompute.capacity.states import State, is_paused
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Bug, Refused, Unavailable
-from bettercompute.protocol import messages
+from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import images, moves, networks, rows, workflows
+from bettercompute.services.instances import images, moves, networks, relocation, rows, workflows
 from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.store import controller_runs, instance_workflows, instances, rebuilds
@@ -150,13 +150,28 @@ async def create(
     return await _store(asker, transaction, entry, node_id=placed.node_id, before=None, verb="create", details=details)
 
 
-async def change(asker: Asker, transaction: Transaction, instance: Instance, verb: str) -> Instance:
-    """Carry out `start`, `stop`, `restart` or `delete`."""
+async def change(
+    asker: Asker, transaction: Transaction, instance: Instance, verb: str, *, force: bool = False
+) -> Instance:
+    """Carry out `start`, `stop`, `restart` or `delete`. With `force`, a stop or restart cuts the power at once."""
 
-    async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        if verb == "start" and is_paused(held.state, reason=held.reason):
+            return  # a panel that starts whatever has failed must not cut its power
         _SIMPLE[verb](entry, held.state)
+        if force:
+            changes.cut_power(entry, held.state)
+        if entry.forced_at_ms != held.entry.forced_at_ms and not await relocation.claims(
+            transaction, held.node_id, capabilities.INSTANCE_SHUTDOWN
+        ):
+            cure = "" if asker.is_customer else f", or upgrade the bcd of {held.node_id}"
+            raise refuse(
+                Reason.CONFLICT,
+                f"the host of instance {entry.name} is too old for --force: leave it out, and the power is cut after "
+                f"a minute{cure}",
+            )
 
-    return await _change(asker, transaction, instance, edit, verb=verb)
+    return await _change(asker, transaction, instance, edit, verb=verb, details={"force": True} if force else {})
 
 
 async def rebuild(
@@ -292,7 +307,8 @@ async def _change(
             await _record(asker, transaction, entry, node_id=held.node_id, verb=verb, details={})
     if is_unchanged:
         return held
-    if workflow is not None and entry.suspended != held.entry.suspended:
+    is_forced_stop = verb == "stop" and entry.forced_at_ms != held.entry.forced_at_ms
+    if workflow is not None and (is_forced_stop or entry.suspended != held.entry.suspended):
         informed = moves.with_entry(workflow, before=held.entry, after=entry)
         await instance_workflows.update(transaction, replace(informed, stays_stopped=True))
     if (entry.user_data_ref, entry.password_ref) != (held.entry.user_data_ref, held.entry.password_ref):
@@ -321,7 +337,7 @@ async def _store(
         created_by=asker.name,
     )
     free_bytes = 0 if verb == "rebuild" else _GROWTH_BYTES_FREE  # a customer could add keys a few bytes at a time
-    grows = before is None or entry.ByteSize() > before.entry.ByteSize() + free_bytes
+    grows = before is None or (verb not in _SIMPLE and entry.ByteSize() > before.entry.ByteSize() + free_bytes)
     bytes_max = sections.HOST_BYTES_MAX - (
         0 if verb in {"password", "rescue", "rebuild-cancel"} else _KEPT_FOR_ACCESS_BYTES
     )

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from bettercompute.capacity import changes, handover
+from bettercompute.capacity import changes, handover, hardware
 from bettercompute.capacity.sections import Learned
-from bettercompute.capacity.states import State
+from bettercompute.capacity.states import POWER_CUT, State, is_paused
 from bettercompute.delivery.interruptions import CALLER_REVOKED, PAUSED, Verdict
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import SNAPSHOT_KIND
@@ -62,6 +62,7 @@ async def begin(
         "device_ids": list(there.device_ids),
         "runs": entry.state == _RUNNING and held.state is not State.OFF,
         "changed_at_ms": stopped.changed_at_ms,
+        "machine_uuid": hardware.machine_uuid(entry),
     }
     workflow = await workflows.begin(
         context,
@@ -178,7 +179,8 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
             await under_way.enter(transaction, Phase.CLEANING)
             return True
         case move.Finish():
-            await workflows.end(context, transaction, workflow, WorkflowState.SUCCEEDED)
+            remark = workflow.data.get("remark", "")
+            await workflows.end(context, transaction, workflow, WorkflowState.SUCCEEDED, message=remark)
         case move.TurnBack(reason, message):
             await under_way.turn_back(transaction, reason, message)
             return True
@@ -237,7 +239,9 @@ class _Move:
     async def copy(self, transaction: Transaction, *, may_deliver: bool) -> bool:
         instance = self._instance
         if self.workflow.step != Phase.COPYING:
-            await self.enter(transaction, Phase.COPYING)
+            # The new host's report replaces the old one's, so the move itself must tell of a power cut.
+            remark = instance.message if instance.reason == POWER_CUT else ""
+            await self.enter(transaction, Phase.COPYING, remark=remark)
         self.workflow, outcome = await copies.advance(
             self.context, transaction, self.workflow, node_id=instance.node_id, entry=instance.entry, stopped=True
         )
@@ -269,7 +273,8 @@ class _Move:
             noted["second_id"] = await self._exchange(
                 transaction, self.second.entry, node_id=source, state=_STOPPED, suffix="new"
             )
-            noted["may_have_run"] = instance.state is not State.FAILED and self.workflow.data["runs"]
+            has_not_started = instance.state is State.FAILED and not is_paused(instance.state, reason=instance.reason)
+            noted["may_have_run"] = not has_not_started and self.workflow.data["runs"]
         else:
             await self._rewrite(transaction, instance, _STOPPED)
         returned = await instances.get(transaction, instance.instance_id)
@@ -286,6 +291,8 @@ class _Move:
 
     async def resume(self, transaction: Transaction, *, keep: bool) -> None:
         instance, second, message = self._instance, self.second, self.workflow.data["message"]
+        if remark := self.workflow.data.get("remark"):
+            message += f"; {remark}"
         if self._wanted != instance.entry.state:
             await self._rewrite(transaction, instance, self._wanted)
         if keep and second is not None and second.state not in (State.DELETING, State.DELETED):
@@ -374,6 +381,9 @@ class _Move:
         instance = self._instance
         entry = handover.later(instance.entry, now_ms=max(self.now_ms, there.changed_at_ms + 1), state=state)
         entry = handover.housed(entry, like=there)
+        data = self.workflow.data  # that of a move which an earlier release has begun lacks the UUID
+        machine_uuid = data.get("machine_uuid") or hardware.first_uuid(data["source_allocation_id"])
+        await relocation.keep_uuid(transaction, entry, machine_uuid, node_id=node_id)
         left = self._aside(instance.entry, suffix)
         if self.second is not None:
             await instances.remove(transaction, [self.second.instance_id])

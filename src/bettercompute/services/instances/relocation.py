@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 from itertools import count
 
 from bettercompute.capacity import handover, sections
-from bettercompute.capacity.placement import Demand
+from bettercompute.capacity.placement import Demand, missing_capability
 from bettercompute.capacity.sections import Learned
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
-from bettercompute.protocol import messages
+from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
@@ -20,7 +20,19 @@ from bettercompute.store import capacity, instances
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 
-__all__ = ["Destination", "choose", "demand", "free_name", "hold", "is_old", "set_aside", "take_room", "too_old"]
+__all__ = [
+    "Destination",
+    "choose",
+    "claims",
+    "demand",
+    "free_name",
+    "hold",
+    "is_old",
+    "keep_uuid",
+    "set_aside",
+    "take_room",
+    "too_old",
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +84,21 @@ async def is_old(queries: Queries, node_id: str) -> bool:
 def too_old(node_id: str) -> Refused:
     """Return the refusal for a host that `is_old`."""
     return refuse(Reason.CONFLICT, f"the bcd of {node_id} is too old for backups and moves: upgrade it")
+
+
+async def claims(queries: Queries, node_id: str, capability: str) -> bool:
+    """Return whether a host's daemon had a capability when it last connected."""
+    hosts = await capacity.hosts(queries, node_ids=[node_id], label_keys=[capabilities.LABEL_PREFIX + capability])
+    return any(not missing_capability(host, [capability]) for host in hosts)
+
+
+async def keep_uuid(queries: Queries, entry: messages.InstanceSpec, machine_uuid: str, *, node_id: str) -> None:
+    """Let an entry take its machine's UUID to another host.
+
+    A daemon from before `instance.shutdown` derives one from the allocation. Its entry then names none, or the guest
+    would get yet another when that daemon is upgraded.
+    """
+    entry.machine_uuid = machine_uuid if await claims(queries, node_id, capabilities.INSTANCE_SHUTDOWN) else ""
 
 
 async def hold(transaction: Transaction, instance: Instance, node_id: str) -> Instance:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from bettercompute.capacity import changes, entries, handover, sections
+from bettercompute.capacity import changes, entries, handover, hardware, sections
 from bettercompute.capacity.placement import Demand
 from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State
@@ -127,6 +127,7 @@ async def carry_out(
         entry = await relocation.take_room(
             transaction, entry, planned.demand, node_id=node_id, allocation_id=allocation_id
         )
+        await relocation.keep_uuid(transaction, entry, hardware.machine_uuid(held.entry), node_id=node_id)
     elif await room.adopt(transaction, node_id, entry):
         await room.set_state(transaction, entry.allocation_id, "active")
     else:

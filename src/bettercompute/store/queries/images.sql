@@ -3,15 +3,15 @@
 -- name: images.insert
 -- other: the primary key decides between two requests for one name
 INSERT INTO images (name, owner, url, sha256, format, firmware, disk_bytes, created_by, backup_of, size_bytes, volumes,
-                    mdadm)
+                    mdadm, origin_sha256)
 VALUES (:name, :owner, :url, :sha256, :format, :firmware, :disk_bytes, :created_by, :backup_of, :size_bytes,
-        :volumes::bytea[], :mdadm)
+        :volumes::bytea[], :mdadm, :origin_sha256)
 ON CONFLICT (name) DO NOTHING RETURNING name;
 
 -- name: images.get
 -- other: read
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
-       backup_of, size_bytes, volumes, mdadm
+       backup_of, size_bytes, volumes, mdadm, origin_sha256
   FROM images WHERE name = :name;
 
 -- name: images.hold
@@ -21,7 +21,7 @@ SELECT name FROM images WHERE name = :name FOR KEY SHARE;
 -- name: images.list_page
 -- other: read; with an owner, that owner's images and those of nobody, except backups and the ramdisk
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
-       backup_of, size_bytes, volumes, mdadm
+       backup_of, size_bytes, volumes, mdadm, origin_sha256
   FROM images
  WHERE name > :after
    AND (:owner::text IS NULL OR owner = :owner OR (owner = '' AND backup_of IS NULL AND format <> 'ramdisk'))
@@ -30,7 +30,7 @@ SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms
 -- name: images.backups
 -- other: read
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
-       backup_of, size_bytes, volumes, mdadm
+       backup_of, size_bytes, volumes, mdadm, origin_sha256
   FROM images WHERE backup_of = :instance_id
  ORDER BY created_at DESC, name DESC;
 
