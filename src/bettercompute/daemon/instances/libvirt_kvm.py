@@ -111,7 +111,9 @@ class LibvirtKvm:
             # libvirtd creates the socket and hands it to QEMU, so only root needs to get in.
             make_folder(_SERIAL_SOCKETS, 0o700)
             serial_log = own_log_folder(folder)
-            selinux.label(selinux.IMAGES, folder.parent, folder)
+            # The host's first disks were made before their folder had its type.
+            written = (*(disk.path for disk in plan.disks), *folder.glob("*.vars"))
+            selinux.label(selinux.IMAGES, folder.parent, folder, *written)
             selinux.label(selinux.LOGS, serial_log.parent, *serial_log.parent.iterdir())
             selinux.label(selinux.SOCKETS, _SERIAL_SOCKETS)
             xml = domain_xml(

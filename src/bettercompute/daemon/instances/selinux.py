@@ -17,16 +17,26 @@ LOGS: Final = "virt_log_t"
 SOCKETS: Final = "virt_var_run_t"
 
 _ACTIVE: Final = Path("/sys/fs/selinux/enforce")
+_ATTRIBUTE: Final = "security.selinux"
 
 
 def label(kind: str, *paths: Path) -> None:
-    """Set the type of these files, if the host has SELinux. Raises `OSError`."""
+    """Set the type of these files, if the host has SELinux, unless a running guest has one. Raises `OSError`."""
     if not _ACTIVE.exists():
         return
     for path in paths:
         try:
-            os.setxattr(path, "security.selinux", f"system_u:object_r:{kind}:s0\0".encode(), follow_symlinks=False)
+            if not _is_lent(path):
+                os.setxattr(path, _ATTRIBUTE, f"system_u:object_r:{kind}:s0\0".encode(), follow_symlinks=False)
         except OSError as error:
             # NFS and mounts with `context=` have one label for all files. A policy without libvirt lacks the type.
             if error.errno not in (errno.ENOTSUP, errno.EINVAL):
                 raise
+
+
+def _is_lent(path: Path) -> bool:
+    """A start is repeated after a crash of bcd, and a guest that runs already would lose its disks."""
+    try:
+        return b":svirt_image_t:" in os.getxattr(path, _ATTRIBUTE, follow_symlinks=False)
+    except OSError:
+        return False

@@ -60,3 +60,7 @@ def test_under_selinux_each_path_of_a_domain_is_in_a_folder_that_its_process_may
         for where, attribute in (("disk/source", "file"), ("serial/log", "file"), ("serial/source", "path"))
     }
     assert named == {"disk/source": b"virt_image_t", "serial/log": b"virt_log_t", "serial/source": b"virt_var_run_t"}
+    assert labels.pop(disk) == b"virt_image_t"
+    monkeypatch.setattr(os, "getxattr", lambda *_, **__: b"system_u:object_r:svirt_image_t:s0:c1,c2\0")
+    runtime._write_definition(plan)
+    assert disk not in labels, "a running guest keeps its disk"
