@@ -19,6 +19,7 @@ from tests.hosts.namespaces import Namespace
 # From <linux/if_tun.h>.
 TUNSETIFF, TUNSETOFFLOAD = 0x400454CA, 0x400454D0
 TAP_WITH_VIRTIO_HEADER = 0x0002 | 0x1000 | 0x4000
+MULTI_QUEUE = 0x0100
 CHECKSUM_AND_SEGMENTATION = 0x1 | 0x2 | 0x4
 PATIENCE_S = 30
 
@@ -37,7 +38,7 @@ def rule(text, *, allow=True):
     )
 
 
-def entry(*addresses, nat=False, allow=(), deny_out=(), bandwidth=0, allocation_id="", **fields):
+def entry(*addresses, nat=False, allow=(), deny_out=(), bandwidth=0, connections=0, allocation_id="", **fields):
     """Return an entry with these addresses. An IPv4 address gets its /31, an IPv6 address without a length /64."""
     egress = [*(rule(text, allow=False) for text in deny_out), rule("all")] if deny_out else []
     lengths = [each if "/" in each else f"{each}/{64 if ':' in each else 31}" for each in addresses]
@@ -46,15 +47,16 @@ def entry(*addresses, nat=False, allow=(), deny_out=(), bandwidth=0, allocation_
         runtime="libvirt-kvm",
         networks=[messages.InstanceNetwork(addresses=lengths, nat=nat, mac_address="52:54:00:12:34:56")],
         network_policy=messages.NetworkPolicy(ingress=map(rule, allow), egress=egress),
-        limits=messages.InstanceLimits(bandwidth_bits_per_second=bandwidth),
+        limits=messages.InstanceLimits(bandwidth_bits_per_second=bandwidth, connections=connections),
         **fields,
     )
 
 
-def _open_tap(namespace, name):
+def _open_tap(namespace, name, *, queues=1):
     with namespace.entered():
         tap = os.open("/dev/net/tun", os.O_RDWR)
-    fcntl.ioctl(tap, TUNSETIFF, struct.pack("16sH22x", name.encode(), TAP_WITH_VIRTIO_HEADER))
+    flags = TAP_WITH_VIRTIO_HEADER | (MULTI_QUEUE if queues > 1 else 0)
+    fcntl.ioctl(tap, TUNSETIFF, struct.pack("16sH22x", name.encode(), flags))
     fcntl.ioctl(tap, TUNSETOFFLOAD, CHECKSUM_AND_SEGMENTATION)
     return tap
 
@@ -65,7 +67,7 @@ class PretendedGuest(Namespace):
     def __init__(self, host, tap, spec):
         super().__init__()
         self.entry, self.tap = spec, tap.name
-        self._ends = _open_tap(host, tap.name), _open_tap(self, "eth0")
+        self._ends = _open_tap(host, tap.name, queues=tap.queues), _open_tap(self, "eth0")
         self._stop = os.eventfd(0)
         self._carrier = threading.Thread(target=self._carry, daemon=True)
         self._carrier.start()

@@ -338,6 +338,19 @@ async def test_a_restarted_daemon_neither_probes_nor_disturbs_a_running_guest(be
         talk(connection)
 
 
+async def test_a_tap_has_a_queue_for_each_vcpu_unless_it_was_made_with_one(bench):
+    large, old = await bench.start(entry(A, vcpus=4), entry(B, vcpus=1))
+    both_ways(bench, large, A)
+    old.entry.vcpus = 4
+    other_runtime = entry(C, vcpus=4)
+    other_runtime.runtime = "cloud-hypervisor"
+    entries = [large.entry, old.entry, other_runtime, entry(NAT_A, nat=True, vcpus=64)]
+    bench.restart_daemon()
+    await bench.apply(*entries)
+    assert [(await bench.network.attach(each)).queues for each in entries] == [4, 1, 1, 8]
+    both_ways(bench, old, B)
+
+
 # Rules
 
 
@@ -720,7 +733,23 @@ async def test_an_uplink_may_come_late_and_change(bench):
         await until(lambda: bench.proxies() == {(A, "private")})
     assert passes(nat, machine, PRIVATE, "tcp/80") == "172.16.0.1"
     assert bench.dropped(nat, bench.router, ROUTER)
-    assert bench.host.get(f"ipv4/conf/{UPLINK}/forwarding") == "0"
+    bench.host.ip(f"route delete default via {ROUTER}")
+    async with bench.watching():
+        await until(lambda: bench.host.get(f"ipv4/conf/{UPLINK}/forwarding") == "0")
+
+
+async def test_packets_come_in_by_each_default_route_and_leave_by_each_configured_uplink(bench):
+    machine = bench.private_network()
+    bench.host.ip(*(f"route add default via {each} metric 2000" for each in (PRIVATE, PRIVATE6)))
+    guest = await bench.start(entry(A, A6))
+    for address, other in ((A, PRIVATE), (A6, PRIVATE6)):
+        passes(machine, guest, address)
+        assert bench.dropped(guest, machine, other, "udp/8")
+    bench.restart_daemon(uplink=(UPLINK, "private"))
+    await bench.apply()
+    for address, other in ((A, PRIVATE), (A6, PRIVATE6)):
+        passes(guest, machine, other, "tcp/80")
+        both_ways(bench, guest, address)
 
 
 async def test_a_configured_uplink_is_the_only_way_out(bench):

@@ -269,7 +269,7 @@ def _instances(reader: _Reader, drivers: Mapping[str, Path]) -> InstancesSetting
         runtime=reader.runtime("instances.runtime", (LIBVIRT_KVM, CLOUD_HYPERVISOR, FILES, NO_RUNTIME, *drivers)),
         accelerator=reader.choice("instances.accelerator", ("kvm", "tcg"), default=defaults.accelerator),
         folder=reader.path("instances.folder") or defaults.folder,
-        uplink=reader.interface("instances.uplink"),
+        uplink=reader.interfaces("instances.uplink"),
         closed_networks=reader.texts(
             "instances.closed_networks",
             'a list of networks, as in ["10.0.0.0/8"]',
@@ -279,6 +279,7 @@ def _instances(reader: _Reader, drivers: Mapping[str, Path]) -> InstancesSetting
             "instances.keep_deleted_s", 0, _KEEP_DELETED_S_MAX, default=defaults.keep_deleted_s
         ),
         firmware=reader.path("instances.firmware") or defaults.firmware,
+        nested=reader.boolean("instances.nested", default=defaults.nested),
     )
 
 
@@ -345,6 +346,12 @@ class _Reader:
     def interface(self, key: str) -> str:
         requirement = "must be empty or the name of a network interface, as in eth0"
         return self._take(key, "", requirement, lambda text: text == "" or _INTERFACE.fullmatch(text) is not None)
+
+    def interfaces(self, key: str) -> str | tuple[str, ...]:
+        if isinstance(self._values.get(key), list):
+            kind = 'a list of network interfaces, as in ["eth0", "eth1"]'
+            return self.texts(key, kind, lambda text: _INTERFACE.fullmatch(text) is not None)
+        return self.interface(key)
 
     def boolean(self, key: str, *, default: bool) -> bool:
         value = self._values.get(key)

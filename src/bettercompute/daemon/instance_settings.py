@@ -38,8 +38,8 @@ class InstancesSettings:
     accelerator: str = "kvm"
     """`tcg` emulates the processor. It is never chosen by itself, because customers would pay for a slow guest."""
     folder: Path = Path("/var/lib/bcd-instances")
-    uplink: str = ""
-    """Empty: the interface of the default route."""
+    uplink: str | tuple[str, ...] = ""
+    """One interface or several. Empty: those of the default routes."""
     closed_networks: tuple[str, ...] = ()
     """Guests never reach these."""
     keep_deleted_s: int = 86_400

@@ -80,6 +80,8 @@ async def test_an_unsigned_spec_makes_no_instance(tmp_path):
         ({"accelerator": "xen"}, "one of kvm, tcg"),
         ({"folder": "disks"}, "an absolute path"),
         ({"uplink": 'eth0" accept'}, "the name of a network interface"),
+        ({"uplink": ["eth0", ""]}, "a list of network interfaces"),
+        ({"nested": "often"}, "true or false"),
         ({"closed_networks": ["10.0.0.1/8"]}, "a list of networks"),
         ({"closed_networks": ["fe80::%x/64"]}, "a list of networks"),
         ({"keep_deleted_s": -1}, "a whole number from 0"),
@@ -88,6 +90,11 @@ async def test_an_unsigned_spec_makes_no_instance(tmp_path):
 def test_a_wrong_setting_is_refused_with_what_is_allowed(values, sentence):
     with pytest.raises(Refused, match=f"instances.{next(iter(values))} = .*{sentence}"):
         parse({"instances": values}, path=Path("bcd.toml"))
+
+
+def test_a_host_may_have_several_uplinks_and_no_nested_guests():
+    settings = parse({"instances": {"uplink": ["eth0", "eth1"], "nested": False}}, path=Path("bcd.toml")).instances
+    assert settings == InstancesSettings(uplink=("eth0", "eth1"), nested=False)
 
 
 def test_a_driver_may_be_the_runtime():

@@ -13,6 +13,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 from typing import Final
 
 from bettercompute.capacity.addresses import lease_of, parse_range
+from bettercompute.daemon.instance_settings import LIBVIRT_KVM
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -25,6 +26,8 @@ Prefix = IPv4Network | IPv6Network
 
 TAP_PREFIX: Final = "bcvm"
 _INTERFACE_CHARS_MAX: Final = 15
+# Each queue takes a thread of the host and two interrupts of the guest.
+_QUEUES_MAX: Final = 8
 _MAC_ADDRESS: Final = re.compile(r"[0-9a-f][02468ace](:[0-9a-f]{2}){5}")
 
 
@@ -52,6 +55,9 @@ class Card:
     egress: tuple[Rule, ...]
     ssh_host_only: bool
     bandwidth_bits_per_second: int
+    queues: int = 1
+    connections: int = 0
+    """How many it may have tracked. 0: the host's default."""
 
 
 def tap_name(allocation_id: str) -> str:
@@ -80,6 +86,9 @@ def card_of(entry: messages.InstanceSpec) -> Card:
             egress=tuple(map(_rule, entry.network_policy.egress)),
             ssh_host_only=entry.ssh_host_only,
             bandwidth_bits_per_second=entry.limits.bandwidth_bits_per_second,
+            # Only QEMU is told of several queues, and such a tap refuses a program that does not ask for them.
+            queues=min(max(entry.vcpus, 1), _QUEUES_MAX) if entry.runtime == LIBVIRT_KVM else 1,
+            connections=entry.limits.connections,
         )
     except (ValueError, Refused) as error:
         raise InstanceFailed(

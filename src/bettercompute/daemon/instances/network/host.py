@@ -26,10 +26,10 @@ from bettercompute.daemon.instances.network.routing import (
     Interface,
     Routing,
     interface_towards,
-    is_held,
     new_tap,
     proxy_command,
     read_routing,
+    read_tap,
     run_ip,
     wiring,
 )
@@ -108,7 +108,7 @@ class HostNetwork:
         card = card_of(entry)
         with _as_failure():
             # What a running guest lacks, the first `apply` and `watch` put back for all guests at once.
-            if card.tap not in _counters() or not await is_held(card.tap):
+            if card.tap not in _counters() or not (await read_tap(card.tap)).held:
                 try:
                     await _check_addresses(card, await self._look())
                     async with self._lock:
@@ -116,7 +116,9 @@ class HostNetwork:
                 except (InstanceFailed, OSError):
                     await self._remove(card.tap, even_if_held=False)
                     raise
-        return Tap(name=card.tap, mac_address=card.mac_address)
+            # A tap keeps its kind for life, and this one may be older than the entry or than this release.
+            queues = max(card.queues, 2) if (await read_tap(card.tap)).multi_queue else 1
+        return Tap(name=card.tap, mac_address=card.mac_address, queues=queues)
 
     async def detach(self, entry: messages.InstanceSpec) -> None:
         """Remove a guest's tap, and with it its routes, and stop answering for its addresses."""
@@ -190,7 +192,7 @@ class HostNetwork:
         _check_routes(card, routing)
         await run_blocking(lambda: netlink.forget_connections(card.prefixes))
         if card.tap not in routing.interfaces:
-            await run_ip(new_tap(card.tap))
+            await run_ip(new_tap(card.tap, multi_queue=card.queues > 1))
         kernel_settings.configure_tap(card)
         await run_ip(self._wiring(card, routing))
         await _answer_for(_proxies(card, routing), routing)
@@ -235,7 +237,7 @@ class HostNetwork:
     async def _enforce(self, routing: Routing) -> None:
         """Make the rules and the kernel's settings those of the cards."""
         cards = (self._cards or {}).values()
-        wanted = self._kernel.wanted(cards, routing.uplinks)
+        wanted = self._kernel.wanted(cards, routing.entrances)
         self._kernel.restore(keep=wanted)
         if not cards and not routing.taps:
             self._ruleset = None
@@ -245,9 +247,10 @@ class HostNetwork:
         self._kernel.remember(wanted)
         around = nftables.Surroundings(
             uplinks=routing.uplinks,
+            entrances=routing.entrances,
             closed_networks=self._closed,
             metadata=self._metadata,
-            guests_only_from=[name for name in routing.uplinks[4] if kernel_settings.forwarding4(name) in wanted],
+            guests_only_from=[name for name in routing.entrances[4] if kernel_settings.forwarding4(name) in wanted],
             guests_only_ipv6=kernel_settings.FORWARDING6 in wanted,
         )
         if self._ruleset is None or self._ruled != (self._cards, around):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from typing import Final
 
@@ -51,6 +51,8 @@ class Surroundings:
 
     uplinks: Mapping[int, Sequence[str]]
     """By IP version."""
+    entrances: Mapping[int, Sequence[str]] = field(default_factory=dict)
+    """By IP version: interfaces from which guests receive as they do from an uplink."""
     closed_networks: Sequence[Prefix] = ()
     metadata: tuple[Address, int] | None = None
     """Where the metadata service listens."""
@@ -114,6 +116,8 @@ def _sets(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
         closed = _merged([*NEVER_REACHED, *around.closed_networks], version)
         yield from _set(f"closed{version}", f"ipv{version}_addr; flags interval", closed)
         yield from _set(f"uplinks{version}", "ifname", [f'"{name}"' for name in around.uplinks[version]])
+        entrances = sorted({*around.uplinks[version], *around.entrances.get(version, ())})
+        yield from _set(f"entrances{version}", "ifname", [f'"{name}"' for name in entrances])
 
 
 def _sources_of(cards: Sequence[Card], version: int) -> list[str]:
@@ -188,8 +192,8 @@ def _sending(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
             f"fib saddr oifname {TAPS} drop",
             "oifname @nat_taps ct state invalid, untracked drop",
             "oifname @nat_taps ct state new ct status ! dnat drop",
-            "meta nfproto ipv4 iifname @uplinks4 accept",
-            "meta nfproto ipv6 iifname @uplinks6 accept",
+            "meta nfproto ipv4 iifname @entrances4 accept",
+            "meta nfproto ipv6 iifname @entrances6 accept",
             "drop",
         ],
     )

@@ -16,11 +16,12 @@ from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 __all__ = [
     "Interface",
     "Routing",
+    "TapState",
     "interface_towards",
-    "is_held",
     "new_tap",
     "proxy_command",
     "read_routing",
+    "read_tap",
     "run_ip",
     "wiring",
 ]
@@ -58,6 +59,8 @@ class Routing:
     interfaces: Mapping[str, Interface]
     uplinks: Mapping[int, tuple[str, ...]]
     """By IP version."""
+    entrances: Mapping[int, tuple[str, ...]]
+    """By IP version: the uplinks, and the interfaces of worse default routes, by which packets only come in."""
     routers: frozenset[Address]
     routes: Mapping[Prefix, str]
     """Ours, each with its tap."""
@@ -70,17 +73,28 @@ class Routing:
         return [name for name in self.interfaces if name.startswith(TAP_PREFIX)]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TapState:
+    """What the kernel says of a tap."""
+
+    held: bool
+    """By a process."""
+    multi_queue: bool
+
+
 async def run_ip(commands: Iterable[str], *options: str) -> str:
     """Run commands in one `ip` process."""
     batch = "".join(f"{command}\n" for command in commands)
     return await run_program("ip", *options, "-batch", "-", stdin=batch.encode()) if batch else ""
 
 
-async def read_routing(*, uplink: str, ipv6: bool) -> Routing:
-    """Look at the host. `uplink` is the configured one, or empty. `ipv6` says that the kernel has it."""
+async def read_routing(*, uplink: str | tuple[str, ...], ipv6: bool) -> Routing:
+    """Look at the host. `uplink` is the configured one, several, or empty. `ipv6` says that the kernel has it."""
+    configured = set(uplink.split() if isinstance(uplink, str) else uplink)
     listed = json.loads(await run_program("ip", "-json", "address"))
     interfaces = {each["ifname"]: _interface(each) for each in listed if _PLAIN_NAME.fullmatch(each["ifname"])}
     uplinks: dict[int, tuple[str, ...]] = {4: (), 6: ()}
+    entrances = dict(uplinks)
     routers: set[Address] = set()
     routes: dict[Prefix, str] = {}
     proxies: set[tuple[Address, str]] = set()
@@ -96,8 +110,9 @@ async def read_routing(*, uplink: str, ipv6: bool) -> Routing:
         ]
         routers.update(ip_address(hop["gateway"]) for _, hop in hops if "gateway" in hop)
         best = min((metric for metric, _ in hops), default=0)
-        names = {uplink} if uplink else {hop["dev"] for metric, hop in hops if metric == best}
+        names = configured or {hop["dev"] for metric, hop in hops if metric == best}
         uplinks[version] = tuple(sorted(names & interfaces.keys()))
+        entrances[version] = tuple(sorted((configured or {hop["dev"] for _, hop in hops}) & interfaces.keys()))
         routes |= {
             _network(route["dst"]): route["dev"] for route in ours if route.get("dev", "").startswith(TAP_PREFIX)
         }
@@ -105,7 +120,12 @@ async def read_routing(*, uplink: str, ipv6: bool) -> Routing:
             (ip_address(each["dst"]), each["dev"]) for each in answered if each.get("protocol") == str(_PROTOCOL)
         }
     return Routing(
-        interfaces=interfaces, uplinks=uplinks, routers=frozenset(routers), routes=routes, proxies=frozenset(proxies)
+        interfaces=interfaces,
+        uplinks=uplinks,
+        entrances=entrances,
+        routers=frozenset(routers),
+        routes=routes,
+        proxies=frozenset(proxies),
     )
 
 
@@ -134,14 +154,18 @@ async def interface_towards(address: Address) -> str | None:
         return None
 
 
-async def is_held(tap: str) -> bool:
-    """Return whether a process holds a tap that exists."""
-    return "LOWER_UP" in json.loads(await run_program("ip", "-json", "link", "show", "dev", tap))[0]["flags"]
+async def read_tap(name: str) -> TapState:
+    """Look at a tap that exists."""
+    [listed] = json.loads(await run_program("ip", "-json", "-details", "link", "show", "dev", name))
+    return TapState(
+        held="LOWER_UP" in listed["flags"], multi_queue=listed["linkinfo"]["info_data"].get("multi_queue", False)
+    )
 
 
-def new_tap(name: str) -> list[str]:
+def new_tap(name: str, *, multi_queue: bool = False) -> list[str]:
     """Return the commands that make a tap, and leave it down. It outlives the daemon and the guest's process."""
-    return [f"tuntap add {name} mode tap", f"link set {name} address {_TAP_MAC_ADDRESS}"]
+    mode = "tap multi_queue" if multi_queue else "tap"
+    return [f"tuntap add {name} mode {mode}", f"link set {name} address {_TAP_MAC_ADDRESS}"]
 
 
 def wiring(card: Card, routing: Routing, *, metadata: Address | None) -> Iterator[str]:
