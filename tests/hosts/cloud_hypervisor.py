@@ -24,7 +24,10 @@ _TYPES = {"object": dict, "array": list, "string": str, "integer": int, "boolean
 
 
 def differences(document, schema, value, where):
-    """Yield how a value differs from its schema. Unlike in OpenAPI, a field that is not listed is an error."""
+    """Yield how a value differs from its schema. Unlike in OpenAPI, a field that is not listed is an error.
+
+    So is a deprecated one, except `uuid`, whose successor version 52 lacks.
+    """
     if "$ref" in schema:
         schema = document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
     if type(value) is not _TYPES[schema["type"]]:
@@ -32,7 +35,9 @@ def differences(document, schema, value, where):
     elif isinstance(value, dict):
         yield from (f"{where} lacks {name}" for name in schema.get("required", ()) if name not in value)
         for name, item in value.items():
-            if (inner := schema.get("properties", {}).get(name)) is None or inner.get("deprecated"):
+            if (inner := schema.get("properties", {}).get(name)) is None or (
+                inner.get("deprecated") and name != "uuid"
+            ):
                 yield f"{where}.{name} is unknown or deprecated"
             else:
                 yield from differences(document, inner, item, f"{where}.{name}")
@@ -107,6 +112,8 @@ class Hypervisor:
             case "PUT", "vm.create":
                 if self.config is not None:
                     raise Refusal(500, "The VM could not be created", "VM is already created")
+                if body.get("landlock_enable") and (self.notes / "old-kernel").exists():
+                    raise Refusal(500, "The VM could not be created", "Error applying landlock")
                 self.config = body
             case ("PUT", "vm.boot") | ("GET", "vm.info") if self.config is None:
                 raise Refusal(404, "VM is not created")

@@ -51,6 +51,7 @@ def install(folder, notes, *, ends_with=0):
     hypervisor = shlex.join([sys.executable, "-I", "-S", stand_in.__file__, str(notes), str(ends_with or os.getpid())])
     for name, script in {
         "cloud-hypervisor": f'exec {hypervisor} "$@"',
+        "systemctl": f'[ "$1" = list-units ] && echo "bc-1.scope loaded active" || echo "$@" >> {notes}/changes',
         "systemd-run": f'while [ "$1" != -- ]; do echo "$1" >> {notes}/scopes; shift; done; shift; exec "$@"',
     }.items():
         (folder / name).write_text(f"#!/bin/sh\n{script}\n")
@@ -130,6 +131,7 @@ async def host(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     for name, value in {"_GUESTS": tmp_path / "run", "_WATCH_S": 0.05, "_LOG_BYTES": LOG_BYTES}.items():
         monkeypatch.setattr(runtime_module, name, value)
+    monkeypatch.setattr(runtime_module, "landlock_abi", lambda: 3)
     yield made
     for guest in await made.runtime.look():
         await made.runtime.stop(guest, force=True)
@@ -164,7 +166,7 @@ async def test_a_guest_gets_its_size_limits_and_processors_in_a_scope_of_its_own
         ("Qcow2", False),
         ("Raw", False),
     ]
-    assert config["net"] == [{"tap": "bc-tap", "mac": "52:54:00:00:00:01"}]
+    assert config["net"] == [{"tap": "bc-tap", "mac": "52:54:00:00:00:01", "num_queues": 2}]
     options = (host.notes / "scopes").read_text()
     assert "--scope\n" in options
     assert f"--unit=bc-{guest}-" in options
@@ -199,7 +201,34 @@ async def test_the_shutdown_of_the_host_presses_the_power_button(host):
     assert "--property=KillSignal=SIGPWR\n" in (host.notes / "scopes").read_text()
     for pid in host.processes(guest):
         os.kill(pid, signal.SIGPWR)
-    assert await host.ended(guest) is GuestState.SHUT_DOWN
+    assert await host.ended(guest) is GuestState.OFF
+    assert "vm.power-button" in dict(host.requests())
+
+
+@pytest.mark.parametrize("abi", [0, 2])
+async def test_a_kernel_whose_landlock_is_too_old_runs_guests_without_it(host, monkeypatch, abi):
+    monkeypatch.setattr(runtime_module, "landlock_abi", lambda: abi)
+    (host.notes / "old-kernel").touch()
+    assert await state_of(host.runtime, await host.boot()) is GuestState.RUNNING
+
+
+async def test_a_guest_gets_its_share_of_the_processors_and_its_time_to_shut_down(host):
+    plan = await host.plan(vcpus=4, limits=messages.InstanceLimits(cpu_percent=150), shutdown_timeout_ms=300_000)
+    await boot(host.runtime, plan)
+    properties = {option.removeprefix("--property=") for option in (host.notes / "scopes").read_text().split()}
+    assert {"CPUWeight=400", "CPUQuota=150%", "TimeoutStopSec=300"} <= properties
+    plan.entry.limits.cpu_percent = 0
+    await host.runtime.limit(plan)
+    assert (host.notes / "changes").read_text() == "set-property --runtime bc-1.scope CPUWeight=400 CPUQuota=\n"
+
+
+async def test_a_guest_gets_its_uuid_the_queues_of_its_tap_and_the_hosts_choice_on_nesting(host):
+    host.settings = InstancesSettings(folder=host.settings.folder, firmware=host.settings.firmware, nested=False)
+    plan = await host.plan(vcpus=4, machine_uuid="11111111-2222-4333-8444-555555555555")
+    await boot(host.open(), dataclasses.replace(plan, tap=dataclasses.replace(plan.tap, queues=4)))
+    config = dict(host.requests())["vm.create"]
+    assert config["platform"] == {"uuid": plan.entry.machine_uuid}
+    assert (config["net"][0]["num_queues"], config["cpus"]["nested"]) == (8, False)
 
 
 async def test_the_console_outlasts_kdump_and_a_reboot_until_another_is_opened(host):

@@ -41,5 +41,5 @@ def test_a_guest_outlives_its_starter_and_gets_the_power_button_when_systemd_sto
 
     assert state() == "running"
     node.run("systemctl", "stop", scope)
-    assert state() == "shut-down"
+    assert state() == "off"
     until(lambda: not node.members(scope), what="the end of the scope")

@@ -102,7 +102,7 @@ class _Keeper:
         self._own_log = _Log(Path(order["hypervisor_log"]), order["log_bytes"])
         self._state = STARTING
         self._problem = ""
-        self._panicked = False
+        self._panicked = self._pressed_by_host = False
         self._changing = threading.Lock()
         self._console: socket.socket | None = None
         self._typed = self._unsent = self._event = self._last_errors = b""
@@ -133,7 +133,7 @@ class _Keeper:
 
     def run(self, config: object) -> None:
         """Boot the guest and serve it until the hypervisor has ended."""
-        signal.signal(signal.SIGPWR, lambda *_: os.write(self._commands, PRESS_BUTTON))
+        signal.signal(signal.SIGPWR, lambda *_: self._press_for_host())
         _in_background(lambda: self._boot(config))
         while self._outputs:
             self._serve()
@@ -142,6 +142,11 @@ class _Keeper:
             self._state = {STARTING: FAILED, RUNNING: CRASHED}.get(self._state, self._state)
             said = " ".join(self._last_errors.decode(errors="replace").split())
             _write_status(self._state, problem=self._problem or said or f"it has ended with the status {code}")
+
+    def _press_for_host(self) -> None:
+        """A guest that obeys has not decided to be off, so bcd starts it again."""
+        self._pressed_by_host = True
+        os.write(self._commands, PRESS_BUTTON)
 
     def _boot(self, config: object) -> None:
         try:
@@ -173,7 +178,7 @@ class _Keeper:
     def _end_if_shut_down(self) -> None:
         # A hypervisor that is going down by itself announces the same event, but does not answer afterwards.
         if _call("GET", "vm.info")["state"] != "Running":
-            self._end(SHUT_DOWN)
+            self._end(OFF if self._pressed_by_host else SHUT_DOWN)
 
     def _serve(self) -> None:
         """Wait for something to do, and do it. Nothing here blocks, so no console can hold the guest up."""

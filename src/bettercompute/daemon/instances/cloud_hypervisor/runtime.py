@@ -21,12 +21,13 @@ from typing import Final, Literal
 
 from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.cloud_hypervisor import keeper, vfio
+from bettercompute.daemon.instances.cloud_hypervisor.landlock import LANDLOCK_ABI_MIN, landlock_abi
 from bettercompute.daemon.instances.cloud_hypervisor.vm_config import vm_config
 from bettercompute.daemon.instances.consoles import SERIAL_LOG, connect_console, read_serial_log
-from bettercompute.daemon.instances.folders import file_errors, folder_of, make_folder
+from bettercompute.daemon.instances.folders import checked_id, file_errors, folder_of, make_folder
 from bettercompute.daemon.instances.passthrough import Card, cards_of
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
-from bettercompute.daemon.instances.runtime import Guest, GuestState, InstanceFailed, Plan
+from bettercompute.daemon.instances.runtime import Guest, GuestState, InstanceFailed, Plan, cpu_weight, shutdown_s
 from bettercompute.daemon.inventory.findings import listed_numbers
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.pki.durable_files import LocalFiles
@@ -46,7 +47,7 @@ _WATCH_S: Final = 1.0
 # When the host shuts down, the keeper takes this signal for the power button. The default would cut the power.
 _SCOPE: Final = (
     *("systemd-run", "--scope", "--quiet", "--collect", "--slice=machine.slice"),
-    *("--property=KillSignal=SIGPWR", "--property=TimeoutStopSec=60", "--property=After=local-fs.target"),
+    *("--property=KillSignal=SIGPWR", "--property=After=local-fs.target"),
 )
 _STATES: Final = {
     keeper.STARTING: GuestState.RUNNING,
@@ -104,13 +105,21 @@ class CloudHypervisor:
             "hypervisor_log": str(logs / _HYPERVISOR_LOG),
             "log_bytes": _LOG_BYTES,
             "cpus": listed_numbers(entry.placement.cpus),
-            "config": vm_config(plan, firmware=self._settings.firmware, cards=cards),
+            "config": vm_config(
+                plan,
+                firmware=self._settings.firmware,
+                cards=cards,
+                landlock=landlock_abi() >= LANDLOCK_ABI_MIN,
+                nested=self._settings.nested,
+            ),
         }
         # The name is new each time, because systemd may not have noticed yet that the last scope is empty.
         unit = (f"--unit=bc-{entry.allocation_id}-{os.urandom(4).hex()}", f"--description=Instance {entry.name}")
+        properties = (f"--property={text}" for text in (*_share(plan), f"TimeoutStopSec={shutdown_s(entry)}"))
         try:
             await run_program(
-                *(*_SCOPE, *unit, "--", sys.executable, "-I", "-S", keeper.__file__), stdin=json.dumps(order).encode()
+                *(*_SCOPE, *unit, *properties, "--", sys.executable, "-I", "-S", keeper.__file__),
+                stdin=json.dumps(order).encode(),
             )
         except ProgramFailed as failure:
             cure = "cloud-hypervisor needs a host that runs systemd"
@@ -154,7 +163,11 @@ class CloudHypervisor:
                 shutil.rmtree(folder)
 
     async def limit(self, plan: Plan) -> None:
-        """Leave the running guest as it is. Cloud Hypervisor takes the limits of a disk only at a start."""
+        """Set the guest's share of the processors. Disk limits and the scope's time to stop wait for a start."""
+        pattern = f"bc-{checked_id(plan.entry.allocation_id)}-*.scope"
+        listed = await run_program("systemctl", "list-units", "--plain", "--no-legend", "--state=active", pattern)
+        for line in listed.splitlines():
+            await run_program("systemctl", "set-property", "--runtime", line.split()[0], *_share(plan))
 
     async def look(self) -> Mapping[str, Guest]:
         """Return our guests. It asks no process, so a hypervisor that hangs delays no other guest."""
@@ -182,6 +195,12 @@ class CloudHypervisor:
     async def read_log(self, allocation_id: str, *, last_bytes: int) -> bytes:
         """Return the end of the serial log, which spans boots."""
         return await read_serial_log(folder_of(self._settings.folder, allocation_id), last_bytes)
+
+
+def _share(plan: Plan) -> tuple[str, ...]:
+    """Return the properties of a scope that divide the processors. An empty quota is none."""
+    percent = plan.entry.limits.cpu_percent
+    return f"CPUWeight={cpu_weight(plan.entry.vcpus)}", f"CPUQuota={percent}%" if percent else "CPUQuota="
 
 
 async def _until(holds: Callable[[], bool]) -> bool:

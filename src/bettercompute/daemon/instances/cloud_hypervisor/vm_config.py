@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from bettercompute.daemon.instances.domain import domain_uuid
+from bettercompute.capacity.hardware import machine_uuid
 from bettercompute.daemon.instances.passthrough import Card
 from bettercompute.daemon.instances.runtime import Disk, Plan
 from bettercompute.daemon.inventory.findings import listed_numbers
@@ -17,27 +17,31 @@ __all__ = ["vm_config"]
 _IMAGE_TYPES = {"qcow2": "Qcow2", "raw": "Raw"}
 
 
-def vm_config(plan: Plan, *, firmware: Path, cards: Sequence[Card]) -> dict[str, object]:
+def vm_config(
+    plan: Plan, *, firmware: Path, cards: Sequence[Card], landlock: bool = True, nested: bool = True
+) -> dict[str, object]:
     """Return the `VmConfig` of a guest."""
     entry = plan.entry
     groups = sorted({group for card in cards for group in card.groups})
     vfio = [{"path": f"/dev/vfio/{name}", "access": "rw"} for name in ("vfio", *groups) if cards]
     config: dict[str, object] = {
         "payload": {"firmware": str(firmware)},
-        "cpus": _processors(entry),
+        "cpus": _processors(entry) | {"nested": nested},
         "memory": _memory(entry),
         "disks": [_disk(disk, entry.limits) for disk in plan.disks],
         "serial": {"mode": "Tty"},
         "console": {"mode": "Off"},
         "rng": {"src": "/dev/urandom"},
-        "platform": {"system_uuid": domain_uuid(entry.allocation_id)},
+        # Version 52 silently drops the newer name, `system_uuid`.
+        "platform": {"uuid": machine_uuid(entry)},
         "pvpanic": True,
-        # The hypervisor allows itself the files that are named above, and then gives up all others.
-        "landlock_enable": True,
-        "landlock_rules": [{"path": "/sys", "access": "r"}, *vfio],
     }
+    if landlock:
+        # The hypervisor allows itself the files that are named here, and then gives up all others.
+        config |= {"landlock_enable": True, "landlock_rules": [{"path": "/sys", "access": "r"}, *vfio]}
     if plan.tap is not None:
-        config["net"] = [{"tap": plan.tap.name, "mac": plan.tap.mac_address}]
+        # It counts each direction of a queue.
+        config["net"] = [{"tap": plan.tap.name, "mac": plan.tap.mac_address, "num_queues": 2 * plan.tap.queues}]
     if cards:
         config["devices"] = [{"path": f"/{PCI}/{function}"} for card in cards for function in card.functions]
     return config
