@@ -144,6 +144,14 @@ def _user_data_text(text: str) -> str:
         return text
     if text.lstrip().startswith("#cloud-config") and re.search(r"^\t", text, re.MULTILINE):
         output.note("warning: a line of this user data begins with a tab, which YAML forbids: indent with spaces")
+    # Elsewhere it may be meant, as in the text of a file that is written.
+    odd = re.search(r"^ *(- +)*([\w.-]+:|-)?[\u00a0\u2000-\u200b\u202f]", text, re.MULTILINE)
+    if odd and text.lstrip().startswith("#cloud-config"):
+        number = text.count("\n", 0, odd.end()) + 1
+        output.note(
+            f"warning: line {number} of this user data has U+{ord(odd[0][-1]):04X}, a typographic space, "
+            "for which cloud-init may drop the whole file: write a plain one"
+        )
     # The kernel finds `#!` only at the very beginning.
     return text.lstrip()
 

@@ -64,20 +64,17 @@ def _network_config(entry: messages.InstanceSpec, seed: Seed) -> dict[str, objec
         addresses = [ipaddress.ip_interface(address) for address in network.addresses]
     except ValueError as error:
         raise InstanceFailed("invalid-network", f"{error}: delete the instance") from None
-    routes = {
-        address.version: {"to": "0.0.0.0/0", "via": str(ipaddress.IPv4Address(int(address.ip) ^ 1))}
+    subnets: list[dict[str, object]] = [
+        {"type": "static", "address": str(address), "gateway": str(ipaddress.IPv4Address(int(address.ip) ^ 1))}
         if address.version == 4
-        else {"to": "::/0", "via": "fe80::1"}
+        else {"type": "static6", "address": str(address), "gateway": "fe80::1"}
         for address in addresses
-    }
-    card = {
-        "match": {"macaddress": network.mac_address.lower()},
-        "set-name": "eth0",
-        "addresses": list(map(str, addresses)),
-        "routes": list(routes.values()),
-        "nameservers": {"addresses": list(network.nameservers or seed.nameservers)},
-    }
-    return {"version": 2, "ethernets": {"eth0": card}}
+    ]
+    if subnets and (nameservers := list(network.nameservers or seed.nameservers)):
+        subnets[0]["dns_nameservers"] = nameservers
+    # Of version 2 and its routes, most renderers lose or garble the IPv6 default route.
+    card = {"type": "physical", "name": "eth0", "mac_address": network.mac_address.lower(), "subnets": subnets}
+    return {"version": 1, "config": [card]}
 
 
 def _password_hook(reference: str, password_hash: str) -> bytes:
@@ -90,7 +87,14 @@ def _password_hook(reference: str, password_hash: str) -> bytes:
     if _PASSWORD_HASH.fullmatch(password_hash) is None:
         raise InstanceFailed("bad-entry", "the hash of root's password is damaged: run `instances password` again")
     once = f"cloud-init-per once password_{_digest(reference, password_hash)}"
-    return f"#cloud-boothook\n#!/bin/sh\necho 'root:{password_hash}' | {once} chpasswd -e\n".encode()
+    return (
+        "#cloud-boothook\n#!/bin/sh\n"
+        "if command -v chpasswd >/dev/null; then\n"
+        f"  echo 'root:{password_hash}' | {once} chpasswd -e\n"
+        "else  # FreeBSD\n"
+        f"  echo '{password_hash}' | {once} pw usermod root -H 0\n"
+        "fi\n"
+    ).encode()
 
 
 def without_editor_marks(user_data: bytes) -> bytes:

@@ -53,9 +53,9 @@ def test_only_other_addresses_make_another_instance_of_a_guest():
 
 
 def test_the_gateways_are_the_other_address_of_the_pair_and_the_link_local_one():
-    card = json.loads(cidata_files(entry(), Seed(nameservers=("192.0.2.1",)))["network-config"])["ethernets"]["eth0"]
-    assert card["routes"] == [{"to": "0.0.0.0/0", "via": "203.0.113.8"}, {"to": "::/0", "via": "fe80::1"}]
-    assert card["nameservers"] == {"addresses": ["192.0.2.1"]}
+    [card] = json.loads(cidata_files(entry(), Seed(nameservers=("192.0.2.1",)))["network-config"])["config"]
+    assert [subnet["gateway"] for subnet in card["subnets"]] == ["203.0.113.8", "fe80::1"]
+    assert card["subnets"][0]["dns_nameservers"] == ["192.0.2.1"]
 
 
 def test_texts_of_users_stay_texts():

@@ -1,0 +1,69 @@
+"""The seed as the real cloud-init reads it. Some of its renderers write to /etc, so they get a copy of that."""
+
+import json
+import re
+import subprocess
+
+import pytest
+
+from bettercompute.cli.instances.guest_files import read_user_data
+from bettercompute.daemon.instances.cloud_init import cidata_files
+from bettercompute.daemon.instances.ports import Seed
+from tests.hosts.machine import need
+from tests.hosts.namespaces import Namespace
+from tests.unit.daemon.instances.test_guest_documents import entry
+
+CONFINED = """
+mount -n -t tmpfs run /run
+mkdir /run/upper /run/work
+mount -n -t overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work etc /etc
+exec "$@"
+"""
+
+
+@pytest.mark.parametrize(
+    ("renderer", "distribution", "gateways"),
+    [
+        ("eni", "alpine", (r"gateway 203.0.113.8", r"gateway fe80::1")),
+        ("sysconfig", "rhel", (r"GATEWAY=203.0.113.8", r"IPV6_DEFAULTGW=fe80::1")),
+        ("network-manager", "rhel", (r"\[ipv4\][^[]*gateway=203.0.113.8", r"\[ipv6\][^[]*gateway=fe80::1")),
+        ("networkd", "arch", (r"\[Route\]\nGateway=203.0.113.8", r"\[Route\]\nGateway=fe80::1")),
+        ("netplan", "ubuntu", (r"(gateway4|via): 203.0.113.8", r"(gateway6|via): fe80::1")),
+    ],
+)
+def test_each_renderer_gives_both_addresses_and_default_routes(tmp_path, renderer, distribution, gateways):
+    need("cloud-init", "unshare")
+    seed, rendered = tmp_path / "network-config", tmp_path / "rendered"
+    seed.write_bytes(cidata_files(entry(), Seed(nameservers=("192.0.2.53",)))["network-config"])
+    with Namespace() as empty:
+        empty.run(
+            *("unshare", "--mount", "sh", "-ec", CONFINED, "sh", "cloud-init", "devel", "net-convert"),
+            *("-p", seed, "-k", "yaml", "-d", rendered, "-D", distribution, "-O", renderer),
+            *("-m", "eth0,52:54:00:11:22:33"),
+        )
+    text = "\n".join(path.read_text() for path in rendered.rglob("*") if path.is_file())
+    for expected in ("203.0.113.9", "2001:db8::1/64", "192.0.2.53", *gateways):
+        assert re.search(expected, text), text
+
+
+def test_a_guest_of_an_earlier_release_stays_the_same_instance():
+    """Under another id, cloud-init would replace its host keys and its network."""
+    assert json.loads(cidata_files(entry(), Seed())["meta-data"])["instance-id"] == "i-4a3e128653f2"
+
+
+@pytest.mark.parametrize(("program", "expected"), [("chpasswd", "-e root:$6$a$b"), ("pw", "usermod root -H 0 $6$a$b")])
+def test_the_password_is_set_with_the_program_that_the_guest_has(tmp_path, program, expected):
+    for name, script in {"cloud-init-per": 'shift 2; exec "$@"', program: 'read -r line; echo "$@" "$line"'}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    hook = cidata_files(entry(), Seed(password_hash="$6$a$b"))["vendor-data"].decode()
+    assert subprocess.check_output(["/bin/sh", "-c", hook], env={"PATH": str(tmp_path)}, text=True) == f"{expected}\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "warns"), [("a:\u00a0true", True), ("\u00a0 - b", True), ("-\u202fb", True), ("a: 5\u00a0km", False)]
+)
+def test_a_typographic_space_that_breaks_a_cloud_config_is_named(tmp_path, capsys, line, warns):
+    (tmp_path / "user-data").write_text(f"#cloud-config\n{line}\n")
+    read_user_data(str(tmp_path / "user-data"))
+    assert ("line 2 of this user data has U+" in capsys.readouterr().err) is warns
