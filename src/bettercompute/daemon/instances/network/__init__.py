@@ -1,6 +1,6 @@
 """The network of a host's guests: a tap for each, and the host routes. See docs/networks.md."""
 
 from bettercompute.daemon.instances.network.cards import tap_name
-from bettercompute.daemon.instances.network.host import HostNetwork
+from bettercompute.daemon.instances.network.host import HostNetwork, try_forwarding
 
-__all__ = ["HostNetwork", "tap_name"]
+__all__ = ["HostNetwork", "tap_name", "try_forwarding"]

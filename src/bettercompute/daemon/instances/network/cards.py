@@ -19,7 +19,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.text.quoting import shown
 
-__all__ = ["TAP_PREFIX", "Address", "Card", "Prefix", "Rule", "card_of", "tap_name"]
+__all__ = ["STAND_IN", "TAP_PREFIX", "Address", "Card", "Prefix", "Rule", "card_of", "tap_name"]
 
 Address = IPv4Address | IPv6Address
 Prefix = IPv4Network | IPv6Network
@@ -58,6 +58,21 @@ class Card:
     queues: int = 1
     connections: int = 0
     """How many it may have tracked. 0: the host's default."""
+
+
+_STAND_IN_ADDRESSES: Final = (ip_address("192.88.99.201"), ip_address("3fff:bc:1::1"))
+# The guest that the probe pretends to be where none runs. No allocation's tap has this name.
+STAND_IN: Final = Card(
+    tap=f"{TAP_PREFIX}probe",
+    mac_address="",
+    addresses=_STAND_IN_ADDRESSES,
+    prefixes=tuple(map(ip_network, _STAND_IN_ADDRESSES)),
+    nat=False,
+    ingress=(),
+    egress=(),
+    ssh_host_only=False,
+    bandwidth_bits_per_second=0,
+)
 
 
 def tap_name(allocation_id: str) -> str:

@@ -10,7 +10,9 @@ import asyncio
 import contextlib
 import re
 import socket
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+import weakref
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Final
@@ -19,9 +21,9 @@ import structlog
 
 from bettercompute.daemon.blocking import run_blocking
 from bettercompute.daemon.instance_settings import InstancesSettings
-from bettercompute.daemon.instances.network import kernel_settings, neighbours, netlink, nftables
-from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card, card_of, tap_name
-from bettercompute.daemon.instances.network.firewalls import find_obstacle
+from bettercompute.daemon.instances.network import kernel_settings, neighbours, netlink, nftables, probe
+from bettercompute.daemon.instances.network.cards import STAND_IN, TAP_PREFIX, Address, Card, card_of, tap_name
+from bettercompute.daemon.instances.network.firewalls import explain
 from bettercompute.daemon.instances.network.routing import (
     Interface,
     Routing,
@@ -40,7 +42,7 @@ from bettercompute.errors import Unavailable
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAMESERVERS
 
-__all__ = ["HostNetwork"]
+__all__ = ["HostNetwork", "try_forwarding"]
 
 log = structlog.get_logger("bcd.network")
 
@@ -62,6 +64,9 @@ _CHECK_EVERY_S: Final = 120
 # The least time between two repairs, for hosts whose routes or rules change all the time.
 _RULES_PAUSE_S: Final = 0.1
 _ROUTING_PAUSE_S: Final = 2
+_SETTINGS_FILE: Final = "kernel-settings.json"
+# By instances folder. `try_forwarding` and a worker's network take turns.
+_LOCKS: Final = weakref.WeakValueDictionary[Path, asyncio.Lock]()
 
 
 class HostNetwork:
@@ -74,8 +79,8 @@ class HostNetwork:
         self._closed = tuple(ip_network(re.sub("%[^/]*", "", text), strict=False) for text in settings.closed_networks)
         self._metadata = _metadata_service(metadata_listen)
         self._resolver_files = resolver_files
-        self._kernel = kernel_settings.KernelSettings(settings.folder / "kernel-settings.json")
-        self._lock = asyncio.Lock()
+        self._kernel = kernel_settings.KernelSettings(settings.folder / _SETTINGS_FILE)
+        self._lock = _LOCKS.setdefault(settings.folder, asyncio.Lock())
         # By tap. None until the first `apply`: guests may run whose entries are not known yet.
         self._cards: dict[str, Card] | None = None
         self._applied = False
@@ -146,9 +151,31 @@ class HostNetwork:
         return ()
 
     async def forwarding_blocked(self) -> str:
-        """Return a sentence with the cure if another firewall drops what guests send, or else an empty text."""
-        versions = {address.version for card in (self._cards or {}).values() for address in card.addresses}
-        return await find_obstacle(versions) if versions else ""
+        """Return a sentence with the cure if another firewall drops guests' packets, or else an empty text."""
+        if not self._cards:
+            return ""
+        async with self._lock:
+            await self._repair()
+            routing = await self._look()
+            # A firewall may admit guests by their addresses, so one running guest of each kind lends its own.
+            senders: dict[tuple[int, bool], Card] = {}
+            for card in sorted(self._cards.values(), key=lambda card: card.tap not in routing.interfaces):
+                for address in card.addresses:
+                    if routing.routes.get(ip_network(address)) == card.tap:
+                        senders.setdefault((address.version, card.nat), card)
+                    elif not senders.keys() & {(address.version, False), (address.version, True)}:
+                        senders[address.version, card.nat] = replace(STAND_IN, nat=card.nat)
+            ways = [
+                way
+                for (version, _), card in sorted(senders.items())
+                if version == 4 or kernel_settings.ipv6_is_on()
+                for way in await probe.ways_of(card, version, routing.uplinks[version])
+            ]
+            if not ways:
+                return ""
+            async with probe.tracing():
+                drops = await probe.find_drops(ways)
+        return await explain(drops)
 
     async def watch(self) -> None:
         """Put back what others remove, and follow the uplink, until cancelled."""
@@ -245,14 +272,7 @@ class HostNetwork:
             self._kernel.forget()
             return
         self._kernel.remember(wanted)
-        around = nftables.Surroundings(
-            uplinks=routing.uplinks,
-            entrances=routing.entrances,
-            closed_networks=self._closed,
-            metadata=self._metadata,
-            guests_only_from=[name for name in routing.entrances[4] if kernel_settings.forwarding4(name) in wanted],
-            guests_only_ipv6=kernel_settings.FORWARDING6 in wanted,
-        )
+        around = replace(_surroundings(routing, wanted), closed_networks=self._closed, metadata=self._metadata)
         if self._ruleset is None or self._ruled != (self._cards, around):
             self._ruleset, self._ruled = nftables.ruleset(cards, around), (self._cards, around)
         await self._load_rules()
@@ -266,6 +286,44 @@ class HostNetwork:
             if self._ruleset.mark in await run_program("nft", nftables.LIST_MARK):
                 return
         await run_program("nft", "-f", "-", stdin=self._ruleset.script.encode())
+
+
+async def try_forwarding(settings: InstancesSettings) -> str:
+    """Send a packet through the forward path in each direction, as from and to a new guest with a public address.
+
+    Returns a sentence with the cure if one is dropped, or else an empty text. The host is left as it was, with or
+    without instances. Raises `InstanceFailed` if it cannot try.
+    """
+    async with _LOCKS.setdefault(settings.folder, asyncio.Lock()):
+        with _as_failure():
+            routing = await read_routing(uplink=settings.uplink, ipv6=kernel_settings.has_ipv6())
+            versions = (4, 6) if kernel_settings.ipv6_is_on() else (4,)
+            ways = [way for each in versions for way in await probe.ways_of(STAND_IN, each, routing.uplinks[each])]
+            if not ways:
+                raise InstanceFailed(
+                    "no-uplink",
+                    "the host has no uplink: give it a default route, or correct `uplink` under [instances]",
+                )
+            kernel = kernel_settings.KernelSettings(settings.folder / _SETTINGS_FILE)
+            sender = replace(STAND_IN, nat=True, addresses=tuple({way.address for way in ways}))
+            lacking = kernel.lacking(kernel.wanted([sender], routing.uplinks))
+            guard = [f"iifname {nftables.TAPS} accept", f"oifname {nftables.TAPS} accept"]
+            async with probe.tracing([*guard, *nftables.strangers(_surroundings(routing, lacking))]):
+                with kernel.changed(lacking):
+                    drops = await probe.find_drops(ways)
+            return await explain(drops)
+
+
+def _surroundings(routing: Routing, changed_settings: Collection[str]) -> nftables.Surroundings:
+    return nftables.Surroundings(
+        uplinks=routing.uplinks,
+        entrances=routing.entrances,
+        guests_only_from=[
+            each for each in routing.entrances[4] if kernel_settings.forwarding4(each) in changed_settings
+        ],
+        guests_only_ipv6=kernel_settings.FORWARDING6 in changed_settings,
+        bridges=routing.bridges,
+    )
 
 
 @contextlib.contextmanager

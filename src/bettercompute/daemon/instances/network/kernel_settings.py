@@ -7,8 +7,9 @@ router of its own, as under Docker or Kubernetes. It counts for one boot.
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -71,10 +72,11 @@ class KernelSettings:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._originals: dict[str, str] | None = None
+        self._unwritten = False
 
     def in_use(self) -> bool:
         """Return whether the host's network may have anything of ours."""
-        return self._path.exists()
+        return self._unwritten or self._path.exists()
 
     def wanted(self, cards: Collection[Card], uplinks: Mapping[int, Sequence[str]]) -> dict[str, str]:
         """Return the settings that differ from the host's own, in the order in which they must be made."""
@@ -112,7 +114,7 @@ class KernelSettings:
         """Write down the present values. It precedes every change to the host's network."""
         originals = self._load()
         new = {name: value for name in names if name not in originals and (value := _read(name)) is not None}
-        if new or not self.in_use():
+        if new or self._unwritten or not self.in_use():
             self._store(originals | new)
 
     def change(self, settings: Mapping[str, str]) -> None:
@@ -120,9 +122,27 @@ class KernelSettings:
         for name, value in settings.items():
             _write(name, value)
 
+    def lacking(self, settings: Mapping[str, str]) -> dict[str, str]:
+        """Return those of the settings that are not in force."""
+        return {name: value for name, value in settings.items() if _read(name) != value}
+
+    @contextlib.contextmanager
+    def changed(self, settings: Mapping[str, str]) -> Iterator[None]:
+        """Make settings for a moment. If the daemon is killed meanwhile, the file has what they were."""
+        was_in_use, kept = self.in_use(), set(self._load())
+        self.remember(settings)
+        try:
+            self.change(settings)
+            yield
+        finally:
+            self.restore(keep=kept)
+            if not was_in_use:
+                self.forget()
+
     def forget(self) -> None:
         """Note that nothing of ours is left."""
         self._path.unlink(missing_ok=True)
+        self._unwritten = False
 
     def _original(self, name: str) -> str | None:
         return self._load().get(name) or _read(name)
@@ -136,6 +156,18 @@ class KernelSettings:
         return self._originals
 
     def _store(self, originals: dict[str, str]) -> None:
+        try:
+            self._write_file(originals)
+            self._unwritten = False
+        except OSError as error:
+            # A full file system must keep nobody from stopping a guest or closing a port. `remember` tries again.
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            self._path.with_suffix(".new").unlink(missing_ok=True)
+            self._unwritten = True
+        self._originals = originals
+
+    def _write_file(self, originals: dict[str, str]) -> None:
         if not self._path.parent.exists():
             self._path.parent.mkdir(parents=True, exist_ok=True)
             # QEMU runs as another user, and the guests' disks are below this folder.
@@ -144,7 +176,6 @@ class KernelSettings:
         new = self._path.with_suffix(".new")
         new.write_text(json.dumps({_BOOT_ID.read_text().strip(): originals}))
         new.replace(self._path)
-        self._originals = originals
 
 
 def _read(name: str) -> str | None:

@@ -1,4 +1,4 @@
-"""What `ip` and `nft` cannot do: forget tracked connections, and hear of changes without a process that waits."""
+"""What `ip` and `nft` cannot do: change tracked connections, and hear of changes and traces without a process."""
 
 from __future__ import annotations
 
@@ -6,12 +6,22 @@ import asyncio
 import socket
 import struct
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
 
-from bettercompute.daemon.instances.network.cards import Prefix
+from bettercompute.daemon.instances.network.cards import Address, Prefix
 
-__all__ = ["changes_of_routing", "changes_of_rules", "forget_connections", "heard"]
+__all__ = [
+    "Step",
+    "changes_of_routing",
+    "changes_of_rules",
+    "forget_connections",
+    "heard",
+    "steps",
+    "traces",
+    "track_datagrams",
+]
 
 # From <linux/netlink.h>, <linux/rtnetlink.h> and <linux/netfilter/nfnetlink*.h>.
 _NETFILTER: Final = 12
@@ -21,11 +31,33 @@ _REQUEST, _DUMP, _NESTED = 0x1, 0x300, 0x8000
 _ERROR, _DONE, _GET, _DELETE = 2, 3, 0x101, 0x102
 _ORIGINAL, _REPLY, _ZONE = 1, 2, 18
 _ADDRESSES: Final = 1
+_NEW, _CREATE, _ACKNOWLEDGE = 0x100, 0x400, 0x4
+_PROTOCOL, _TIMEOUT = 2, 7
 _GROUP_NFTABLES: Final = 7
+_GROUP_TRACES: Final = 9
+# From <linux/netfilter/nf_tables.h> and <linux/netfilter.h>.
+_TABLE, _CHAIN, _VERDICT, _PACKET, _OUTPUT, _POLICY = 1, 2, 5, 6, 12, 16
+_DROP, _ACCEPT = 0, 1
+_FAMILIES: Final = {1: "inet", 2: "ip", 3: "arp", 5: "netdev", 7: "bridge", 10: "ip6"}
 # Links, IPv4 routes, IPv6 routes, and the settings of both.
 _GROUPS_ROUTING: Final = (1, 7, 11, 24, 25)
 _DATAGRAM_BYTES: Final = 1 << 16
 _TAKEN_MAX: Final = 1000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    """A rule or a policy that a traced packet has met."""
+
+    packet: bytes
+    """The same in all steps of one packet."""
+    family: str
+    table: str
+    chain: str
+    routed: bool
+    """The packet's outgoing interface is known. Only the first step in a base chain says so."""
+    accepted: bool
+    dropped: bool
 
 
 def forget_connections(prefixes: Sequence[Prefix]) -> None:
@@ -50,6 +82,47 @@ def forget_connections(prefixes: Sequence[Prefix]) -> None:
                     deleting.send(
                         _message(_DELETE, _REQUEST, family + _attribute(_ORIGINAL | _NESTED, found[_ORIGINAL]) + zone)
                     )
+
+
+def track_datagrams(source: tuple[Address, int], target: tuple[Address, int]) -> None:
+    """Track a flow of UDP for a few seconds, as if its first datagram had passed."""
+    family, first = (socket.AF_INET, 1) if source[0].version == 4 else (socket.AF_INET6, 3)
+    body = bytes([family, 0, 0, 0]) + _attribute(_TIMEOUT, (10).to_bytes(4))
+    for way, ends in ((_ORIGINAL, (source, target)), (_REPLY, (target, source))):
+        addresses = b"".join(_attribute(first + side, end[0].packed) for side, end in enumerate(ends))
+        ports = b"".join(_attribute(2 + side, end[1].to_bytes(2)) for side, end in enumerate(ends))
+        protocol = _attribute(_PROTOCOL | _NESTED, _attribute(1, bytes([socket.IPPROTO_UDP])) + ports)
+        body += _attribute(way | _NESTED, _attribute(_ADDRESSES | _NESTED, addresses) + protocol)
+    with _open(_NETFILTER) as line:
+        line.send(_message(_NEW, _REQUEST | _CREATE | _ACKNOWLEDGE, body))
+        if error := -struct.unpack_from("=i", line.recv(_DATAGRAM_BYTES), _MESSAGE.size)[0]:
+            raise OSError(error, "the kernel does not track a connection: load the module nf_conntrack_netlink")
+
+
+def traces() -> socket.socket:
+    """Return a socket for `steps`."""
+    return _subscribe(_NETFILTER, [_GROUP_TRACES])
+
+
+def steps(traced: socket.socket) -> Iterator[Step]:
+    """Yield the steps of traced packets that have come so far."""
+    for _ in range(_TAKEN_MAX):
+        try:
+            message = traced.recv(_DATAGRAM_BYTES)[_MESSAGE.size :]
+        except BlockingIOError:
+            return
+        found = _attributes(message[4:])
+        code = _attributes(found[_VERDICT])[1] if _VERDICT in found else found.get(_POLICY)
+        verdict = None if code is None else code[-1]
+        yield Step(
+            packet=found[_PACKET],
+            family=_FAMILIES.get(message[0], ""),
+            table=found.get(_TABLE, b"").rstrip(b"\0").decode(errors="replace"),
+            chain=found.get(_CHAIN, b"").rstrip(b"\0").decode(errors="replace"),
+            routed=_OUTPUT in found,
+            accepted=verdict == _ACCEPT,
+            dropped=verdict == _DROP,
+        )
 
 
 def changes_of_rules() -> socket.socket:

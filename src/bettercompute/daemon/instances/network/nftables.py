@@ -13,28 +13,39 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from typing import Final
 
-from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card, Prefix, Rule
+from bettercompute.daemon.instances.network.cards import STAND_IN, TAP_PREFIX, Address, Card, Prefix, Rule
 from bettercompute.transport.refused_addresses import CLOUD_NAME_SERVERS, LINK_LOCAL, METADATA
 
 __all__ = [
     "LIST_MARK",
     "NEVER_REACHED",
+    "OWN_TABLES",
+    "PROBE_TABLE",
     "REMOVAL",
     "TABLE",
     "TAPS",
     "Ruleset",
     "Surroundings",
     "may_resolve_at",
+    "probe_table",
+    "removal",
     "ruleset",
+    "strangers",
 ]
 
 TABLE: Final = "bettercompute"
+PROBE_TABLE: Final = f"{TABLE}_probe"
+OWN_TABLES: Final = (TABLE, PROBE_TABLE)
 TAPS: Final = f'"{TAP_PREFIX}*"'
 # nft refuses to delete a table that does not exist.
 REMOVAL: Final = "".join(f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "arp"))
 LIST_MARK: Final = f"list chain inet {TABLE} sources"
 NEVER_REACHED: Final = (*LINK_LOCAL, *METADATA)
 
+# Our forward chains come after those of other firewalls. So the probe meets those first, whatever a guest's rules say.
+_FORWARD: Final = 10_000
+# The kernel confirms a connection at the next priority, which is the last.
+_LAST: Final = 2**31 - 2
 _HEADER: Final = {4: "ip", 6: "ip6"}
 _ICMP: Final = "meta l4proto { icmp, ipv6-icmp }"
 _PROTOCOLS: Final = {"": "", "tcp": "meta l4proto tcp", "udp": "meta l4proto udp", "icmp": _ICMP}
@@ -60,6 +71,8 @@ class Surroundings:
     """Interfaces whose IPv4 packets are forwarded only because the guests need it."""
     guests_only_ipv6: bool = False
     """IPv6 is forwarded only because the guests need it."""
+    bridges: Sequence[str] = ()
+    """The MAC addresses of the host's bridges."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,7 +86,7 @@ class Ruleset:
 
 def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
     """Return the script that replaces all our rules."""
-    ordered = sorted(cards, key=lambda card: card.tap)
+    ordered = sorted([*cards, STAND_IN], key=lambda card: card.tap)
     inet = [
         *_sets(ordered, around),
         *_sources(),
@@ -99,6 +112,37 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
     script = REMOVAL + "\n".join([f"table inet {TABLE} {{", *inet, "}", f"table arp {TABLE} {{", *arp, "}", ""])
     mark = hashlib.sha256(script.encode()).hexdigest()[:32]
     return Ruleset(script=script.replace('comment "MARK"', f'comment "{mark}"'), mark=mark)
+
+
+def removal(table: str) -> str:
+    """Return the script that deletes a table of the family `inet`, if it exists."""
+    return f"table inet {table}\ndelete table inet {table}\n"
+
+
+def probe_table(far: Mapping[int, Address], guard: Sequence[str]) -> str:
+    """Return the script that traces the packets from and to these addresses, and drops them before they leave."""
+    matches = [f"{_HEADER[version]} {side} {each}" for version, each in far.items() for side in ("saddr", "daddr")]
+    traced = [f"{match} meta nftrace set 1 accept" for match in matches]
+    chains = [
+        *_chain("trace", traced, hook="filter hook prerouting priority -10000"),
+        *_chain(
+            "guard",
+            [*(f"{match} accept" for match in matches), *guard],
+            hook=f"filter hook forward priority {_FORWARD}",
+        ),
+        *_chain("catch", [f"{match} drop" for match in matches], hook=f"filter hook postrouting priority {_LAST - 1}"),
+    ]
+    return removal(PROBE_TABLE) + "\n".join([f"table inet {PROBE_TABLE} {{", *chains, "}", ""])
+
+
+def strangers(around: Surroundings) -> list[str]:
+    """Return the rules for packets of others than guests, which the host must not begin to route for our sake."""
+    drops = [f'meta nfproto ipv4 iifname "{name}" drop' for name in around.guests_only_from]
+    if around.guests_only_ipv6:
+        drops.append("meta nfproto ipv6 drop")
+    # br_netfilter shows bridged frames to this hook too. A frame that is to be routed is addressed to the bridge.
+    routed = "".join(f" ether daddr != {address}" for address in around.bridges)
+    return ["ct status dnat accept", f'meta iifkind "bridge" meta oifkind "bridge"{routed} accept', *drops]
 
 
 def may_resolve_at(server: Address, closed_networks: Sequence[Prefix]) -> bool:
@@ -164,11 +208,8 @@ def _input(around: Surroundings) -> Iterator[str]:
 
 def _sending(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Say which interfaces a packet may cross, and then apply the sender's egress rules."""
-    rules = [f"iifname {TAPS} goto from_tap", f"oifname {TAPS} goto to_tap", "ct status dnat accept"]
-    rules += [f'meta nfproto ipv4 iifname "{name}" drop' for name in around.guests_only_from]
-    if around.guests_only_ipv6:
-        rules.append("meta nfproto ipv6 drop")
-    yield from _chain("crossing", rules, hook="filter hook forward priority filter")
+    rules = [f"iifname {TAPS} goto from_tap", f"oifname {TAPS} goto to_tap", *strangers(around)]
+    yield from _chain("crossing", rules, hook=f"filter hook forward priority {_FORWARD}")
     yield from _chain(
         "from_tap",
         [
@@ -224,7 +265,7 @@ def _receiving(cards: Sequence[Card]) -> Iterator[str]:
     yield from _chain(
         "ingress",
         [f"oifname != {TAPS} accept", "ct state established, related accept", "oifname vmap @ingress", "drop"],
-        hook="filter hook forward priority filter + 1",
+        hook=f"filter hook forward priority {_FORWARD + 1}",
     )
 
 
@@ -242,7 +283,7 @@ def _bandwidth(cards: Sequence[Card]) -> Iterator[str]:
     yield from _chain(
         "bandwidth",
         ["iifname vmap @sent", "oifname vmap @received", f"iifname {clamp}", f"oifname {clamp}"],
-        hook="filter hook forward priority filter + 2",
+        hook=f"filter hook forward priority {_FORWARD + 2}",
     )
 
 

@@ -61,6 +61,8 @@ class Routing:
     """By IP version."""
     entrances: Mapping[int, tuple[str, ...]]
     """By IP version: the uplinks, and the interfaces of worse default routes, by which packets only come in."""
+    bridges: tuple[str, ...]
+    """Their MAC addresses."""
     routers: frozenset[Address]
     routes: Mapping[Prefix, str]
     """Ours, each with its tap."""
@@ -91,7 +93,8 @@ async def run_ip(commands: Iterable[str], *options: str) -> str:
 async def read_routing(*, uplink: str | tuple[str, ...], ipv6: bool) -> Routing:
     """Look at the host. `uplink` is the configured one, several, or empty. `ipv6` says that the kernel has it."""
     configured = set(uplink.split() if isinstance(uplink, str) else uplink)
-    listed = json.loads(await run_program("ip", "-json", "address"))
+    answers = await run_ip(["address show", "link show type bridge"], "-json")
+    listed, bridges = map(json.loads, answers.split("\n")[:2])
     interfaces = {each["ifname"]: _interface(each) for each in listed if _PLAIN_NAME.fullmatch(each["ifname"])}
     uplinks: dict[int, tuple[str, ...]] = {4: (), 6: ()}
     entrances = dict(uplinks)
@@ -120,6 +123,7 @@ async def read_routing(*, uplink: str | tuple[str, ...], ipv6: bool) -> Routing:
             (ip_address(each["dst"]), each["dev"]) for each in answered if each.get("protocol") == str(_PROTOCOL)
         }
     return Routing(
+        bridges=tuple(sorted({each["address"] for each in bridges if each})),
         interfaces=interfaces,
         uplinks=uplinks,
         entrances=entrances,

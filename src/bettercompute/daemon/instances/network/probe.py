@@ -1,0 +1,164 @@
+"""Send packets through the host's forward path, and see where they end.
+
+A packet is written to a tap of the probe's own, from where `tc` hands it to a guest's tap or to the uplink as if it had
+arrived there. nftables traces it, and drops it behind the last firewall, so none leaves the host or reaches a guest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import socket
+import struct
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from ipaddress import ip_address
+from typing import Final
+
+from bettercompute.daemon.instances.network import kernel_settings, netlink, nftables
+from bettercompute.daemon.instances.network.cards import STAND_IN, Address, Card
+from bettercompute.daemon.instances.network.routing import interface_towards, run_ip
+from bettercompute.daemon.instances.programs import run_program
+
+__all__ = ["FAR", "Drop", "Way", "find_drops", "tracing", "ways_of"]
+
+# They stand for the internet. No machine has them (RFC 7526, RFC 9637), and few lists of bogus addresses name them.
+FAR: Final = {4: ip_address("192.88.99.200"), 6: ip_address("3fff:bc::200")}
+
+_FAR_PORT, _GUEST_PORT = 443, 61_443
+_MAC_ADDRESS: Final = bytes.fromhex("02bc00000000")
+# From <linux/if_tun.h>: a tap whose frames have no header of their own.
+_TUNSETIFF, _PLAIN_TAP = 0x400454CA, 0x1002
+# A packet's end is nearly always known when its write returns. Only a drop outside nftables takes this long.
+_WAIT_S: Final = 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Way:
+    """One direction of one address of a guest."""
+
+    address: Address
+    outwards: bool
+    arrives_by: str
+    as_reply: bool = False
+    """The packet answers one that the guest has sent."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Drop:
+    """Where a packet was lost."""
+
+    way: Way
+    chain: netlink.Step | None
+    """The packet's first step in the base chain that dropped it. None: it was lost outside nftables."""
+
+
+async def ways_of(card: Card, version: int, uplinks: Sequence[str]) -> list[Way]:
+    """Return both directions of a guest's address. Empty: the host has no way out for this IP version."""
+    towards = await interface_towards(FAR[version])
+    if not uplinks or towards is None:
+        return []
+    [address] = (each for each in card.addresses if each.version == version)
+    uplink = towards if towards in uplinks else uplinks[0]
+    return [
+        Way(address=address, outwards=True, arrives_by=card.tap),
+        Way(address=address, outwards=False, arrives_by=uplink, as_reply=card.nat),
+    ]
+
+
+@contextlib.asynccontextmanager
+async def tracing(guard: Sequence[str] = ()) -> AsyncIterator[None]:
+    """Trace and catch the probe's packets. `guard` are further rules for all that the host forwards meanwhile."""
+    try:
+        await run_program("nft", "-f", "-", stdin=nftables.probe_table(FAR, guard).encode())
+        yield
+    finally:
+        await run_program("nft", "-f", "-", stdin=nftables.removal(nftables.PROBE_TABLE).encode())
+
+
+async def find_drops(ways: Sequence[Way]) -> list[Drop]:
+    """Send one packet each way, and return those that others than we have dropped. Call it within `tracing`."""
+    # The tap goes with this descriptor, and its routes and filters with it.
+    tap = os.open("/dev/net/tun", os.O_RDWR)
+    try:
+        fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", STAND_IN.tap.encode(), _PLAIN_TAP))
+        await _wire(ways)
+        drops = []
+        for number, way in enumerate(ways):
+            with netlink.traces() as traces:
+                if way.as_reply:
+                    netlink.track_datagrams((way.address, _GUEST_PORT), (FAR[way.address.version], _FAR_PORT))
+                os.write(tap, _frame(way, number))
+                chain = await _end_of_packet(traces)
+            # Our own chains come after those of others, and drop only what an instance's rules ask for.
+            if chain is None or chain.table not in nftables.OWN_TABLES:
+                drops.append(Drop(way=way, chain=chain))
+        return drops
+    finally:
+        os.close(tap)
+
+
+async def _wire(ways: Sequence[Way]) -> None:
+    name = STAND_IN.tap
+    kernel_settings.configure_tap(STAND_IN)
+    routes = {f"route add {way.address} dev {name}" for way in ways if way.address in STAND_IN.addresses}
+    await run_ip([f"link set {name} address {_MAC_ADDRESS.hex(':')} up", *routes])
+    filters = [
+        f"filter add dev {name} ingress protocol all u32 match ether src {_sender(number).hex(':')} "
+        f"action mirred ingress redirect dev {way.arrives_by}\n"
+        for number, way in enumerate(ways)
+        if way.arrives_by != name
+    ]
+    await run_program("tc", "-batch", "-", stdin="".join([f"qdisc add dev {name} ingress\n", *filters]).encode())
+
+
+async def _end_of_packet(traces: socket.socket) -> netlink.Step | None:
+    """Return the first step in the base chain that has dropped the packet, or None if none has."""
+    loop = asyncio.get_running_loop()
+    packet, first, deadline = None, None, loop.time() + _WAIT_S
+    # The last turn begins after the deadline, so a busy loop misses nothing that came in time.
+    while True:
+        is_last = loop.time() > deadline
+        for step in netlink.steps(traces):
+            # The operator may be tracing other packets.
+            if packet is None and step.table == nftables.PROBE_TABLE:
+                packet = step.packet
+            if step.packet == packet:
+                first = None if step.accepted else first or step
+                if step.dropped:
+                    return first
+        if is_last:
+            return None
+        await asyncio.sleep(_WAIT_S / 20)
+
+
+def _sender(number: int) -> bytes:
+    return _MAC_ADDRESS[:-1] + bytes([number + 1])
+
+
+def _frame(way: Way, number: int) -> bytes:
+    """Return the SYN of a TCP connection, or the datagram that is a reply."""
+    far = FAR[way.address.version]
+    source, target = (way.address, far) if way.outwards else (far, way.address)
+    addresses = source.packed + target.packed
+    if way.as_reply:
+        protocol, checksum_at = socket.IPPROTO_UDP, 6
+        segment = struct.pack("!4H", _FAR_PORT, _GUEST_PORT, 8, 0)
+    else:
+        protocol, checksum_at = socket.IPPROTO_TCP, 16
+        segment = struct.pack("!HHIIBBHHH", _GUEST_PORT, _FAR_PORT, 1, 0, 5 << 4, 0x02, 64_240, 0, 0)
+    segment = _with_checksum(segment, checksum_at, also=addresses + struct.pack("!HH", protocol, len(segment)))
+    if far.version == 4:
+        header = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(segment), 0, 0x4000, 64, protocol, 0) + addresses
+        header = b"\x08\x00" + _with_checksum(header, 10)
+    else:
+        header = b"\x86\xdd" + struct.pack("!IHBB", 6 << 28, len(segment), protocol, 64) + addresses
+    return _MAC_ADDRESS + _sender(number) + header + segment
+
+
+def _with_checksum(data: bytes, at: int, *, also: bytes = b"") -> bytes:
+    """Fill in the checksum of RFC 1071. The sum of the words with its carries is the remainder by 0xFFFF."""
+    checksum = 0xFFFF - int.from_bytes(also + data) % 0xFFFF
+    return data[:at] + checksum.to_bytes(2) + data[at + 2 :]
