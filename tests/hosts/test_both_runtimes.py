@@ -78,6 +78,12 @@ def test_each_guest_runs_on_its_own_runtime_and_outlives_bcd(provider, machine):
         until(lambda: log.exists() and text in log.read_bytes(), what=f"{text} of {instance['name']}")
 
     assert provider.json("capacity", "show", NODE)["runtimes"] == ["libvirt-kvm", "cloud-hypervisor"]
+    checks = provider.json("capacity", "check", NODE)["checks"]
+    assert [(one["runtime"], one["outcome"]) for one in checks if one["name"] == "guest"] == [
+        ("libvirt-kvm", "ok"),
+        ("cloud-hypervisor", "ok"),
+    ]
+    (provider.notes / "requests").unlink()
     plain, cloud = create("plain"), create("cloud", "--runtime", "cloud-hypervisor", "--gpus", "1")
     assert (plain["runtime"], cloud["runtime"], cloud["device_ids"]) == ("libvirt-kvm", "cloud-hypervisor", [GPU])
     assert machine.virsh("list", "--all", "--name") == f"bc-{plain['allocation_id']}"

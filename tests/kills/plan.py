@@ -10,11 +10,11 @@ from bettercompute.protocol.kinds import KINDS
 KIND_NAMES = tuple(
     sorted(
         {name for name, kind in KINDS.items() if not kind.internal}
-        - {"daemon.downgrade", "diag.dcgm", "script.user", "site.httpProxy"}
+        - {"capacity.check", "daemon.downgrade", "diag.dcgm", "script.user", "site.httpProxy"}
     )
 )
-"""Every kind that an operator can send to these daemons, which cannot replace themselves, have no DCGM and are no
-site agents. One without a handler is rejected."""
+"""Every kind that an operator can send to these daemons, which cannot replace themselves, have no DCGM and are neither
+hosts nor site agents. One without a handler is rejected."""
 
 JOURNAL_BOUNDARIES = 90
 """More than a life of one command has: the sweep's last seeds find the process alive at its end."""

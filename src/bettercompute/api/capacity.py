@@ -19,6 +19,7 @@ from bettercompute.api.instances import instance_demand
 from bettercompute.api.paging import PAGE_ROWS_MAX, AfterNode, Page
 from bettercompute.capacity import calendar, gpus, placement
 from bettercompute.capacity.gpus import Device
+from bettercompute.capacity.lacks import NOT_EXAMINED
 from bettercompute.capacity.room import SIZE_BYTES_MAX, VCPU_FACTOR_MAX, Amounts, Host, Terms
 from bettercompute.models.bookings import BookingRequest
 from bettercompute.models.fields import Body, LowerText, NodeId, Storable, Text
@@ -146,6 +147,19 @@ class AmountsShape(Model):
     """GPUs and MIG parts. One is free if it is clean and nobody has or awaits it now, even if booked for later."""
 
 
+class LackShape(Model):
+    """Something that guests need and a host does not have."""
+
+    reason: str
+    """Short and stable, such as `no-kvm`."""
+    message: str
+    """A sentence with the cure."""
+    runtime: str
+    """The runtime whose guests it concerns. Empty: all."""
+    closes: str
+    """What the host does not take: `instances`, or those with `uefi`, `gpus` or `huge-pages`. Empty: it takes all."""
+
+
 class CapacityShape(Model):
     """The room of one node."""
 
@@ -185,6 +199,8 @@ class CapacityShape(Model):
     """Of vCPUs and memory: what no instance has, and no booking at any time ahead."""
     gpus: list[GpuShape] = Field(default_factory=list)
     """Its GPUs and MIG parts, with their holders."""
+    lacks: list[LackShape] = Field(default_factory=list)
+    """What it lacked for guests at its last report. An older `bcd` states nothing."""
 
 
 class CapacityList(Page[CapacityShape]):
@@ -497,6 +513,11 @@ def _shape(host: Host) -> CapacityShape:
         total=_amounts(host.total, huge_bytes, len(host.devices)),
         free=_amounts(host.free, huge_bytes - sum(host.taken_huge_bytes.values()), free_devices),
         gpus=[_gpu_shape(host, device) for device in host.devices],
+        lacks=[
+            LackShape(reason=lack.reason, message=lack.message, runtime=lack.runtime, closes=lack.closes)
+            for lack in host.room.lacks
+            if lack.reason != NOT_EXAMINED
+        ],
     )
 
 

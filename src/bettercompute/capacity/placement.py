@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from bettercompute.capacity import gpus, settings
-from bettercompute.capacity.room import EMULATOR_BYTES, SIZE_BYTES_MAX, Host, Share, parse_cpus
+from bettercompute.capacity import gpus, lacks, settings
+from bettercompute.capacity.room import SIZE_BYTES_MAX, Host, Share, emulator_bytes, parse_cpus
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
@@ -23,6 +23,7 @@ __all__ = [
     "choose",
     "demand_of",
     "fit",
+    "lack_for",
     "meets",
     "missing_capability",
     "refit",
@@ -43,6 +44,7 @@ UPGRADE_ONLY: Final = "upgrade-only"
 NOT_REPORTED: Final = "not-reported"
 LABEL: Final = "label"
 RUNTIME: Final = "runtime"
+UNFIT: Final = "unfit"
 CAPABILITY: Final = "capability:"
 NETWORK: Final = "network"
 BOOKED: Final = "booked"
@@ -88,6 +90,13 @@ class Demand:
     """Words of their model's name. Empty: any."""
     avoid: tuple[str, ...] = ()
     """These nodes are not considered."""
+    uefi: bool = False
+    """Its image, or that of its rescue, boots by UEFI."""
+
+    @property
+    def emulator_bytes(self) -> int:
+        """Return the ordinary memory that it takes besides its guest's."""
+        return emulator_bytes(vcpus=self.vcpus, memory_bytes=self.memory_bytes)
 
     @property
     def requirements(self) -> tuple[Requirement, ...]:
@@ -189,6 +198,7 @@ def demand_of(entry: messages.InstanceSpec) -> Demand:
         runtime=entry.runtime,
         capabilities=tuple(name for name, is_needed in needed.items() if is_needed),
         gpus=len(entry.device_ids),
+        uefi="uefi" in (entry.image.firmware, entry.rescue_image.firmware),
     )
 
 
@@ -249,7 +259,7 @@ def fit(host: Host, demand: Demand, models: Sequence[str] = ()) -> Fit | str:
 
 def _fit_share(host: Host, demand: Demand) -> Fit | str:
     free = host.free
-    if free.memory_bytes < EMULATOR_BYTES + (0 if demand.huge_pages else demand.memory_bytes):
+    if free.memory_bytes < demand.emulator_bytes + (0 if demand.huge_pages else demand.memory_bytes):
         return NO_MEMORY
     # A host that is short of anything gets nothing new.
     if host.taken_huge_bytes and host.lacks_huge_pages():
@@ -271,14 +281,19 @@ def _fit_share(host: Host, demand: Demand) -> Fit | str:
     return Fit(host.node_id, demand.runtime or host.room.runtimes[0], share, free_bytes)
 
 
-def refit(host: Host, held: Share, demand: Demand) -> Share:
+def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None) -> Share:
     """Return the share of an instance that is resized where it is. `host` includes `held`. Raises `no-room`.
 
     An instance that does not grow is not refused for its host's state or room. One that keeps its vCPUs and its memory
-    keeps its processors and pages, because its guest may be running.
+    keeps its processors and pages, because its guest may be running. `before` is its demand until now.
     """
-    rest = host.without(held)
     wanted = _plain_share(demand)
+    # One that an earlier release has placed holds less for its emulator, and keeps that until it grows.
+    spared_bytes = 0
+    if before is not None and demand.vcpus <= before.vcpus and demand.memory_bytes <= before.memory_bytes:
+        spared_bytes = max(min(wanted.memory_bytes, _plain_share(before).memory_bytes) - held.memory_bytes, 0)
+    rest = host.without(replace(held, memory_bytes=held.memory_bytes + spared_bytes))
+    wanted = replace(wanted, memory_bytes=wanted.memory_bytes - spared_bytes)
     grows = (
         wanted.vcpus > held.vcpus
         or wanted.memory_bytes > held.memory_bytes
@@ -309,6 +324,17 @@ def why_closed(host: Host) -> str:
     """Return the first reason why the host takes no instance at all. Empty: it takes one that is small enough."""
     found = fit(host, Demand(vcpus=1, memory_bytes=0, disk_bytes=1))
     return found if isinstance(found, str) else ""
+
+
+def lack_for(host: Host, demand: Demand) -> messages.HostLack | None:
+    """Return the first thing that the instance needs and the host says that it lacks."""
+    room = host.room
+    if not room.lacks or not room.runtimes:
+        return None
+    # Firmware for BIOS cannot map the memory of large GPUs.
+    asked = {lacks.UEFI: demand.uefi or demand.gpus, lacks.GPUS: demand.gpus, lacks.HUGE_PAGES: demand.huge_pages}
+    needs = [name for name, is_asked in asked.items() if is_asked]
+    return lacks.in_the_way(room.lacks, runtime=demand.runtime or room.runtimes[0], needs=needs)
 
 
 def meets(host: Host, requirements: Iterable[Requirement]) -> bool:
@@ -365,6 +391,8 @@ def _why_unsuited(host: Host, demand: Demand) -> str:
     runtimes = host.room.runtimes
     if not host.is_reported or not runtimes or (demand.runtime and demand.runtime not in runtimes):
         return RUNTIME
+    if (lack := lack_for(host, demand)) is not None:
+        return NOT_REPORTED if lack.reason == lacks.NOT_EXAMINED else UNFIT
     names = demand.capabilities
     if demand.dedicated or demand.huge_pages or host.terms.vcpu_factor == 1:
         names = (*names, capabilities.INSTANCE_PLACEMENT)
@@ -383,7 +411,7 @@ def _plain_share(demand: Demand) -> Share:
     huge_bytes = demand.memory_bytes if demand.huge_pages else 0
     return Share(
         vcpus=demand.vcpus,
-        memory_bytes=demand.memory_bytes - huge_bytes + EMULATOR_BYTES,
+        memory_bytes=demand.memory_bytes - huge_bytes + demand.emulator_bytes,
         disk_bytes=demand.disk_bytes,
         huge_bytes=huge_bytes,
     )
@@ -436,6 +464,8 @@ def _example(reason: str, hosts: Sequence[Host], demand: Demand, free: str = "fr
     """Return a remark in brackets about the host that came nearest. Empty: the reason says it all."""
     if reason == LOCKED:
         return f" ({hosts[0].node_id} is {hosts[0].barred})"
+    if reason == UNFIT and (lack := lack_for(hosts[0], demand)) is not None:
+        return f" ({hosts[0].node_id}: {printable(lack.message)})"
     if reason == RUNTIME:
         host = max(hosts, key=lambda host: host.is_reported)
         runtimes = printable(" and ".join(host.room.runtimes))[:100] if host.is_reported else ""
@@ -457,14 +487,14 @@ def _example(reason: str, hosts: Sequence[Host], demand: Demand, free: str = "fr
     what, total = ("disk", host.total.disk_bytes) if reason == NO_DISK else ("memory", host.total.memory_bytes)
     if not total:
         return f" ({host.node_id} keeps all its {what} for itself: lower it with `capacity enable --keep-{what}`)"
-    text = f"{host.node_id} has {format_size(amount)} {free}"
+    text, emulator = f"{host.node_id} has {format_size(amount)} {free}", format_size(demand.emulator_bytes)
     if reason == NO_MEMORY and demand.huge_pages:
         text += " in huge pages"
         if amount >= demand.memory_bytes:
             sizes = " or ".join(format_size(size) for size in sorted(host.free_huge_bytes()))
-            text += f" of {sizes}: the guest needs whole pages, and {format_size(EMULATOR_BYTES)} of ordinary memory"
+            text += f" of {sizes}: the guest needs whole pages, and {emulator} of ordinary memory"
     elif reason == NO_MEMORY and amount >= demand.memory_bytes:
-        text += f", and the emulator takes {format_size(EMULATOR_BYTES)}"
+        text += f", and the emulator takes {emulator}"
     if reason == NO_MEMORY and host.booked.memory_bytes:
         text += f"; bookings take up to {format_size(host.booked.memory_bytes)}"
     return f" ({text})"

@@ -30,6 +30,7 @@ __all__ = [
     "Share",
     "Terms",
     "check_terms",
+    "emulator_bytes",
     "format_cpus",
     "parse_cpus",
 ]
@@ -37,7 +38,7 @@ __all__ = [
 CAPACITY_SHORT: Final = "CapacityShort"
 """The condition of a host that has less than was sold."""
 EMULATOR_BYTES: Final = 128 << 20
-"""The memory that an instance takes besides what its guest sees."""
+"""The least memory that an instance takes besides what its guest sees. Up to 0.3 it was all that any took."""
 VCPU_FACTOR_MAX: Final = 64
 SIZE_BYTES_MAX: Final = 1 << 56
 """More than any host has. Larger numbers are cut to it, so that they fit the database's columns."""
@@ -244,6 +245,14 @@ class Host:
             taken_cpus=self.taken_cpus.difference(share.cpus),
             taken_huge_bytes=dict(huge),
         )
+
+
+def emulator_bytes(*, vcpus: int, memory_bytes: int) -> int:
+    """Return the memory that an instance takes besides what its guest sees, in whole MiB.
+
+    That is 64 MiB for the emulator and the screen, 8 MiB for each vCPU, and 8 bytes of page table for each 4 KiB.
+    """
+    return max(EMULATOR_BYTES, (64 + 8 * vcpus + -(-memory_bytes // (512 << 20))) << 20)
 
 
 def check_terms(before: Host, after: Host) -> None:

@@ -147,6 +147,14 @@ def _dcgm(result: Result) -> str:
     return "; ".join(counts)
 
 
+def _host_checks(result: Result) -> str:
+    """Name the checks of each outcome."""
+    by_outcome: dict[str, list[str]] = {}
+    for check in result.get("checks", ()):
+        by_outcome.setdefault(check.get("outcome", "?"), []).append(check.get("name", "?"))
+    return "; ".join(f"{outcome}: {', '.join(names)}" for outcome, names in by_outcome.items())
+
+
 def _http(result: Result) -> str:
     body = str(result.get("body", ""))
     cut = "... (--json has the rest)" if len(body) > OUTPUT_CHARACTERS_MAX else ""
@@ -176,6 +184,7 @@ _FORMATTERS: Final[Mapping[str, Callable[[Result], str]]] = {
     "daemon.downgrade": _upgrade,
     "diag.nvml": _gpus,
     "diag.dcgm": _dcgm,
+    "capacity.check": _host_checks,
     "site.httpProxy": _http,
     "script.run": _script,
     "script.user": _script,

@@ -263,7 +263,7 @@ class NodeRuntime:
         effects = self._make_effects(stream, relayed)
         reporter = self._make_reporter()
         self.driver.on_step = stream.after_step
-        self.spec.on_change = relayed.report_desired
+        self.spec.on_change = lambda: self._spec_applied(relayed.report_desired)
         self.inventory.on_change = self._inventory_changed
         self.spec.on_devices = self._devices_changed
         await self._status_server.start()
@@ -511,6 +511,7 @@ class NodeRuntime:
             clock=self._parts.world.clock,
             boot_id=self._boot_id,
             lend_devices=self._lend_devices,
+            is_enabled=lambda: self.spec.desired.has_instances,
         )
 
         def problem() -> SectionFailed | None:
@@ -620,6 +621,11 @@ class NodeRuntime:
             self._devices_changed()
             if self._devices is not None:
                 self._devices.inventory_changed()
+
+    def _spec_applied(self, report: Callable[[], None]) -> None:
+        report()
+        if self._instances is not None:
+            self._instances.measure_soon()
 
     def _instances_changed(self) -> None:
         self.conditions.changed()

@@ -29,6 +29,7 @@ EVERY_TIER = frozenset(
 OUTPUT_KIND = "script.output"
 ALLOW_KIND = "spec.allow"
 SNAPSHOT_KIND = "instance.snapshot"
+CHECK_KIND = "capacity.check"
 PREPARE_KIND = "boot.prepareRamdisk"
 WIPE_KIND = "disk.wipe"
 IMAGE_KIND = "deploy.image"
@@ -285,6 +286,19 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 result=messages.InstanceSnapshotResult,
                 timeout_ms=6 * HOUR_MS,
                 internal=True,
+            ),
+            # Not in the bulk lane, where backups would hold it up for hours.
+            CommandKind(
+                name=CHECK_KIND,
+                lane=messages.LANE_CONTROL,
+                retry_safe=True,
+                self_terminating=False,
+                attested=True,
+                destructive=False,
+                roles=frozenset({NODE}),
+                payload=messages.CapacityCheckPayload,
+                result=messages.CapacityCheckResult,
+                timeout_ms=10 * MINUTE_MS,
             ),
             # Drivers have two kinds for the same reason. They use the same lane as scripts.
             CommandKind(

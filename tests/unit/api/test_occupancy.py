@@ -84,6 +84,7 @@ COMMANDS = {
     **dict.fromkeys(("daemon.upgrade", "daemon.downgrade"), "restarts bcd, which guests outlive"),
     **dict.fromkeys(("boot.prepareRamdisk", "boot.cleanUp", "boot.kexec"), "is a step of a planned workflow"),
     "driver.invoke": "calls what its driver declares harmless",
+    "capacity.check": "boots a guest of its own beside the others",
     "spec.allow": "only permits a setting",
     "bmc.rotate": "changes a password",
     "site.httpProxy": "acts on a device whose cables the control plane does not know",

@@ -111,7 +111,7 @@ def test_a_refusal_counts_the_reasons_and_names_the_nearest_host():
         (host(enabled=False), {}, "disabled 1; `better-compute capacity enable NODE`"),
         (host(is_reported=False, labels={}), {}, "runtime 1 (h1 has none); install libvirt"),
         (host(), {"runtime": "xen"}, "runtime 1 (h1 has libvirt-kvm and other)"),
-        (host(), {"memory_bytes": 64 * GIB}, "(h1 has 64 GiB free, and the emulator takes 128 MiB)"),
+        (host(), {"memory_bytes": 64 * GIB}, "(h1 has 64 GiB free, and the emulator takes 200 MiB)"),
         (
             host(memory_gib=-1),
             {},

@@ -260,6 +260,7 @@ INSERT INTO instances (instance_id, allocation_id, entry, name, owner, created_b
     AS given (id, state, age);
 INSERT INTO node_conditions (node_id, type, source, status, reason) VALUES
   ('host', 'RuntimeDown', 'daemon', 'true', ''), ('away', 'InstancesOutOfStep', 'controller', 'true', ''),
+  ('host', 'HostUnfit', 'daemon', 'true', 'no-kvm'), ('mute', 'HostDiskLow', 'daemon', 'true', ''),
   ('mute', 'ForwardingBlocked', 'daemon', 'true', ''), ('empty', 'CapacityShort', 'daemon', 'true', '');
 """
 
@@ -284,6 +285,8 @@ async def test_hosts_are_found_by_what_is_wrong_with_them_or_their_instances(dat
         "hosts.connected": ["away "],
         "hosts.reported": ["mute "],
         "hosts.runtime": ["host RuntimeDown"],
+        "hosts.fit": ["host HostUnfit (no-kvm)"],
+        "hosts.space": ["mute HostDiskLow"],
         "hosts.forwarding": ["mute ForwardingBlocked"],
         "hosts.room": ["empty CapacityShort"],
         "hosts.in-step": ["away InstancesOutOfStep"],

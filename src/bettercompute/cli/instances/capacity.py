@@ -32,9 +32,11 @@ _EXPLANATIONS: Final = {
     "not-connected": "its bcd is offline",
     "not-reported": "it has not signed a report of its room yet; `better-compute doctor` says if something blocks it",
     "runtime": "its bcd has no runtime: install libvirt there and restart bcd, or upgrade bcd",
+    "unfit": "it lacks something that every guest needs",
     "booked": "a booking has the whole machine, now or ahead",
     "no-devices": "it has no GPU that NVIDIA's driver sees, or lacks one that was sold",
 }
+_CHECK_BEGINS_WITHIN_MS: Final = 30_000
 _ROOM: Final = {"vcpus": "vcpus", "memory_bytes": "memory", "disk_bytes": "disk"}
 
 
@@ -81,12 +83,18 @@ def enable(
         output.fail(f"not ready after {format_duration(wait)}, but enabled: {why_not_ready(waiting)}")
     if waiting and not json and not batch_id:
         output.note(f"enabled, but not ready yet: {why_not_ready(waiting)}")
+    if not json:
+        for lack, node_ids in _lacks([host for host in hosts if is_ready(host)]).items():
+            output.note(f"{node_names.fold(node_ids)}: {lack}")
+        if with_guests := [host["node_id"] for host in hosts if host["runtimes"] or not is_ready(host)]:
+            output.note(f"next: `better-compute capacity check {with_guests[0]}` tries a guest and its network")
 
 
 def is_ready(host: Mapping[str, Any]) -> bool:
     """Return whether a host sells its room. One that has sold all of it counts."""
     is_sold_out = host["reason"] == "booked" or (host["reason"].startswith("no-") and host["instances"] > 0)
-    return not host["reason"] or is_sold_out
+    sells_only_gpus = host["reason"] == "unfit" and not host["booking_reason"]
+    return not host["reason"] or is_sold_out or sells_only_gpus
 
 
 def until_ready(
@@ -110,8 +118,80 @@ def why_not_ready(hosts: Sequence[Mapping[str, Any]]) -> str:
     """Return the hosts by the reason for which they take no instances."""
     by_reason: dict[str, list[str]] = {}
     for host in hosts:
-        by_reason.setdefault(host["reason"], []).append(host["node_id"])
-    return "; ".join(f"{node_names.fold(node_ids)}: {_explained(reason)}" for reason, node_ids in by_reason.items())
+        found = "; ".join(_lacks([host])) if host["reason"] == "unfit" else ""
+        by_reason.setdefault(f"unfit ({found})" if found else _explained(host["reason"]), []).append(host["node_id"])
+    return "; ".join(f"{node_names.fold(node_ids)}: {reason}" for reason, node_ids in by_reason.items())
+
+
+def _lacks(hosts: Sequence[Mapping[str, Any]]) -> dict[str, list[str]]:
+    """Return the hosts by the sentence of each lack."""
+    found: dict[str, list[str]] = {}
+    for host in hosts:
+        for lack in host.get("lacks", ()):
+            found.setdefault(lack["message"], []).append(host["node_id"])
+    return found
+
+
+@app.command()
+def check(
+    nodes: Nodes = None, selector: Selector = None, api: Api = None, json: Json = False, wide: Wide = False
+) -> None:
+    """Try whether nodes can run instances: boot a tiny guest, and send packets through the firewall both ways.
+
+    It works before and after `capacity enable`, downloads nothing and disturbs no guest. Exits with 1 on a fault.
+
+    \b
+    Example:
+      better-compute capacity check host-1
+    """
+    from bettercompute.cli.run import wait_for_batch
+
+    targets = _targets(nodes, selector)
+    request = given({"nodes": targets.get("node_ids"), "selector": selector})
+    client = ApiClient.from_environment(api)
+    made = post(client, "/v1/commands", request | {"kind": "capacity.check", "not_after_ms": _CHECK_BEGINS_WITHIN_MS})
+    results = [_checked(command) for command in wait_for_batch(client, made, quiet=True)]
+    if json:
+        for result in results:
+            output.print_json(result)
+    else:
+        output.print_table(
+            ("node", "check", "runtime", Column(name="outcome", state=True), Column(name="remark", text=True)),
+            (
+                (result["node_id"], one["name"], one["runtime"], one["outcome"], _remark(one))
+                for result in results
+                for one in result["checks"]
+            ),
+            wide=wide,
+            empty="",
+        )
+        # In full, because a table cuts off the cure.
+        for result in results:
+            for one in result["checks"]:
+                if one["outcome"] in ("failed", "warning"):
+                    output.note(f"{result['node_id']}: {one['message']}")
+    if not all(result["ok"] for result in results):
+        raise typer.Exit(output.EXIT_FAILED)
+
+
+def _checked(command: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the checks of a command. One that has not come to any result has one failed check, which says why."""
+    empty = dict.fromkeys(("name", "runtime", "outcome", "reason", "message"), "")
+    checks = [empty | one for one in (command.get("result") or {}).get("checks", ())]
+    is_ok = command["state"] == "succeeded"
+    if not is_ok and not checks:
+        reason = command.get("reason") or command["state"]
+        message = command.get("message") or f"the check is {command['state']}"
+        if reason.lower() == "unsupported":
+            message = "its bcd is too old for this check: upgrade it"
+        elif command["state"] in ("expired", "pending"):
+            message = f"the check has not reached it: see `better-compute commands why {command['id']}`"
+        checks = [empty | {"name": "node", "outcome": "failed", "reason": reason, "message": message}]
+    return {"node_id": command["node_id"], "ok": is_ok, "checks": checks}
+
+
+def _remark(one: Mapping[str, str]) -> str:
+    return one["reason"] if one["outcome"] in ("failed", "warning") else one["message"]
 
 
 @app.command()
@@ -194,6 +274,10 @@ def show(
             "draining": "its instances are moved away" if host.get("draining") else None,
             "offline since": dated(host["away_since"]),
             "shortage": host["shortage"],
+            **{
+                ", ".join(filter(None, (one["reason"], one["runtime"]))): one["message"]
+                for one in host.get("lacks", ())
+            },
             "instances": host["instances"],
             **(_booking_facts(host) if host.get("gpus") or host.get("bookings") else {}),
             **{f"free {title}": _free(host, name) for name, title in _ROOM.items()},
@@ -337,7 +421,7 @@ def _print(
                 "lost" if host.get("lost") else "draining" if host.get("draining") else host["reason"] or "ready",
                 "-" if host.get("lost") else host["instances"],
                 *("-" if host.get("lost") else _free(host, name) for name in room),
-                host["shortage"],
+                ", ".join(filter(None, (host["shortage"], *(lack["reason"] for lack in host.get("lacks", ()))))),
             )
             for host in hosts
         ),

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from google.protobuf.message import Message
 
@@ -249,6 +249,20 @@ class InstanceHost(Protocol):
         progress: Callable[[str, int | None], Awaitable[None]],
     ) -> messages.InstanceSnapshotResult:
         """Copy a disk and upload the copy; raises `HandlerFailed`."""
+        ...
+
+
+@runtime_checkable
+class CheckedHost(Protocol):
+    """An `InstanceHost` that can try itself out."""
+
+    @property
+    def hosts(self) -> bool:
+        """Whether the node has a runtime."""
+        ...
+
+    async def check(self) -> list[messages.HostCheck]:
+        """Look at the host, and try it; raises `HandlerFailed`."""
         ...
 
 

@@ -16,6 +16,7 @@ __all__ = [
     "COPY_PREFIX",
     "IMAGES",
     "TRASH",
+    "TRIAL",
     "checked_id",
     "disk_full",
     "file_errors",
@@ -27,6 +28,8 @@ __all__ = [
 
 IMAGES = "images"
 TRASH = "trash"
+TRIAL = "check"
+"""Stands for the id of an allocation, for the guest of `capacity check`."""
 COPY_PREFIX = "copy-"
 """Begins the name of a copy for a backup, in the folder of its allocation."""
 

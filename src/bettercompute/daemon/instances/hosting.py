@@ -1,15 +1,17 @@
-"""Which runtime a node has, and how much room. Nothing here runs a program, writes a file or imports the worker."""
+"""Which runtime a node has, how much room, and what it lacks. Nothing here imports the worker before it is needed."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, RUNTIME_KIND, runtimes_of
 from bettercompute.daemon.instances.checks import is_id
+from bettercompute.daemon.instances.examination import Verdict, examine
+from bettercompute.daemon.instances.folders import TRIAL
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.inventory.room import host_room
 from bettercompute.protocol import capabilities, messages
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from bettercompute.daemon.drivers.link import DriverLink
     from bettercompute.daemon.instances.ports import Ports
     from bettercompute.daemon.instances.runtime import Runtime
+    from bettercompute.daemon.instances.trial import Trial
     from bettercompute.world import World
 
 __all__ = ["CAPABILITIES", "Hosting", "LocalHosting", "Means"]
@@ -148,6 +151,29 @@ class LocalHosting:
             store=HttpStore(lambda: means.config().logs),
             connect=lambda entry, port: dial.connect(entry, port, tap=tap_name(entry.allocation_id)),
         )
+
+    @property
+    def is_real(self) -> bool:
+        """Whether it runs guests, and does not only pretend to."""
+        return not self._pretends
+
+    async def examine(self) -> list[Verdict]:
+        """Look at the host without changing it."""
+        return await examine((self.runtime_name, *self._others), self._config.instances, self._means.root())
+
+    async def try_out(self, examined: Sequence[Verdict], *, sold_page_bytes: Collection[int]) -> list[Verdict]:
+        """Boot a guest, and send packets."""
+        return await self._trial().run(examined, sold_page_bytes=sold_page_bytes)
+
+    async def clear_trial(self) -> None:
+        """Remove what an interrupted `try_out` has left."""
+        if await asyncio.to_thread(os.access, self._folder / TRIAL, os.F_OK):
+            await self._trial().remove_guest()
+
+    def _trial(self) -> Trial:
+        from bettercompute.daemon.instances.trial import Trial
+
+        return Trial((self.runtime_name, *self._others), self._config.instances, self._means.root())
 
     def _runtime(self) -> Runtime:
         if self._by_driver:

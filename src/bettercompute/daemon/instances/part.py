@@ -14,6 +14,7 @@ import structlog
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.instances.checks import is_obeyed
+from bettercompute.daemon.instances.fitness import Fitness
 from bettercompute.daemon.instances.hosting import Hosting
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.optional import Offer
@@ -32,7 +33,9 @@ __all__ = ["InstancesPart"]
 _log = structlog.get_logger("bcd.instances")
 
 _MEASURE_S: Final = 60.0
+_FULL_MEASURE_S: Final = 5.0
 _FIRST_MEASURE_S: Final = 20.0
+_NO_SPACE: Final = ("disk-full", "no-disk")
 # A report waits so long for further changes, and the next one so long after it.
 _GATHER_S: Final = 0.03
 _REPORT_GAP_S: Final = 0.2
@@ -53,6 +56,7 @@ class InstancesPart:
         clock: Clock,
         boot_id: str,
         lend_devices: Callable[[messages.InstanceSpec], Awaitable[None]] | None = None,
+        is_enabled: Callable[[], bool] = lambda: True,
     ) -> None:
         """`entries` returns those of a signed spec, and `refusal` why the host must not obey them."""
         self._hosting_of = hosting_of
@@ -72,6 +76,13 @@ class InstancesPart:
         self._worker: Worker | None = None
         self._working: asyncio.Task[None] | None = None
         self._report_due = asyncio.Event()
+        self._measure_due = asyncio.Event()
+        self._fitness = Fitness(
+            conditions,
+            may_host=lambda: refusal() is None,
+            is_enabled=lambda: self._worker is not None or is_enabled(),
+            changed=self._report_due.set,
+        )
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
@@ -90,12 +101,14 @@ class InstancesPart:
         if before is None or self._worker is None or before.instances != config.instances:
             await self._end_worker()
             self._hosting, self._room = self._hosting_of(config), None
+            self._fitness.follow(self._hosting)
             self._report_due.set()
             with contextlib.suppress(TimeoutError):  # a disk that hangs must not keep operators from the node
                 async with asyncio.timeout(_FIRST_MEASURE_S):
                     await self._measure()
         self._tasks = self._tasks or [
             asyncio.create_task(self._measure_regularly(), name="room"),
+            asyncio.create_task(self._fitness.run(), name="fitness"),
             asyncio.create_task(self._report_changes(), name="instance reports"),
         ]
         self.spec_changed()
@@ -104,6 +117,7 @@ class InstancesPart:
         """End the worker. The guests run on."""
         self._hosting = None
         await cancel_all(*self._tasks)
+        self._fitness.follow(None)
         await self._end_worker()
 
     def advertised(self) -> Offer:
@@ -122,6 +136,11 @@ class InstancesPart:
             self._begin_worker()
         if self._worker is not None:
             self._worker.take(entries)
+        self._fitness.standing_changed()
+
+    def measure_soon(self) -> None:
+        """Measure the room again, because something may have changed it, such as a reservation of huge pages."""
+        self._measure_due.set()
 
     def add_to_report(self, report: messages.StatusReport) -> None:
         """Fill in the instances and the space for disks."""
@@ -130,12 +149,15 @@ class InstancesPart:
             for status in report.instances:
                 status.ClearField("spec")
             report.volume_storage.CopyFrom(self._storage)
+            if not self._fitness.is_full and any(status.reason in _NO_SPACE for status in statuses):
+                self.measure_soon()
 
     def add_to_statement(self, body: messages.AttestedReportBody) -> None:
         """Fill in the instances and the room, which the node signs."""
         if self._room is not None and (statuses := self._statuses()) is not None:
             body.instances.extend(statuses)
             body.room.CopyFrom(self._room)
+            body.room.lacks.extend(self._fitness.lacks)
 
     def guests(self) -> set[str] | None:
         """Return the allocations of the instances that are not deleted. None: they are not known."""
@@ -157,6 +179,15 @@ class InstancesPart:
         if self._worker is None:
             raise HandlerFailed("no-instance", "the host has no instances: see `instances show`")
         return await self._worker.snapshot(payload, authorization=authorization, progress=progress)
+
+    async def check(self) -> list[messages.HostCheck]:
+        """Look at the host and try it, if it may run guests. Raises `HandlerFailed`."""
+        if (refusal := self._refusal()) is not None:
+            raise HandlerFailed(refusal.reason, refusal.message)
+        await self._measure()
+        living = (entry for entry in self._entries().instances if entry.state != messages.INSTANCE_STATE_DELETED)
+        verdicts = await self._fitness.check(sold_page_bytes={entry.placement.huge_page_bytes for entry in living})
+        return [verdict.check for verdict in verdicts]
 
     # For tunnels. They raise `InstanceFailed` or `RuntimeDown`.
 
@@ -238,11 +269,12 @@ class InstancesPart:
         if room != self._room:
             self._report_due.set()
         self._room, self._storage = room, storage
+        self._fitness.measured(storage)
         self.spec_changed()
 
     async def _measure_regularly(self) -> None:
         while True:
-            await asyncio.sleep(_MEASURE_S)
+            await wait_for_event(self._measure_due, timeout_s=_FULL_MEASURE_S if self._fitness.is_full else _MEASURE_S)
             if self._working is not None and self._working.done():
                 _log.error("the worker for instances has failed and starts again", exc_info=self._working.exception())
                 await self._end_worker()

@@ -15,7 +15,7 @@ from bettercompute.daemon.inventory.host import HostRoot, Unreadable
 from bettercompute.daemon.inventory.places import PCI, pci_address
 from bettercompute.text.quoting import printable
 
-__all__ = ["Card", "cards_of"]
+__all__ = ["Card", "cards_of", "why_no_passthrough"]
 
 # Audio, and the USB controller of a USB-C port with its UCSI. Any other function in a GPU's slot stays with the host.
 _COMPANION_CLASSES = (0x0403, 0x0C03, 0x0C80)
@@ -51,9 +51,25 @@ def cards_of(root: HostRoot, device_ids: Sequence[str]) -> tuple[Card, ...]:
     return cards
 
 
+def why_no_passthrough(root: HostRoot) -> str | None:
+    """Return why a GPU of the host has no IOMMU, or an empty text. None: the host has no GPU. It blocks."""
+    sysfs = Findings(root)
+    gpus = [address for address in sysfs.entries(PCI, expected=False) if _is_gpu(sysfs, address)]
+    try:
+        for address in gpus:
+            _group(sysfs, address)
+    except InstanceFailed as failure:
+        return failure.message
+    return "" if gpus else None
+
+
+def _is_gpu(sysfs: Findings, address: str) -> bool:
+    return is_gpu(address, vendor=_vendor(sysfs, address), class_code=_class(sysfs, address) << 8)
+
+
 def _card(sysfs: Findings, address: str) -> Card:
     is_address = pci_address(address) == address
-    if not (is_address and is_gpu(address, vendor=_vendor(sysfs, address), class_code=_class(sysfs, address) << 8)):
+    if not (is_address and _is_gpu(sysfs, address)):
         raise InstanceFailed(
             "no-gpu", f"the host has no GPU at {address[:40]!r}: look for it with `lspci`, or move the instance"
         )

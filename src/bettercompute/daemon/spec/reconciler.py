@@ -112,6 +112,11 @@ class DesiredState:
         return self._body.full.instances if self.signed else messages.InstancesSection()
 
     @property
+    def has_instances(self) -> bool:
+        """Whether the newest spec is signed and has the section `instances`, as that of an enabled host has."""
+        return self.signed and self._body.full.HasField("instances")
+
+    @property
     def devices(self) -> messages.DevicesSection:
         """The assignments that the newest spec has on this node, if the spec is signed."""
         return self._body.full.devices if self.signed else messages.DevicesSection()

@@ -11,12 +11,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from bettercompute.capacity import placement
+from bettercompute.capacity import lacks, placement
 from bettercompute.capacity.placement import Demand, Fit, Outcome
 from bettercompute.capacity.room import CAPACITY_SHORT, Host
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Bug
 from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import capacity, capacity_gpus, conditions, nodes
 from bettercompute.store.capacity import Locked
@@ -28,6 +29,7 @@ __all__ = [
     "add_sold_devices",
     "adopt",
     "candidates",
+    "check_firmware",
     "demand_like",
     "lock_host",
     "mark",
@@ -101,18 +103,32 @@ async def preview(queries: Queries, demand: Demand) -> Outcome:
     return placement.choose(hosts, demand)
 
 
-async def resize(transaction: Transaction, *, allocation_id: str, node_id: str, demand: Demand) -> Placed:
+async def resize(
+    transaction: Transaction, *, allocation_id: str, node_id: str, demand: Demand, before: Demand | None = None
+) -> Placed:
     """Change an allocation where it is, and mark its host. Raises NO_ROOM if it grows by more than is free there."""
     await lock_host(transaction, node_id)
     held = await capacity.allocation(transaction, allocation_id=allocation_id)
     hosts = await capacity.hosts(transaction, node_ids=[node_id], label_keys=demand.label_keys)
     if held is None or not hosts or held.node_id != node_id or held.state == "ended":
         raise Bug(f"allocation {allocation_id} is resized, but it does not count on {node_id}")
-    share = placement.refit(hosts[0], held.share, demand)
+    share = placement.refit(hosts[0], held.share, demand, before)
     if share != held.share:
         await capacity.put_allocation(transaction, allocation_id=allocation_id, node_id=node_id, share=share)
         await settle(transaction, [node_id])
     return Placed(node_id=node_id, runtime=demand.runtime, placement=share.placement)
+
+
+async def check_firmware(queries: Queries, *, node_id: str, runtime: str, image: messages.InstanceImage) -> None:
+    """Refuse an image that the host of an instance could not boot, before a rebuild or a rescue stops its guest."""
+    for host in await capacity.hosts(queries, node_ids=[node_id]) if image.firmware == "uefi" else ():
+        firmware = (lack for lack in host.room.lacks if lack.closes == lacks.UEFI)
+        if lacks.in_the_way(firmware, runtime=runtime, needs=[lacks.UEFI]):
+            raise refuse(
+                Reason.CONFLICT,
+                f"image {image.name} boots by UEFI, and the instance's host has no such firmware: choose an image for "
+                "BIOS, or have ovmf installed on the host",
+            )
 
 
 async def lock_host(transaction: Transaction, node_id: str, *, mark: bool = True) -> Locked | None:

@@ -5,21 +5,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from bettercompute.capacity import calendar
+from bettercompute.capacity import calendar, lacks
 from bettercompute.services.capacity import hosts as stated_hosts
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
 from bettercompute.store import doctor
 from bettercompute.store.doctor import AffectedNode
+from bettercompute.text.quoting import printable
 
 __all__ = [
     "check_away",
     "check_failed",
+    "check_fit",
     "check_forwarding",
     "check_in_step",
     "check_lost",
     "check_reported",
     "check_room",
     "check_runtime",
+    "check_space",
     "check_stuck",
 ]
 
@@ -69,6 +72,32 @@ async def check_runtime(context: DoctorContext) -> Finding:
         cure="start it on the host (`systemctl start libvirtd`)",
         nodes=down,
     )
+
+
+async def check_fit(context: DoctorContext) -> Finding:
+    """Whether hosts have what guests need, such as KVM, libvirt and firmware."""
+    unfit = await doctor.conditions(context.database, types=(lacks.HOST_UNFIT,))
+    if not unfit:
+        return ok("no host lacks anything that guests need")
+    hosts = await stated_hosts.read(context.database, [one.node_id for one in unfit])
+    stated = [(host, lack) for host in hosts for lack in host.room.lacks if lack.reason != lacks.DISK_FULL]
+    grave = [(host, lack) for host, lack in stated if lack.closes == lacks.INSTANCES]
+    first = [f"on {host.node_id}, {printable(lack.message)}; " for host, lack in grave or stated if lack.closes][:1]
+    cure = "".join(first) + "`capacity show NODE` has every cure"
+    if grave:
+        return failed(f"{count_of(unfit)} without what guests need: none is placed there", cure=cure, nodes=unfit)
+    return warning(f"{count_of(unfit)} without what some guests need: those go elsewhere", cure=cure, nodes=unfit)
+
+
+async def check_space(context: DoctorContext) -> Finding:
+    """Whether the file systems that hold the disks of instances have space."""
+    cure = "remove other files from the file system of `[instances] folder`, grow it, or run `capacity drain NODE`"
+    if full := await doctor.conditions(context.database, types=(lacks.HOST_DISK_FULL,)):
+        sentence = f"{count_of(full)} with a full disk: guests that write are paused, and nothing new is placed there"
+        return failed(sentence, cure=cure, nodes=full)
+    if low := await doctor.conditions(context.database, types=(lacks.HOST_DISK_LOW,)):
+        return warning(f"{count_of(low)} with little space left for the disks of instances", cure=cure, nodes=low)
+    return ok("every host has space for the disks of its instances")
 
 
 async def check_forwarding(context: DoctorContext) -> Finding:

@@ -63,6 +63,8 @@ CHECKS: tuple[Check, ...] = (
     Check("hosts.connected", capacity.check_away),
     Check("hosts.reported", capacity.check_reported),
     Check("hosts.runtime", capacity.check_runtime),
+    Check("hosts.fit", capacity.check_fit),
+    Check("hosts.space", capacity.check_space),
     Check("hosts.forwarding", capacity.check_forwarding),
     Check("hosts.room", capacity.check_room),
     Check("hosts.in-step", capacity.check_in_step),

@@ -1,0 +1,183 @@
+"""Look at all that guests need of a host, without changing it. See docs/capacity.md, "What a host lacks".
+
+No message holds a number that changes by itself, because each change is a signed report.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import shutil
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from bettercompute.capacity import lacks
+from bettercompute.daemon.instance_settings import CLOUD_HYPERVISOR, LIBVIRT_KVM, InstancesSettings
+from bettercompute.daemon.instances.passthrough import why_no_passthrough
+from bettercompute.daemon.instances.programs import ProgramFailed
+from bettercompute.daemon.instances.runtime import RuntimeDown
+from bettercompute.daemon.instances.virsh import plain, virsh
+from bettercompute.daemon.inventory.host import HostRoot
+from bettercompute.daemon.inventory.room import host_room
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_SENTENCE_CHARS
+from bettercompute.text.quantities import format_size
+from bettercompute.text.quoting import printable
+
+__all__ = ["Verdict", "examine", "judge_space"]
+
+_PACKAGES: Final = {"qemu-img": "qemu-utils or qemu-img", "nft": "nftables", "ip": "iproute2 or iproute"}
+_KVM_CURE: Final = "turn on virtualization in its firmware, and load the module kvm_intel or kvm_amd"
+# Each is the smaller of a size and a part of the file system. Full is below the reserve that copies leave free.
+_LOW: Final = (10 << 30, 10)
+_FULL: Final = (512 << 20, 50)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Verdict:
+    """One thing that was looked at or tried."""
+
+    name: str
+    runtime: str = ""
+    """Empty: it concerns all."""
+    reason: str = ""
+    """Empty: it is in order."""
+    message: str = ""
+    closes: str = ""
+    skipped: bool = False
+
+    @property
+    def lack(self) -> messages.HostLack:
+        """Return it as the host's room states it."""
+        return messages.HostLack(reason=self.reason, message=self._line, runtime=self.runtime, closes=self.closes)
+
+    @property
+    def check(self) -> messages.HostCheck:
+        """Return it as `capacity check` shows it."""
+        fault = "failed" if self.closes == lacks.INSTANCES else "warning"
+        outcome = "skipped" if self.skipped else fault if self.reason else "ok"
+        return messages.HostCheck(
+            name=self.name, runtime=self.runtime, outcome=outcome, reason=self.reason, message=self._line
+        )
+
+    @property
+    def _line(self) -> str:
+        return printable(self.message)[:MAX_SENTENCE_CHARS]
+
+
+async def examine(runtimes: Sequence[str], settings: InstancesSettings, root: HostRoot) -> list[Verdict]:
+    """Return a verdict on each thing that these runtimes need. A driver's own needs are unknown."""
+    verdicts = await asyncio.to_thread(lambda: list(_examine_files(runtimes, settings, root)))
+    if LIBVIRT_KVM in runtimes:
+        lacks_kvm = any(one.reason == "no-kvm" for one in verdicts)
+        has_pages = bool((await asyncio.to_thread(host_room, root)).huge_pages)
+        verdicts += await _ask_libvirt(emulated=lacks_kvm or settings.accelerator == "tcg", has_pages=has_pages)
+    return verdicts
+
+
+def judge_space(storage: messages.VolumeStorage, *, before: str = "") -> Verdict:
+    """Judge the file system of the disks. The reason `before` ends only a quarter above its limit, lest it flap."""
+    for reason, (most_bytes, parts), closes, state in (
+        (lacks.DISK_FULL, _FULL, lacks.INSTANCES, "is full, so guests are paused when they write"),
+        (lacks.DISK_LOW, _LOW, "", "is running out of space"),
+    ):
+        limit_bytes = min(most_bytes, storage.total_bytes // parts)
+        if storage.available_bytes < limit_bytes + (limit_bytes // 4 if reason == before else 0):
+            cure = "remove other files from it, grow it, or move instances away"
+            return Verdict(
+                name="space", reason=reason, closes=closes, message=f"the file system of the disks {state}: {cure}"
+            )
+    return Verdict(name="space", message=f"{format_size(storage.available_bytes)} are free")
+
+
+def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: HostRoot) -> Iterator[Verdict]:
+    if CLOUD_HYPERVISOR in runtimes or (LIBVIRT_KVM in runtimes and settings.accelerator == "kvm"):
+        yield _kvm(root, runtime="" if settings.accelerator == "kvm" else CLOUD_HYPERVISOR)
+    yield _programs(_PACKAGES)
+    yield _taps()
+    yield _folder(settings)
+    if (problem := why_no_passthrough(root)) is not None:
+        yield _verdict("iommu", problem, reason="no-iommu", closes=lacks.GPUS)
+    if CLOUD_HYPERVISOR in runtimes:
+        yield from _cloud_hypervisor(settings)
+
+
+def _verdict(name: str, problem: str, *, reason: str, closes: str = lacks.INSTANCES, runtime: str = "") -> Verdict:
+    if not problem:
+        return Verdict(name=name, runtime=runtime)
+    return Verdict(name=name, runtime=runtime, reason=reason, message=problem, closes=closes)
+
+
+def _kvm(root: HostRoot, *, runtime: str) -> Verdict:
+    problem = ""
+    try:
+        # The file can be there without its module.
+        os.close(os.open(root.folder / "dev/kvm", os.O_RDWR))
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENODEV, errno.ENXIO):
+            problem = f"the host has no /dev/kvm: {_KVM_CURE}"
+    return _verdict("kvm", problem, reason="no-kvm", runtime=runtime)
+
+
+def _programs(packages: dict[str, str], *, runtime: str = "") -> Verdict:
+    missing = [name for name in packages if shutil.which(name) is None]
+    problem = f"the host has no {' and no '.join(missing)}: install {', and '.join(map(packages.__getitem__, missing))}"
+    return _verdict("programs", problem if missing else "", reason="no-program", runtime=runtime)
+
+
+def _taps() -> Verdict:
+    problem = "the host has no /dev/net/tun for the network cards of guests: run `modprobe tun`"
+    return _verdict("taps", "" if os.access("/dev/net/tun", os.F_OK) else problem, reason="no-tun")
+
+
+def _folder(settings: InstancesSettings) -> Verdict:
+    nearest = next(path for path in (settings.folder, *settings.folder.parents) if os.access(path, os.F_OK))
+    cure = "run bcd as root, and mount its file system writable or change `folder` under [instances]"
+    problem = "" if nearest.is_dir() and os.access(nearest, os.W_OK) else f"bcd cannot write to {nearest}: {cure}"
+    return _verdict("folder", problem, reason="no-folder")
+
+
+def _cloud_hypervisor(settings: InstancesSettings) -> Iterator[Verdict]:
+    from bettercompute.daemon.instances.cloud_hypervisor.landlock import LANDLOCK_ABI_MIN, landlock_abi
+
+    runtime = CLOUD_HYPERVISOR
+    yield _programs({runtime: "Cloud Hypervisor 52 or later", "systemd-run": "systemd"}, runtime=runtime)
+    cure = "put Cloud Hypervisor's CLOUDHV.fd there, or name it by `firmware` under [instances]"
+    problem = "" if os.access(settings.firmware, os.F_OK) else f"the host has no file {settings.firmware}: {cure}"
+    yield _verdict("firmware", problem, reason="no-firmware", runtime=runtime)
+    problem = "Landlock does not confine cloud-hypervisor: boot Linux 6.2 or later, with `landlock` in its `lsm=`"
+    is_confined = landlock_abi() >= LANDLOCK_ABI_MIN
+    yield _verdict("landlock", "" if is_confined else problem, reason="no-landlock", closes="", runtime=runtime)
+
+
+async def _ask_libvirt(*, emulated: bool, has_pages: bool) -> list[Verdict]:
+    """Only libvirt knows where its QEMU and its firmware are, and whether QEMU's user may open /dev/kvm."""
+    runtime = LIBVIRT_KVM
+    machine = ("--virttype", "qemu" if emulated else "kvm", "--arch", "x86_64", "--machine", "q35")
+    try:
+        offered = await virsh("domcapabilities", *machine)
+    except RuntimeDown:
+        # The worker looks at the guests of all runtimes together, so none starts.
+        cure = "install libvirt-daemon-system or libvirt-daemon-kvm, and start libvirtd or virtqemud"
+        return [_verdict("libvirt", f"libvirt does not answer: {cure}", reason="no-libvirt")]
+    except ProgramFailed as failure:
+        problem = plain(failure.problem)
+        if problem.startswith("it "):
+            return [_verdict("libvirt", f"libvirt does not answer ({failure.message})", reason="no-libvirt")]
+        reason, cure = "no-qemu", "install qemu-system-x86 or qemu-kvm on a host with an x86 processor"
+        if not emulated and ("accel 'kvm'" in problem or "KVM is not supported" in problem):
+            reason, cure = "no-kvm", "let QEMU's user open /dev/kvm, and restart libvirt"
+        problem = f"libvirt cannot run guests ({problem}): {cure}"
+        return [_verdict("libvirt", problem, reason=reason, runtime=runtime)]
+    no_uefi = "the host has no UEFI firmware, which guests with GPUs need too: install ovmf or edk2-ovmf"
+    has_uefi = "<value>efi</value>" in offered
+    verdicts = [
+        Verdict(name="libvirt", runtime=runtime),
+        _verdict("firmware", "" if has_uefi else no_uefi, reason="no-uefi", closes=lacks.UEFI, runtime=runtime),
+    ]
+    if has_pages:
+        problem = "" if "<value>memfd</value>" in offered else "QEMU cannot take huge pages by memfd: upgrade it"
+        verdicts.append(_verdict("huge-pages", problem, reason="no-memfd", closes=lacks.HUGE_PAGES, runtime=runtime))
+    return verdicts

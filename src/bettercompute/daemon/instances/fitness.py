@@ -1,0 +1,158 @@
+"""Keep what a host lacks up to date, and make conditions of it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from typing import Final, Protocol, runtime_checkable
+
+import structlog
+
+from bettercompute.capacity import lacks
+from bettercompute.daemon.instances.examination import Verdict, judge_space
+from bettercompute.daemon.instances.runtime import InstanceFailed, RuntimeDown
+from bettercompute.daemon.status.conditions import Conditions
+from bettercompute.daemon.tasks import wait_for_event
+from bettercompute.protocol import messages
+
+__all__ = ["Examinable", "Fitness"]
+
+_log = structlog.get_logger("bcd.instances")
+
+_EXAMINE_S: Final = 60.0
+# Somebody is mending the host, or libvirt is still starting after a boot.
+_UNFIT_S: Final = 10.0
+_NOT_EXAMINED: Final = Verdict(
+    name="host", reason=lacks.NOT_EXAMINED, message="bcd is still looking at the host", closes=lacks.INSTANCES
+)
+
+
+@runtime_checkable
+class Examinable(Protocol):
+    """A host that can say what it lacks. Any other is taken to have all but, perhaps, space."""
+
+    @property
+    def is_real(self) -> bool:
+        """False: it only pretends to run guests, and its other methods are not called."""
+        ...
+
+    async def examine(self) -> list[Verdict]:
+        """Look at the host without changing it."""
+        ...
+
+    async def try_out(self, examined: Sequence[Verdict], *, sold_page_bytes: Collection[int]) -> list[Verdict]:
+        """Boot a guest, and send packets."""
+        ...
+
+    async def clear_trial(self) -> None:
+        """Remove what an interrupted `try_out` has left. Raises `InstanceFailed` or `RuntimeDown`."""
+        ...
+
+
+class Fitness:
+    """Examines in a task of its own, so that a libvirt which hangs delays neither reports nor guests."""
+
+    def __init__(
+        self,
+        conditions: Conditions,
+        *,
+        may_host: Callable[[], bool],
+        is_enabled: Callable[[], bool],
+        changed: Callable[[], None],
+    ) -> None:
+        """Only an enabled host has conditions: many nodes have virsh and are not meant to run guests."""
+        self._conditions = conditions
+        self._may_host = may_host
+        self._is_enabled = is_enabled
+        self._changed = changed
+        self._host: Examinable | None = None
+        self._examined: Sequence[Verdict] = ()
+        self._space = Verdict(name="space")
+        self._standing = (False, False)
+        self._due = asyncio.Event()
+        self._trying = asyncio.Lock()
+
+    @property
+    def lacks(self) -> list[messages.HostLack]:
+        """What the host lacks now."""
+        return [verdict.lack for verdict in (*self._examined, self._space) if verdict.reason]
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the file system of the disks is."""
+        return self._space.reason == lacks.DISK_FULL
+
+    def follow(self, hosting: object) -> None:
+        """Forget what was found, and examine this host. Until then it takes nothing."""
+        self._host = hosting if isinstance(hosting, Examinable) and hosting.is_real else None
+        self._take(() if self._host is None else (_NOT_EXAMINED,), Verdict(name="space"))
+        self._due.set()
+
+    def standing_changed(self) -> None:
+        """Look again if the node has become a host, or has ceased to be one."""
+        if self._standing != (standing := (self._may_host(), self._is_enabled())):
+            self._standing = standing
+            self._set_conditions()
+            self._due.set()
+
+    def measured(self, storage: messages.VolumeStorage) -> None:
+        """Take the space for disks."""
+        self._take(self._examined, judge_space(storage, before=self._space.reason))
+
+    async def run(self) -> None:
+        """Examine until cancelled. A sound node that is no host is examined once, so that its libvirt may idle."""
+        while True:
+            self._due.clear()
+            if (host := self._host) is not None:
+                await self._clear_trial(host)
+                if self._may_host() and (self._is_enabled() or any(one.closes for one in self._examined)):
+                    await self._examine(host)
+            is_unfit = self._is_enabled() and any(one.closes == lacks.INSTANCES for one in self._examined)
+            await wait_for_event(self._due, timeout_s=_UNFIT_S if is_unfit else _EXAMINE_S)
+
+    async def check(self, *, sold_page_bytes: Collection[int]) -> list[Verdict]:
+        """Examine the host now, and try it."""
+        if (host := self._host) is None:
+            why = "this host only pretends to run guests"
+            return [self._space, Verdict(name="guest", reason="pretended", message=why, skipped=True)]
+        async with self._trying:
+            examined = [*await self._examine(host), self._space]
+            return examined + await host.try_out(examined, sold_page_bytes=sold_page_bytes)
+
+    async def _examine(self, host: Examinable) -> list[Verdict]:
+        try:
+            examined = await host.examine()
+        except OSError as error:
+            message = f"bcd cannot look at the host ({error}): see the host's journal"
+            examined = [Verdict(name="host", reason="host-error", message=message, closes=lacks.INSTANCES)]
+        if host is self._host:
+            self._take(examined, self._space)
+        return examined
+
+    async def _clear_trial(self, host: Examinable) -> None:
+        async with self._trying:
+            try:
+                await host.clear_trial()
+            except (InstanceFailed, RuntimeDown, OSError) as error:
+                _log.warning("the guest of an interrupted check could not be removed yet", why=str(error))
+
+    def _take(self, examined: Sequence[Verdict], space: Verdict) -> None:
+        before = self.lacks
+        self._examined, self._space = examined, space
+        if self.lacks != before:
+            self._set_conditions()
+            self._changed()
+
+    def _set_conditions(self) -> None:
+        unfit = [one for one in self._examined if one.closes and one is not _NOT_EXAMINED]
+        for name, found in (
+            (lacks.HOST_UNFIT, sorted(unfit, key=lambda one: one.closes != lacks.INSTANCES)),
+            (lacks.HOST_DISK_LOW, [self._space] * (self._space.reason == lacks.DISK_LOW)),
+            (lacks.HOST_DISK_FULL, [self._space] * self.is_full),
+        ):
+            self._conditions.set(
+                name,
+                holds=bool(found) and all(self._standing),
+                reason=found[0].reason if found else "",
+                message="; ".join(one.lack.message for one in found),
+            )

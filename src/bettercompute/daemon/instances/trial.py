@@ -1,0 +1,136 @@
+"""Try a host for real, for `capacity check`: boot a guest of one disk sector, and send packets as guests would.
+
+The guest has no record, so it is neither reported nor billed. It always has the same name, which is no id of an
+allocation. So the worker passes over it, and a later process finds what a killed one has left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Final
+
+from bettercompute.capacity import lacks
+from bettercompute.daemon.instance_settings import CLOUD_HYPERVISOR, LIBVIRT_KVM, InstancesSettings
+from bettercompute.daemon.instances.built_in import built_in_runtime
+from bettercompute.daemon.instances.examination import Verdict
+from bettercompute.daemon.instances.folders import TRIAL, file_errors, make_folder
+from bettercompute.daemon.instances.programs import run_program
+from bettercompute.daemon.instances.runtime import Disk, InstanceFailed, Plan, Runtime, RuntimeDown
+from bettercompute.daemon.inventory.findings import Findings
+from bettercompute.daemon.inventory.host import HostRoot
+from bettercompute.daemon.inventory.room import host_room
+from bettercompute.protocol import messages
+from bettercompute.text.quantities import format_size
+
+__all__ = ["Trial"]
+
+_MEMORY_BYTES: Final = 128 << 20
+_DISK_BYTES: Final = 1 << 20
+_BOOT_S: Final = 90
+_POLL_S: Final = 0.2
+
+# The BIOS loads it at 0x7C00. It turns itself off, so that it does not outlive a daemon that is killed.
+_CODE: Final = bytes.fromhex(
+    "31c0 8ed8 fc"  # xor ax, ax; mov ds, ax; cld
+    "be407c b90400"  # mov si, 0x7C40; mov cx, 4
+    "baf803 f36e"  # mov dx, 0x3F8; rep outsb: the text goes to the serial line
+    "ba0406 b80020 ef"  # mov dx, 0x604; mov ax, 0x2000; out dx, ax: ACPI cuts the power
+    "f4 ebfd"  # hlt, for ever
+)
+_SECTOR: Final = (_CODE.ljust(0x40, b"\0") + b"ok\r\n").ljust(510, b"\0") + b"\x55\xaa"
+
+
+class Trial:
+    """The caller runs one method at a time."""
+
+    def __init__(self, runtimes: Sequence[str], settings: InstancesSettings, root: HostRoot) -> None:
+        self._runtimes = runtimes
+        self._settings = settings
+        self._root = root
+        self._folder = settings.folder / TRIAL
+
+    async def run(self, examined: Sequence[Verdict], *, sold_page_bytes: Collection[int]) -> list[Verdict]:
+        """Try all that `examined` does not rule out. Pages of the sold sizes are left to their instances."""
+        found = [verdict.lack for verdict in examined if verdict.reason]
+        sizes = sorted({pages.size_bytes for pages in (await asyncio.to_thread(host_room, self._root)).huge_pages})
+        verdicts = []
+        for runtime in self._runtimes:
+            for page_bytes in (0, *sizes):
+                name = f"guest in pages of {format_size(page_bytes)}" if page_bytes else "guest"
+                lack = lacks.in_the_way(found, runtime=runtime, needs=[lacks.HUGE_PAGES] if page_bytes else [])
+                if runtime not in (LIBVIRT_KVM, CLOUD_HYPERVISOR):
+                    reason, why = "driver", "the guests of a driver are not tried"
+                elif lack is not None:
+                    reason, why = lack.reason, f"mend {lack.reason} first"
+                elif page_bytes and (page_bytes in sold_page_bytes or not self._has_free(page_bytes)):
+                    reason, why = "in-use", "these pages are sold, or too few are free"
+                else:
+                    verdicts.append(await self._try_guest(name, runtime, page_bytes))
+                    continue
+                verdicts.append(Verdict(name=name, runtime=runtime, reason=reason, message=why, skipped=True))
+        return verdicts
+
+    async def remove_guest(self) -> None:
+        """Remove the guest and its files. Raises `InstanceFailed` or `RuntimeDown`."""
+        await self._runtime(self._runtimes).stop(TRIAL, force=True)
+        # Last, because the folder says that something is left.
+        with file_errors(), contextlib.suppress(FileNotFoundError):
+            await asyncio.to_thread(shutil.rmtree, self._folder)
+
+    async def _try_guest(self, name: str, runtime: str, page_bytes: int) -> Verdict:
+        entry = messages.InstanceSpec(
+            allocation_id=TRIAL, name=TRIAL, runtime=runtime, vcpus=1, memory_bytes=max(_MEMORY_BYTES, page_bytes)
+        )
+        entry.placement.huge_page_bytes = page_bytes
+        try:
+            await self.remove_guest()
+            try:
+                await self._boot(self._runtime([runtime]), Plan(entry=entry, disks=(await self._disk(),), tap=None))
+            finally:
+                await self.remove_guest()
+        except InstanceFailed as failure:
+            reason, message = failure.reason, failure.message
+        except RuntimeDown as failure:
+            reason, message = "no-libvirt", str(failure)
+        else:
+            return Verdict(name=name, runtime=runtime, message="it has booted")
+        return Verdict(name=name, runtime=runtime, reason=reason, message=message, closes=lacks.INSTANCES)
+
+    async def _disk(self) -> Disk:
+        raw, disk = self._folder / "sector", self._folder / "root.qcow2"
+        with file_errors():
+            await asyncio.to_thread(_write_sector, raw)
+        await run_program("qemu-img", "convert", "-f", "raw", "-O", "qcow2", raw, disk)
+        return Disk(path=disk, format="qcow2", serial="root")
+
+    async def _boot(self, runtime: Runtime, plan: Plan) -> None:
+        """Wait for any output. Cloud Hypervisor has no BIOS to run the sector, but its firmware writes too."""
+        await runtime.start(plan)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_BOOT_S):
+                while not await runtime.read_log(TRIAL, last_bytes=1):  # noqa: ASYNC110 - another process writes it
+                    await asyncio.sleep(_POLL_S)
+                return
+        raise InstanceFailed(
+            "no-boot",
+            f"the guest has started, but has stayed silent for {_BOOT_S} s: "
+            "see the host's journal, and the guest's log in /var/log/libvirt/qemu",
+        )
+
+    def _runtime(self, names: Sequence[str]) -> Runtime:
+        return built_in_runtime(names, self._settings, lambda: self._root)
+
+    def _has_free(self, page_bytes: int) -> bool:
+        free = Findings(self._root).number(f"sys/kernel/mm/hugepages/hugepages-{page_bytes >> 10}kB/free_hugepages")
+        return (free or 0) * page_bytes >= _MEMORY_BYTES
+
+
+def _write_sector(path: Path) -> None:
+    make_folder(path.parent)
+    path.write_bytes(_SECTOR)
+    os.truncate(path, _DISK_BYTES)
