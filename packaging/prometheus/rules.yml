@@ -79,7 +79,7 @@ groups:
         # The checks that are left out have alerts of their own.
         expr: |
           max by (job, check) (
-            max_over_time(better_compute_doctor_level{check!~"nodes.connected|rollouts.halted|dispatch.paused"}[3m])
+            max_over_time(better_compute_doctor_level{check!~"nodes.connected|rollouts.halted|dispatch.paused|hosts.space"}[3m])
           ) == 1
         for: 1h
         labels:
@@ -101,6 +101,15 @@ groups:
         annotations:
           summary: "Unreachable nodes: {{ $value }}."
           description: List them with `better-compute nodes list --state unreachable`, and run `bcd status` on one. Lock a node that is in maintenance, and forget one that is gone.
+
+      - alert: BetterComputeHostDiskLow
+        expr: sum by (job) (max by (job, state) (max_over_time(better_compute_host_disks[3m]))) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A host is running out of space for the disks of its instances.
+          description: Find it with `better-compute doctor hosts.space`. Remove other files, grow the file system, or move instances away. On a full one, guests are paused.
 
       - alert: BetterComputeCommandsFailing
         expr: |

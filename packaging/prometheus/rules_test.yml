@@ -220,6 +220,28 @@ tests:
           - labels: '{alertname="BetterComputeRolloutHalted"}'
             value: 1
 
+  - name: a host's disk that runs low, and still when it is full
+    interval: 1m
+    input_series:
+      - series: better_compute_host_disks{job="better-compute", instance="a", state="low"}
+        values: 0x4 1x9 0x20
+      - series: better_compute_host_disks{job="better-compute", instance="a", state="full"}
+        values: 0x14 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - labels: '{alertname="BetterComputeHostDiskLow"}'
+            value: 1
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - labels: '{alertname="BetterComputeHostDiskLow"}'
+            value: 1
+
   - name: a forgotten pause, but not a short one
     interval: 1m
     input_series:

@@ -103,7 +103,7 @@ def test_the_next_bcd_removes_the_guest_of_a_killed_one(provider, machine):
     provider.start_bcd()
     until(lambda: traces(provider) == before, what="nothing left")
     assert check(provider) == (1, {"node": "not-allowed"})
-    assert provider.run("usage", "--json").stdout == ""
+    assert provider.run("instances", "usage", "--json").stdout == ""
 
 
 @pytest.mark.long

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from cryptography import x509
 
 from bettercompute import telemetry
-from bettercompute.capacity import calendar, gpus
+from bettercompute.capacity import calendar, gpus, lacks
 from bettercompute.capacity.room import Host
 from bettercompute.capacity.states import State as InstanceState
 from bettercompute.controllers.exported_metrics import FleetMetrics
@@ -44,6 +44,7 @@ _GATEWAY_STATES = ("live", "draining", "expired")
 _COMMAND_STATES = ("pending", "dispatched", "acked", "running")
 _INSTANCE_STATES = tuple(state for state in InstanceState if state is not InstanceState.DELETED)
 _GPU_STATES = ("free", "held", "not-clean", "unavailable")
+_DISK_STATES = {lacks.DISK_LOW: "low", lacks.DISK_FULL: "full"}
 
 
 class FleetMetricsController:
@@ -114,7 +115,7 @@ class FleetMetricsController:
 
 
 class SlowMetricsController:
-    """Counts GPUs and runs `doctor` once a minute. It has its own loop, so that a slow check cannot cost the lead."""
+    """Counts GPUs and disks and runs `doctor` once a minute, in its own loop, lest a slow check cost the lead."""
 
     name = "slow-metrics"
     interval_ms = _INTERVAL_MS
@@ -129,6 +130,7 @@ class SlowMetricsController:
         self._uncounted: list[str] = []
         """The hosts that the current count of GPUs has yet to read."""
         self._states = Counter[str]()
+        self._disks = Counter[str]()
 
     async def reconcile(self) -> bool:
         """Count the GPUs of one page of hosts, if this worker leads and a count is due. Return whether more follow."""
@@ -149,8 +151,10 @@ class SlowMetricsController:
         del self._uncounted[-_HOSTS_PAGE:]
         for host in page:
             self._states.update(_gpu_states(host))
+            self._disks.update(_disk_states(host))
         if not self._uncounted:
             self._metrics.set(telemetry.METRIC_GPUS, _with_zeros(_GPU_STATES, self._states))
+            self._metrics.set(telemetry.METRIC_HOST_DISKS, _with_zeros(_DISK_STATES.values(), self._disks))
         return bool(self._uncounted)
 
     async def _begin(self) -> None:
@@ -160,6 +164,7 @@ class SlowMetricsController:
         self._metrics.set(telemetry.METRIC_DOCTOR_LEVEL, {result.name: result.finding.level for result in results})
         self._uncounted, _ = await capacity.node_ids(self._database)
         self._states.clear()
+        self._disks.clear()
 
 
 def _gpu_states(host: Host) -> Iterator[str]:
@@ -169,6 +174,12 @@ def _gpu_states(host: Host) -> Iterator[str]:
     otherwise = "unavailable" if calendar.why_closed(host) else "free"
     for device in host.devices:
         yield "held" if device.device_id in held else "not-clean" if device.not_clean else otherwise
+
+
+def _disk_states(host: Host) -> set[str]:
+    if host.away_since_ms is not None or not (host.enabled or host.allocations):
+        return set()
+    return {_DISK_STATES[lack.reason] for lack in host.room.lacks if lack.reason in _DISK_STATES}
 
 
 def _with_zeros(states: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:

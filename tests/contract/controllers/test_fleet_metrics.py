@@ -171,6 +171,13 @@ async def test_gpus_and_doctor_are_read_once_a_minute_and_old_values_go(database
     await fleet.connect(node, False)
     assert await gpus_after(10_000) == [6, 2, 0, 0]
     assert await gpus_after(50_000) == [0, 2, 1, 5]
+    room.lacks.add(reason="disk-low")
+    await fleet.connect(node, True)
+    async with database.transaction() as transaction:
+        await capacity.set_room(transaction, node_id="g1", room=room, at_ms=2, session_id="first")
+    assert worker.value("host_disks", state="low") == 0
+    await gpus_after(60_000)
+    assert [worker.value("host_disks", state=state) for state in ("low", "full")] == [1, 0]
     worker.clock.ms += 181_000
     await worker.controller.reconcile()
     assert worker.value("gpus", state="free") is None

@@ -28,8 +28,8 @@ __all__ = [
 
 # A host that has just connected first looks at its guests.
 _REPORT_WITHIN_MS: Final = 60_000
-# Long enough to download a large image.
-_CHANGE_WITHIN_MS: Final = 30 * 60_000
+# Long enough to download a large image, and for the longest shutdown.
+_CHANGE_WITHIN_MS: Final = 35 * 60_000
 
 
 async def check_away(context: DoctorContext) -> Finding:
