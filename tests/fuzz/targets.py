@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import functools
 import gzip
+import io
 import json
 import tempfile
 from collections.abc import Callable, Sequence
@@ -32,6 +33,7 @@ from bettercompute.daemon import config as daemon_config
 from bettercompute.daemon.devices import rules as device_rules
 from bettercompute.daemon.identity import tpm_key
 from bettercompute.daemon.identity.tpm import KeyBlob, Tpm
+from bettercompute.daemon.instances import uefi_variables
 from bettercompute.daemon.journal.database import DATABASE_NAME, JournalDatabase
 from bettercompute.daemon.journal.records import AppendEvents, EventEntry, JournalLimits, PutDocument
 from bettercompute.daemon.sections import SectionFailed
@@ -99,6 +101,7 @@ from tests.e2e.releases import make_release
 from tests.unit.capacity import test_image_header
 from tests.unit.cli import test_guest_files
 from tests.unit.daemon import test_login_files
+from tests.unit.daemon.instances import test_uefi_variables
 from tests.unit.metal import (
     test_bmc_address,
     test_boot_file,
@@ -713,6 +716,9 @@ TARGETS = {
     "image_header": Target(
         lambda data: read_header(data, file_bytes=len(data)),
         lambda: [test_image_header.qcow2(), test_image_header.raw()],
+    ),
+    "uefi_variables": Target(
+        lambda data: uefi_variables.carried(io.BytesIO(data)), lambda: [test_uefi_variables.SAMPLE]
     ),
     "address_range": Target(
         lambda data: addresses.guest_address(addresses.parse_range(_text(data)).lease(0)),

@@ -2,14 +2,16 @@
 
 import asyncio
 import io
+import json
 import shutil
 import socket
 import subprocess
 import uuid
+from pathlib import Path
 
 import pytest
 
-from bettercompute.daemon.instances import disks
+from bettercompute.daemon.instances import disks, uefi_variables
 from bettercompute.daemon.instances.files import pretended_ports
 from bettercompute.daemon.instances.ports import Copy, Destination, Seed
 from bettercompute.daemon.instances.runtime import InstanceFailed, Plan
@@ -188,3 +190,28 @@ async def test_pretended_disks_go_through_a_real_store(store, tmp_path):
         ["root.data", "root.disk", "volume-data.data"],
         [],
     )
+
+
+@pytest.mark.parametrize("template", ["OVMF_VARS_4M.fd", "OVMF_VARS.fd"])
+async def test_uefi_variables_come_back_where_the_firmware_can_use_them(store, server, tmp_path, monkeypatch, template):
+    if not (ours := Path("/usr/share/OVMF/OVMF_VARS_4M.fd")).exists():
+        pytest.skip("ovmf is not installed")
+    description = {"interface-types": ["uefi"], "targets": [{"architecture": "x86_64"}], "features": []}
+    description["mapping"] = {"nvram-template": {"filename": str(ours.with_name(template))}}
+    (tmp_path / "60-uefi.json").write_text(json.dumps(description))
+    (tmp_path / "10-disabled.json").touch()
+    monkeypatch.setattr(uefi_variables, "_FIRMWARE_FOLDERS", (tmp_path,))
+    old, new = Host(tmp_path / "old"), Host(tmp_path / "new")
+    entry = messages.InstanceSpec(allocation_id="a", image=server.add(b"root"), root_disk_bytes=MIB)
+    before = (await old.disks.prepare(entry, Seed()))[0].path
+    variables = ours.read_bytes()[:-10] + b"boot entry"  # noqa: ASYNC240
+    before.with_suffix(".vars").write_bytes(variables)
+
+    entry.image.CopyFrom(await upload(store, await old.disks.snapshot(entry, "", write=None)))
+    await new.disks.fetch(entry, password)
+    after = (await new.disks.prepare(entry, Seed()))[0].path
+    assert [path.read_bytes() for path in after.parent.glob("*.vars")] == [variables] * (template == ours.name)
+    # New clusters lie where the variables were, and show nothing of them.
+    for disk in (before, after):
+        subprocess.run(["qemu-io", "-c", "write 512k 512", disk], check=True, capture_output=True)  # noqa: ASYNC221
+    assert content(after) == content(before)

@@ -279,6 +279,35 @@ async def test_the_trash_gives_way_to_new_disks_unless_approvers_guard_it(machin
             await host.disks.fetch(messages.InstanceSpec(allocation_id="d", image=image, rescue_image=image), None)
 
 
+async def test_disks_are_discarded_on_a_full_file_system_but_never_past_a_guarded_trash(machine, images):
+    # Unlike other file systems, tmpfs needs no block for a folder. So it runs out of inodes here.
+    machine.run("mkdir", "/var/full")
+    with machine.entered():
+        subprocess.run(["mount", "-n", "-t", "tmpfs", "-o", "nr_inodes=32", "full", "/var/full"], check=True)  # noqa: ASYNC221
+    host = Host(machine.path("/var/full"), LogsSettings(allow_http=True))
+
+    def fill():
+        with pytest.raises(OSError, match="No space"):  # noqa: PT012
+            while True:
+                (host.folder / os.urandom(8).hex()).touch()
+
+    with machine.network.entered():
+        disks = {name: await host.prepare(images.add(SECTOR), name) for name in "ab"}
+    disks["a"]["cidata"].unlink()
+    fill()
+    host.keeps_trash = True
+    with pytest.raises(InstanceFailed, match="disk is full"):
+        await host.disks.discard("a")
+    assert disks["a"]["root"].exists()
+    host.keeps_trash = False
+    await host.disks.discard("a")
+    fill()
+    host.keeps_trash = True
+    await host.disks.discard("b")
+    assert not {"a", "b"} & set(names(host.folder))
+    assert names(host.folder / "trash") == ["20270115T080000Z_b_root-0.qcow2"]
+
+
 def test_a_loop_of_rebuilds_pushes_out_its_own_disks_first(host):
     trash = Trash(host.folder, host)
     for allocation_id, name, life_s, used_kib in (

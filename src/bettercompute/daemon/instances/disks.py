@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import hashlib
 import json
 import os
@@ -19,6 +20,7 @@ from pathlib import Path
 
 from bettercompute.capacity.image_header import HEADER_BYTES, Header, check_fits, read_header
 from bettercompute.daemon.instance_settings import InstancesSettings
+from bettercompute.daemon.instances import uefi_variables
 from bettercompute.daemon.instances.checks import is_backup
 from bettercompute.daemon.instances.cloud_init import cidata_disk
 from bettercompute.daemon.instances.downloads import download
@@ -75,6 +77,7 @@ class FileDisks:
         clock = clock or SystemClock()
         self._settings = settings
         self._downloads = downloads
+        self._keeps_trash = keeps_trash
         self._trash = Trash(settings.folder, clock)
         self._images = ImageCache(settings.folder, downloads=downloads, make_room=self._make_room, clock=clock)
         self._space = Space(settings.folder, images=self._images, trash=self._trash, keeps_trash=keeps_trash)
@@ -170,7 +173,7 @@ class FileDisks:
                 # Otherwise a host that is full could never be emptied.
                 await self.remove_copies(entry.allocation_id)
                 target = source
-            size_bytes, file = target.stat().st_size, target.open("rb")
+            file, size_bytes = uefi_variables.with_variables(target, disk=source)
         copy = Copy(file=file, size_bytes=size_bytes, format="qcow2", disk_bytes=disk_bytes, in_place=target == source)
         if not copy.in_place:
             with contextlib.suppress(OSError):  # then it is an unfinished copy
@@ -192,8 +195,15 @@ class FileDisks:
         """Move the root disk and the volumes to the trash, and remove all else of an allocation."""
         folder = self._folder(allocation_id)
         with file_errors():
+            # On a full file system, the trash needs this space for its folder and its names.
+            await asyncio.to_thread((folder / _CIDATA).unlink, missing_ok=True)
             for disk in (*_root_disks(folder).values(), *folder.glob("volume-*.qcow2")):
-                await asyncio.to_thread(self._trash.put, disk)
+                try:
+                    await asyncio.to_thread(self._trash.put, disk)
+                except OSError as error:
+                    # A trash that nobody guards would give the disk up at once on a host that is so full.
+                    if error.errno not in (errno.ENOSPC, errno.EDQUOT) or self._keeps_trash():
+                        raise
             await asyncio.to_thread(remove_folder_with_files, LocalFiles(), folder)
 
     async def tidy(self) -> None:
@@ -269,6 +279,8 @@ class FileDisks:
                         disk_bytes=max(size_bytes - source.stat().st_size, 0),
                         counted=disk_bytes is not None,
                     ):
+                        if _ROOT.fullmatch(disk.name):
+                            await asyncio.to_thread(uefi_variables.restore, source, disk=disk)
                         await _resize(source, size_bytes)
                         await asyncio.to_thread(move, source, disk)
                     return

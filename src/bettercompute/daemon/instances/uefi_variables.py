@@ -1,0 +1,107 @@
+"""Carry a guest's UEFI variables behind the copy of its root disk, through backups and moves.
+
+They follow the last cluster of the qcow2 file, where no table points. So the file is an ordinary disk to QEMU and to
+earlier releases, and its signed hash covers them. The last sector names them: `_MAGIC` and their length.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import struct
+from pathlib import Path
+from typing import Any, BinaryIO, Final, cast
+
+import structlog
+
+from bettercompute.pki.durable_files import LocalFiles, replace_file
+
+__all__ = ["carried", "restore", "with_variables"]
+
+_log = structlog.get_logger("bcd.instances")
+
+_MAGIC: Final = b"better-compute UEFI variables 1\n"
+_LAST_SECTOR: Final = struct.Struct(">32sI476x")
+# OVMF's largest store has 528 KiB.
+_BYTES_MAX: Final = 1 << 20
+# The header of a firmware volume has the store's kind and length, and no variable.
+_VOLUME_HEADER_BYTES: Final = 72
+# A description in a later folder replaces one of the same name.
+_FIRMWARE_FOLDERS: Final = (Path("/usr/share/qemu/firmware"), Path("/etc/qemu/firmware"))
+
+
+class _Joined(io.RawIOBase):
+    """A file with more bytes behind it. They need no space, and a disk that is uploaded in place stays as it is."""
+
+    def __init__(self, file: BinaryIO, more: bytes) -> None:
+        self._file, self._more = file, io.BytesIO(more)
+
+    def read(self, size: int = -1) -> bytes:
+        if size < 0:
+            return self._file.read() + self._more.read()
+        return self._file.read(size) or self._more.read(size)
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
+
+def with_variables(copy: Path, *, disk: Path) -> tuple[BinaryIO, int]:
+    """Open a qcow2 file, followed by the variables of `disk` if it has any. Return it and its length."""
+    variables, size_bytes = b"", copy.stat().st_size
+    with contextlib.suppress(FileNotFoundError), _file_of(disk).open("rb") as store:
+        variables = store.read(_BYTES_MAX)
+    file = copy.open("rb")
+    if not _is_store(variables):
+        return file, size_bytes
+    cluster_bytes = 1 << min(int.from_bytes(file.read(24)[20:]), 21)
+    file.seek(0)
+    # The rest of an incomplete last cluster counts as zeros, and must go on doing so.
+    more = bytes(-size_bytes % cluster_bytes) + variables + _LAST_SECTOR.pack(_MAGIC, len(variables))
+    return cast("BinaryIO", _Joined(file, more)), size_bytes + len(more)
+
+
+def carried(backup: BinaryIO) -> bytes:
+    """Return the variables at the end of a backup, which may hold any bytes. Empty: it has none."""
+    if (end := backup.seek(0, io.SEEK_END) - _LAST_SECTOR.size) < 0:
+        return b""
+    backup.seek(end)
+    magic, length = _LAST_SECTOR.unpack(backup.read(_LAST_SECTOR.size))
+    if magic != _MAGIC or length > min(end, _BYTES_MAX):
+        return b""
+    backup.seek(end - length)
+    variables = backup.read(length)
+    return variables if _is_store(variables) else b""
+
+
+def restore(backup: Path, *, disk: Path) -> None:
+    """Give a disk the variables of its backup, unless this host's firmware would not start with them."""
+    with backup.open("rb") as file:
+        if not (variables := carried(file)):
+            return
+    if _template().startswith(variables[:_VOLUME_HEADER_BYTES]):
+        replace_file(LocalFiles(), _file_of(disk), variables)
+    else:
+        _log.warning("UEFI variables are from another kind of firmware, and are left out", disk=str(disk))
+
+
+def _file_of(disk: Path) -> Path:
+    return disk.with_suffix(".vars")
+
+
+def _is_store(data: bytes) -> bool:
+    """Above all it is no qcow2 file, which could name a file of the host."""
+    return data.startswith(bytes(16)) and data[32:44] == len(data).to_bytes(8, "little") + b"_FVH"
+
+
+def _template() -> bytes:
+    """Return the empty store of the firmware that libvirt chooses: the first for UEFI without Secure Boot."""
+    descriptions = {path.name: path for folder in _FIRMWARE_FOLDERS for path in folder.glob("*.json")}
+    for _, path in sorted(descriptions.items()):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            found: dict[str, Any] = json.loads(path.read_bytes())
+            is_ours = any(target["architecture"] == "x86_64" for target in found["targets"])
+            if is_ours and "uefi" in found["interface-types"] and "secure-boot" not in found["features"]:
+                return Path(found["mapping"]["nvram-template"]["filename"]).read_bytes()
+    return b""
