@@ -142,7 +142,9 @@ class FileDisks:
             for volume in entry.volumes:
                 if not volume.deleted:
                     await self._grow(_volume(folder, volume), volume.size_bytes)
-            await asyncio.to_thread(lambda: replace_file(LocalFiles(), folder / _CIDATA, cidata_disk(entry, seed)))
+            # Each start prepares anew, and a stop must need no space.
+            if entry.state != messages.INSTANCE_STATE_STOPPED:
+                await asyncio.to_thread(lambda: replace_file(LocalFiles(), folder / _CIDATA, cidata_disk(entry, seed)))
         return self.attached(entry)
 
     async def snapshot(
