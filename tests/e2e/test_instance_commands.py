@@ -176,6 +176,9 @@ CREATE = ("instances", "create", "--image", "demo")
     [
         ((*CREATE, "x", "--vcpus", "0"), "at least 1"),
         (("instances", "set", "demo-1", "--disk", "5GiB"), "give a larger size"),
+        ((*CREATE, "x", "--cpu-limit", "2"), "200% for two"),
+        ((*CREATE, "x", "--shutdown-timeout", "31m"), "30m at most"),
+        (("instances", "set", "demo-1", "--connections", "3"), "give from 100"),
         (("networks", "add", "x", "--range", "10.213.7.0/24"), "overlap"),
         (("networks", "add", "x", "--range", "192.0.2.0/28", "--range", "192.0.2.8-192.0.2.20"), "overlap"),
         ((*CREATE, "x", "--ssh-key", "{private}"), "give its .pub file"),

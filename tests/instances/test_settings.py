@@ -6,6 +6,7 @@ import pytest
 
 from bettercompute.capacity import hardware
 from bettercompute.capacity.settings import SETTINGS
+from bettercompute.client import AsyncClient
 from bettercompute.console.app import WEB
 from bettercompute.models.instances import InstanceShape, SettingsRequest
 from bettercompute.protocol import capabilities
@@ -42,6 +43,12 @@ async def make_old(moving, node_id):
 async def customer_token(moving, owner):
     request = {"name": owner, "role": "operator", "owner": owner}
     return (await moving.ask("POST", "api-tokens", request))["token"]
+
+
+async def said(moving, line):
+    """Run a command, and return what it prints beside its result."""
+    code, _, notes = await moving.site.run(*line.split())
+    return code, " ".join(notes.split())
 
 
 def test_the_api_and_the_console_have_every_setting_of_the_table():
@@ -109,6 +116,27 @@ async def test_a_deaf_guest_is_cut_off_by_force_or_after_its_time_and_that_is_sa
     assert (seen["reason"], "your provider can give it more time" in seen["message"]) == ("power-cut", True)
     await moving.move(web)
     assert "its power was cut" in (await moving.ends(web, "succeeded"))["workflow"]["message"]
+
+
+async def test_commands_and_the_client_force_a_stop_and_tell_of_a_power_cut(moving):
+    await moving.add_hosts("h1", "h2")
+    web = await moving.create("web", node_id="h1")
+    moving.hosts["h1"].deaf.add(web["allocation_id"])
+    async with AsyncClient(moving.site.plane.api_url, token=moving.site.plane.operator_token) as cloud:
+        assert (await cloud.instances.update("web", shutdown_timeout="30m")).shutdown_timeout_ms == 1_800_000
+        assert (await cloud.instances.restart("web", force=True, wait="30s")).reason == ""
+    code, notes = await said(moving, "instances restart web --wait 1s")
+    assert (code, "may take 30m" in notes) == (1, True)
+    assert await said(moving, "instances restart web --force --wait 30s") == (0, "")
+
+    await said(moving, "instances set web --shutdown-timeout 1s --cpu-limit 150% --connections 500")
+    assert [(await moving.get(web))[name] for name in NEW] == [150, 500, 1_000]
+    for line in ("instances restart web", "capacity drain h1", "instances move web"):
+        web = await moving.becomes(web, "running")
+        moving.hosts[web["node_id"]].deaf.add(web["allocation_id"])
+        await moving.enable("h1")
+        code, notes = await said(moving, f"{line} --wait 30s")
+        assert (code, "within 1 s, so its power was cut" in notes) == (0, True), line
 
 
 @pytest.mark.parametrize(

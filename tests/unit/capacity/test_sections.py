@@ -66,6 +66,15 @@ def test_a_status_counts_only_for_the_entry_that_it_is_about():
     assert (unnamed.reported, unnamed.entry) == (NOTHING, ours)
 
 
+@pytest.mark.parametrize(
+    ("reported", "learnt"), [("pc-q35-rhel9.6.0", "pc-q35-rhel9.6.0"), ("", "pc-q35-7.2"), ("<a/>", "pc-q35-7.2")]
+)
+def test_a_valid_machine_type_replaces_that_of_the_entry(reported, learnt):
+    ours = entry(machine_type="pc-q35-7.2")
+    [after] = read([status(ours, machine_type=reported)], ours).learned
+    assert after.entry == entry(machine_type=learnt)
+
+
 def test_the_newer_entry_wins_and_a_forgotten_one_is_taken():
     newer, forgotten = entry(changed_at_ms=NOW_MS + 7_200_000, vcpus=2), entry(2)
     reading = read([status(newer, carried=True), status(forgotten, carried=True)], entry(made=True))
@@ -96,6 +105,10 @@ def test_no_room_is_sold_until_the_host_has_sent_what_the_rows_lack():
         ({"networks": network(addresses=["0.0.0.0/0"])}, "one guest"),
         ({"networks": network(addresses=["10.0.0.2/31", "10.0.0.4/31"])}, "one guest"),
         ({"networks": []}, "one network"),
+        ({"machine_uuid": "</uuid>"}, "not a UUID"),
+        ({"machine_type": "pc-q35-7.2,accel=tcg"}, "machine type"),
+        ({"forced_at_ms": NOW_MS + 1}, "later stops"),
+        ({"shutdown_timeout_ms": 1_800_001}, "--shutdown-timeout"),
         ({"ssh_authorized_keys": ["a\nb"]}, "SSH key"),
         ({"network_policy": messages.NetworkPolicy(egress=[messages.NetworkRule(protocol="x")])}, "not a rule"),
     ],
