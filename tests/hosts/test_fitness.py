@@ -55,7 +55,7 @@ def test_a_host_takes_only_what_it_can_start(provider, machine, images):
     guest = Guest(provider, "web-1")
     process, before = guest.process(), traces(provider)
     status, outcomes = check(provider)
-    assert (status, outcomes["guest"], set(outcomes.values())) == (0, "ok", {"ok"})
+    assert (status, outcomes["guest"], outcomes["forwarding"]) == (0, "ok", "ok")
     assert traces(provider) == before
 
     provider.run("images", "add", "modern", "--url", images.add(sector.DEAF).url, "--firmware", "uefi")
@@ -81,11 +81,15 @@ def test_a_check_finds_what_only_a_start_shows(provider, machine):
     folder, before = provider.path(), traces(provider)
     folder.mkdir(exist_ok=True)
     folder.parent.chmod(0o700)
+    machine.network.run(
+        "nft", "add table inet other { chain out { type filter hook forward priority 0; policy drop; }; }"
+    )
     try:
         status, outcomes = check(provider)
     finally:
         folder.parent.chmod(0o755)
     assert (status, outcomes["libvirt"], outcomes["guest"]) == (1, "ok", "start-failed")
+    assert outcomes["forwarding"] == "forwarding-blocked"
     assert traces(provider) == before
 
 

@@ -8,7 +8,16 @@ import pytest
 
 from bettercompute.capacity import placement
 from bettercompute.capacity.placement import Demand, Fit, choose, demand_of, fit, refit, share_of
-from bettercompute.capacity.room import EMULATOR_BYTES, Amounts, Host, Terms, check_terms, format_cpus, parse_cpus
+from bettercompute.capacity.room import (
+    EMULATOR_BYTES,
+    Amounts,
+    Host,
+    Share,
+    Terms,
+    check_terms,
+    format_cpus,
+    parse_cpus,
+)
 from bettercompute.delivery.selectors import parse
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
@@ -284,3 +293,46 @@ def assert_within(empty, shares, pages):
         bound = [share for share in of_size if share.numa_node == numa]
         assert sum(share.huge_bytes for share in bound) <= size * count
         assert {cpu for share in bound for cpu in share.cpus} <= set(parse_cpus(empty.room.processors[numa].cpus))
+
+
+@pytest.mark.parametrize(
+    ("lack", "refused"),
+    [
+        ({"closes": "instances"}, {"plain", "uefi", "gpus", "huge", "other"}),
+        ({"closes": "instances", "runtime": "other"}, {"other"}),
+        ({"closes": "uefi", "runtime": "libvirt-kvm"}, {"uefi", "gpus"}),
+        ({"closes": "gpus"}, {"gpus"}),
+        ({"closes": "huge-pages"}, {"huge"}),
+        ({"closes": ""}, set()),
+        ({"closes": "something-of-a-later-release"}, set()),
+    ],
+)
+def test_a_host_gets_nothing_that_needs_what_it_lacks(lack, refused):
+    lacking = host(pages=[(2 * MIB, 1024, 0)])
+    lacking.room.lacks.add(reason="no-thing", message="install it", **lack)
+    demands = {
+        "plain": SMALL,
+        "uefi": demand_of(messages.InstanceSpec(vcpus=1, image=messages.InstanceImage(firmware="uefi"))),
+        "gpus": replace(SMALL, gpus=1),
+        "huge": replace(SMALL, huge_pages=True),
+        "other": replace(SMALL, runtime="other"),
+    }
+    assert {name for name, demand in demands.items() if fit(lacking, demand) == "unfit"} == refused
+    assert choose([lacking], SMALL).text.endswith("unfit 1 (h1: install it)") == ("plain" in refused)
+
+
+@pytest.mark.parametrize(("vcpus", "memory_gib", "more_mib"), [(1, 1, 128), (4, 16, 128), (128, 1024, 3136)])
+def test_the_emulator_grows_with_its_guest(vcpus, memory_gib, more_mib):
+    demand = replace(SMALL, vcpus=vcpus, memory_bytes=memory_gib * GIB)
+    assert fit(host(numa=["0-127"], memory_gib=2048), demand).share.memory_bytes == memory_gib * GIB + more_mib * MIB
+
+
+def test_an_instance_of_an_earlier_release_keeps_its_share_of_a_full_host_until_it_grows():
+    before = replace(SMALL, vcpus=8, memory_bytes=64 * GIB - EMULATOR_BYTES)
+    held = Share(vcpus=8, memory_bytes=64 * GIB, disk_bytes=SMALL.disk_bytes)
+    full = holding(host(), [held])
+    assert refit(full, held, before, before) == held
+    assert refit(full, held, replace(before, disk_bytes=20 * GIB), before) == replace(held, disk_bytes=20 * GIB)
+    assert refit(full, held, replace(before, memory_bytes=32 * GIB), before).memory_bytes == 32 * GIB + 192 * MIB
+    with pytest.raises(Refused, match="no-memory"):
+        refit(full, held, replace(before, memory_bytes=before.memory_bytes + MIB), before)

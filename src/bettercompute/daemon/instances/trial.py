@@ -19,6 +19,7 @@ from bettercompute.daemon.instance_settings import CLOUD_HYPERVISOR, LIBVIRT_KVM
 from bettercompute.daemon.instances.built_in import built_in_runtime
 from bettercompute.daemon.instances.examination import Verdict
 from bettercompute.daemon.instances.folders import TRIAL, file_errors, make_folder
+from bettercompute.daemon.instances.network import try_forwarding
 from bettercompute.daemon.instances.programs import run_program
 from bettercompute.daemon.instances.runtime import Disk, InstanceFailed, Plan, Runtime, RuntimeDown
 from bettercompute.daemon.inventory.findings import Findings
@@ -73,7 +74,7 @@ class Trial:
                     verdicts.append(await self._try_guest(name, runtime, page_bytes))
                     continue
                 verdicts.append(Verdict(name=name, runtime=runtime, reason=reason, message=why, skipped=True))
-        return verdicts
+        return [*verdicts, await self._try_forwarding()]
 
     async def remove_guest(self) -> None:
         """Remove the guest and its files. Raises `InstanceFailed` or `RuntimeDown`."""
@@ -100,6 +101,15 @@ class Trial:
         else:
             return Verdict(name=name, runtime=runtime, message="it has booted")
         return Verdict(name=name, runtime=runtime, reason=reason, message=message, closes=lacks.INSTANCES)
+
+    async def _try_forwarding(self) -> Verdict:
+        try:
+            reason, message = "forwarding-blocked", await try_forwarding(self._settings)
+        except InstanceFailed as failure:
+            reason, message = failure.reason, failure.message
+        if not message:
+            return Verdict(name="forwarding", message="packets pass in both directions")
+        return Verdict(name="forwarding", reason=reason, message=message, closes=lacks.INSTANCES)
 
     async def _disk(self) -> Disk:
         raw, disk = self._folder / "sector", self._folder / "root.qcow2"

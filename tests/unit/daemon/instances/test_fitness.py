@@ -1,0 +1,151 @@
+"""What a host says that it lacks, and who may have it tried. tests/hosts/test_fitness.py has the real libvirt."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from bettercompute.daemon.config import DaemonConfig
+from bettercompute.daemon.handlers import HandlerFailed
+from bettercompute.daemon.instance_settings import InstancesSettings
+from bettercompute.daemon.instances import files
+from bettercompute.daemon.instances.cloud_hypervisor import landlock
+from bettercompute.daemon.instances.examination import Verdict, examine, judge_space
+from bettercompute.daemon.instances.fitness import Fitness
+from bettercompute.daemon.sections import SectionFailed
+from bettercompute.daemon.status.conditions import Conditions
+from bettercompute.protocol import messages
+from bettercompute.testing.sim.virtual_loop import VirtualLoop
+from tests.unit.daemon import tunnel_bench
+from tests.unit.daemon.instances.pci_bus import COMPUTE, GPU, PciBus
+from tests.unit.daemon.instances.signed_specs import publish, signed_report
+from tests.unit.daemon.instances.worker_bench import Bench
+
+MIB, GIB = 1 << 20, 1 << 30
+BOTH = ("libvirt-kvm", "cloud-hypervisor")
+SOUND = "echo '<value>efi</value><value>memfd</value>'"
+
+
+def fails(text):
+    return f'echo "error: {text}" >&2; exit 1'
+
+
+@pytest.mark.parametrize(
+    ("without", "virsh", "stated"),
+    [
+        ("", SOUND, []),
+        ("dev/kvm", SOUND, [("no-kvm", "", "instances")]),
+        ("bin/nft", SOUND, [("no-program", "", "instances")]),
+        ("bin/systemd-run", SOUND, [("no-program", BOTH[1], "instances")]),
+        ("CLOUDHV.fd", SOUND, [("no-firmware", BOTH[1], "instances")]),
+        (f"sys/bus/pci/devices/{GPU}/iommu_group", SOUND, [("no-iommu", "", "gpus")]),
+        ("landlock", SOUND, [("no-landlock", BOTH[1], "")]),
+        ("bin/virsh", SOUND, [("no-libvirt", "", "instances")]),
+        ("", fails("failed to connect to the hypervisor"), [("no-libvirt", "", "instances")]),
+        ("", fails("the accel 'kvm' is not supported"), [("no-kvm", BOTH[0], "instances")]),
+        ("", fails("unable to find any emulator"), [("no-qemu", BOTH[0], "instances")]),
+        ("", "echo '<value>memfd</value>'", [("no-uefi", BOTH[0], "uefi")]),
+        ("", "echo '<value>efi</value>'", [("no-memfd", BOTH[0], "huge-pages")]),
+    ],
+)
+async def test_each_lack_is_found_and_closes_only_what_needs_it(tmp_path, monkeypatch, without, virsh, stated):
+    bus = PciBus(tmp_path)
+    bus.add(GPU, COMPUTE, group=7)
+    contents = {f"bin/{name}": "" for name in ("qemu-img", "nft", "ip", "cloud-hypervisor", "systemd-run")}
+    contents |= {"bin/virsh": f"#!/bin/sh\n{virsh}\n", "dev/kvm": "", "CLOUDHV.fd": "", "landlock": ""}
+    contents |= {"sys/devices/system/cpu/online": "0-1\n", "proc/meminfo": "MemTotal: 8388608 kB\n"}
+    contents |= {"sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages": "8\n"}
+    for name, text in contents.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755)
+    if without:
+        (tmp_path / without).unlink()
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    monkeypatch.setattr(landlock, "landlock_abi", lambda: 2 if without == "landlock" else 3)
+    settings = InstancesSettings(folder=tmp_path / "disks", firmware=tmp_path / "CLOUDHV.fd")
+    found = await examine(BOTH, settings, bus.root)
+    # Taps are looked for on the machine itself.
+    assert [(one.reason, one.runtime, one.closes) for one in found if one.reason and one.name != "taps"] == stated
+    if without == "dev/kvm":
+        emulated = await examine(BOTH, replace(settings, accelerator="tcg"), bus.root)
+        assert [one.runtime for one in emulated if one.reason == "no-kvm"] == [BOTH[1]]
+
+
+def test_space_is_low_before_it_is_full_and_neither_flaps():
+    reason, seen = "", []
+    for free_mib in (10_240, 10_239, 12_000, 511, 600, 640, 12_800):
+        storage = messages.VolumeStorage(total_bytes=4_000 * GIB, available_bytes=free_mib * MIB)
+        seen.append(reason := judge_space(storage, before=reason).reason)
+    assert seen == ["", "disk-low", "disk-low", "disk-full", "disk-full", "disk-low", ""]
+
+
+class LackingHost:
+    is_real = True
+
+    def __init__(self):
+        self.verdicts, self.looks = [Verdict(name="kvm", reason="no-kvm", message="cure", closes="instances")], 0
+
+    async def examine(self):
+        self.looks += 1
+        return self.verdicts
+
+    async def try_out(self, examined, *, sold_page_bytes):
+        return []
+
+    async def clear_trial(self):
+        pass
+
+
+def test_only_an_enabled_host_has_a_condition_and_a_mended_lack_clears():
+    async def story():
+        host, conditions, standing = LackingHost(), Conditions(lambda: 0), set()
+        fitness = Fitness(
+            conditions, may_host=lambda: "open" in standing, is_enabled=lambda: "enabled" in standing, changed=list
+        )
+
+        async def after(*news):
+            standing.update(news)
+            fitness.standing_changed()
+            await asyncio.sleep(61)
+            return [lack.reason for lack in fitness.lacks], [one.type for one in conditions.shown()]
+
+        fitness.follow(host)
+        task = asyncio.create_task(fitness.run())
+        assert (await after(), host.looks) == ((["not-examined"], []), 0)
+        assert await after("open") == (["no-kvm"], [])
+        assert await after("enabled") == (["no-kvm"], ["HostUnfit"])
+        verdicts, host.verdicts = host.verdicts, []
+        assert await after() == ([], [])
+        host.verdicts = verdicts
+        assert await after() == (["no-kvm"], ["HostUnfit"])
+        task.cancel()
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(story())
+
+
+async def test_a_host_that_waits_for_approvers_is_not_tried():
+    bench = Bench()
+    bench.refusal = SectionFailed("approval-required", "approvers must let this node host instances")
+    await bench.start()
+    try:
+        with pytest.raises(HandlerFailed, match="approval-required"):
+            await bench.part.check()
+        bench.refusal = None
+        assert [check.outcome for check in await bench.part.check()] == ["ok", "skipped"]
+    finally:
+        await bench.part.close()
+
+
+async def test_the_room_is_measured_again_when_a_spec_has_been_applied(tmp_path, monkeypatch):
+    room, storage = files.pretended_room()
+    monkeypatch.setattr(
+        files, "pretended_room", lambda: (messages.HostRoom.FromString(room.SerializeToString()), storage)
+    )
+    monkeypatch.setattr("bettercompute.daemon.instances.part._MEASURE_S", 3_600)
+    config = DaemonConfig(state_dir=tmp_path / "state", instances=InstancesSettings(runtime="files"))
+    async with tunnel_bench.Bench(config).running() as bench:
+        room.huge_pages.add(size_bytes=2 * MIB, count=8)
+        publish(bench)
+        assert (await signed_report(bench, lambda body: body.room.huge_pages)).room.huge_pages[0].count == 8
