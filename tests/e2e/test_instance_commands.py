@@ -137,6 +137,18 @@ def test_a_network_is_added_and_removed(stack):
     assert rows(stack, "networks", "remove", "public") == [{"name": "public", "removed": True}]
 
 
+def test_a_network_whose_guests_may_get_no_name_server_says_so_until_it_is_changed(stack):
+    def said(*arguments):
+        return " ".join(stack.run("networks", *arguments).stderr.split())
+
+    assert "get no name server unless" in said("add", "six", "--range", "2001:db8:6::/56")
+    assert "reach none of its name servers" in said("set", "six", "--nameserver", "192.0.2.53")
+    assert said("set", "six", "--add-range", "198.51.100.7") == ""
+    [network] = rows(stack, "networks", "set", "six", "--nameserver", "default")
+    assert (network["ranges"], network["nameservers"]) == (["2001:db8:6::/56", "198.51.100.7"], [])
+    stack.run("networks", "remove", "six")
+
+
 def test_an_image_is_read_once_and_only_replaced_on_request(stack, server):
     good, other = f"{server.url}/good", f"{server.url}/latest/other?sig=made-up"
     server.asked.clear()

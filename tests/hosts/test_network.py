@@ -776,6 +776,9 @@ async def test_name_servers_are_those_that_guests_can_reach(bench, tmp_path):
     upstream.write_text("\r\n".join([*lines, f"# nameserver {ROUTER}"]), encoding="utf-8-sig")
     bench.restart_daemon(resolver_files=[stub, tmp_path / "missing", upstream], closed_networks=("10.0.0.0/8",))
     assert await bench.network.nameservers() == (FAR, FAR6)
+    (first := tmp_path / "first").write_text(f"nameserver {ROUTER}\n")
+    bench.restart_daemon(resolver_files=[first, upstream])
+    assert await bench.network.nameservers() == (ROUTER, FAR6)
     bench.restart_daemon(resolver_files=[stub])
     assert await bench.network.nameservers() == ()
 

@@ -188,6 +188,32 @@ async def test_a_limited_token_sees_only_its_hosts_and_a_customer_none(ask, data
     assert (await ask("GET /v1/networks", token="customer"))["items"] == []
 
 
+async def test_a_network_in_use_gets_a_further_range_and_other_name_servers(ask, database):
+    async def lease(instance_id):
+        async with database.transaction() as transaction:
+            leased = await networks.lease(transaction, "public", instance_id=instance_id)
+        return [*leased.addresses, *leased.nameservers]
+
+    change = "PATCH /v1/networks/public"
+    await ask("POST /v1/networks", {"name": "public", "ranges": ["203.0.113.8"], "nameservers": ["192.0.2.53"]}, status=201)
+    assert await lease("a") == ["203.0.113.8/31", "192.0.2.53"]
+    for _ in range(2):
+        changed = await ask(change, {"add_ranges": ["203.0.113.4/31"]})
+        assert (changed["addresses_total"], changed["addresses_used"]) == (3, 1)
+    assert await lease("b") == ["203.0.113.4/31", "192.0.2.53"]
+    await ask(change, {"nameservers": ["192.0.2.54"]})
+    assert await lease("c") == ["203.0.113.5/31", "192.0.2.54"]
+    assert (await ask(change, {"nameservers": []}))["nameservers"] == []
+
+    assert "of the network nat" in await ask(change, {"add_ranges": ["10.0.0.0/8"]}, status=409)
+    assert "of the network public" in await ask(change, {"add_ranges": ["203.0.113.0/24"]}, status=409)
+    many = [f"198.51.100.{number}" for number in range(255)]
+    assert "the limit is 256" in await ask(change, {"add_ranges": many}, status=409)
+    assert "no network" in await ask("PATCH /v1/networks/other", {}, status=404)
+    for token in ("operator", "team", "customer"):
+        await ask(change, {"nameservers": ["192.0.2.66"]}, token=token, status=403)
+
+
 async def test_networks_are_added_listed_and_removed(ask, database):
     public = {
         "name": "public",

@@ -52,6 +52,15 @@ class NetworkRequest(Body):
     """The addresses of the DNS servers that guests use. Empty: the host's upstream ones."""
 
 
+class NetworkChange(Body):
+    """A change of a network, for the instances that are created after it."""
+
+    add_ranges: list[Text] = Field(default_factory=list, max_length=addresses.RANGES_MAX)
+    """Further ranges. Each is CIDR, FIRST-LAST or one IPv4 address."""
+    nameservers: Annotated[list[Text], Field(max_length=MAX_NAMESERVERS)] | None = None
+    """They replace the network's DNS servers. Empty: the host's upstream ones. Null: no change."""
+
+
 class NetworkShape(Model):
     """A network."""
 
@@ -104,7 +113,7 @@ async def add_network(
         ranges=tuple(map(addresses.parse_range, request.ranges)),
         nat=request.nat,
         selector=selector,
-        nameservers=tuple(dict.fromkeys(map(addresses.parse_nameserver, request.nameservers))),
+        nameservers=_nameservers(request.nameservers),
     )
 
     async def work(transaction: Transaction) -> NetworkShape:
@@ -125,12 +134,38 @@ async def get_network(
     return shape
 
 
+@router.patch("/{name}")
+async def change_network(
+    name: _Name,
+    request: NetworkChange,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.ADMIN))],
+    once: Once,
+) -> NetworkShape:
+    """Give a network further ranges or other name servers. Its instances keep what they have."""
+    ranges = tuple(map(addresses.parse_range, request.add_ranges))
+    nameservers = None if request.nameservers is None else _nameservers(request.nameservers)
+
+    async def work(transaction: Transaction) -> NetworkShape:
+        network = await networks.change(
+            context, transaction, name, further_ranges=ranges, nameservers=nameservers, changed_by=caller.name
+        )
+        [shape] = await _shapes(transaction, [network])
+        return shape
+
+    return await once(NetworkShape, work)
+
+
 @router.delete("/{name}", status_code=204)
 async def remove_network(
     name: _Name, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))]
 ) -> None:
     """Remove a network of which no instance has an address."""
     await networks.remove(context, name, removed_by=caller.name)
+
+
+def _nameservers(texts: Sequence[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(map(addresses.parse_nameserver, texts)))
 
 
 async def _shapes(queries: Queries, page: Sequence[Network]) -> list[NetworkShape]:

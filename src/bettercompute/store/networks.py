@@ -21,6 +21,7 @@ __all__ = [
     "page",
     "release",
     "take",
+    "update",
     "used",
 ]
 
@@ -74,6 +75,16 @@ async def insert(transaction: Transaction, network: Network, *, created_by: str)
         selector=network.selector,
         nameservers=list(network.nameservers),
         created_by=created_by,
+    )
+
+
+async def update(transaction: Transaction, network: Network) -> None:
+    """Store the ranges and name servers of a network."""
+    await transaction.execute(
+        "networks.update",
+        name=network.name,
+        ranges=[str(one) for one in network.ranges],
+        nameservers=list(network.nameservers),
     )
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated
+from collections.abc import Mapping
+from typing import Annotated, Any
 
 import typer
 
 from bettercompute.cli import output
-from bettercompute.cli.client import ApiClient
+from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances.changes import post, remove_each
 from bettercompute.cli.instances.options import NoWait, given, split
 from bettercompute.cli.options import Api, Json, Wide
@@ -56,14 +57,59 @@ def add(
     if json:
         output.print_json(network)
         return
-    room = output.pluralize(network["addresses_total"], "instance")
-    output.console.print(f"{network['name']}: {', '.join(network['ranges'])}; addresses for {room}")
+    _show(network)
     if not nat and any(re.fullmatch(r"[0-9.]+/([12]?[0-9]|30)", text) for text in network["ranges"]):
         output.note(
             "every address is given out, the first and the last too, which suits a subnet that is routed to the host; "
             "on the hosts' own LAN give the free addresses as FIRST-LAST instead"
         )
     output.note(f"next: better-compute instances create NAME --image IMAGE --network {network['name']}")
+
+
+@app.command("set")
+def set_network(
+    name: Annotated[str, typer.Argument(help="As `networks list` shows it.")],
+    ranges: Annotated[
+        list[str] | None,
+        typer.Option("--add-range", metavar="CIDR|FIRST-LAST", help="Further addresses; may be repeated."),
+    ] = None,
+    nameservers: Annotated[
+        list[str] | None,
+        typer.Option("--nameserver", metavar="ADDRESS", help="Replaces the list; may be repeated. default: the host's."),
+    ] = None,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Give a network further addresses or other name servers. Its instances keep what they have.
+
+    \b
+    Examples:
+      better-compute networks set public --add-range 203.0.113.32/29
+      better-compute networks set public --nameserver 192.0.2.53 --nameserver 2001:db8::53
+    """
+    if not ranges and not nameservers:
+        raise typer.BadParameter("nothing to change: give --add-range or --nameserver")
+    request = {"add_ranges": split(ranges), "nameservers": [] if nameservers == ["default"] else split(nameservers)}
+    network = ApiClient.from_environment(api).patch(path_of("networks", name), given(request))
+    if json:
+        output.print_json(network)
+        return
+    _show(network)
+    if nameservers:
+        output.note("new instances get these name servers; in an existing guest, change them by hand")
+
+
+def _show(network: Mapping[str, Any]) -> None:
+    """Print a network, and warn if its guests may be left without a name server."""
+    room = output.pluralize(network["addresses_total"], "instance")
+    output.console.print(f"{network['name']}: {', '.join(network['ranges'])}; addresses for {room}")
+    versions, served = ({6 if ":" in text else 4 for text in network[key]} for key in ("ranges", "nameservers"))
+    cure = f"better-compute networks set {network['name']} --nameserver ADDRESS"
+    if served and served.isdisjoint(versions):
+        output.note(f"its guests have only IPv{min(versions)}, and reach none of its name servers: {cure}")
+    elif not served and versions == {6}:
+        output.note(f"its guests have only IPv6, and get no name server unless their host has one with IPv6: {cure}")
 
 
 @app.command("list")

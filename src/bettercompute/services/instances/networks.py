@@ -1,9 +1,10 @@
-"""Add and remove networks, and lease their addresses to instances. See docs/networks.md."""
+"""Add, change and remove networks, and lease their addresses to instances. See docs/networks.md."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from bettercompute.capacity import addresses
@@ -24,6 +25,7 @@ __all__ = [
     "DEFAULT",
     "add",
     "adopt",
+    "change",
     "find",
     "lease",
     "lease_spare",
@@ -51,6 +53,37 @@ async def add(context: ServiceContext, transaction: Transaction, network: Networ
     addresses.check_apart(network.ranges, others)
     await networks.insert(transaction, network, created_by=added_by)
     await _record(context, transaction, network, actor=added_by, action="network.add")
+
+
+async def change(
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    *,
+    further_ranges: Sequence[Range],
+    nameservers: tuple[str, ...] | None,
+    changed_by: str,
+) -> Network:
+    """Give a network further ranges, or other name servers unless they are None. Its instances keep what they have."""
+    await networks.lock_all(transaction)
+    before = await networks.lock(transaction, name)
+    if before is None:
+        raise _no_network(name)
+    new = [one for one in further_ranges if one not in before.ranges]
+    if len(before.ranges) + len(new) > addresses.RANGES_MAX:
+        raise refuse(
+            Reason.CONFLICT,
+            f"the network {name} would have {len(before.ranges) + len(new)} ranges, and the limit is "
+            f"{addresses.RANGES_MAX}: add another network",
+        )
+    addresses.check_apart(new, {other.name: other.ranges for other in await networks.page(transaction)})
+    network = replace(
+        before, ranges=(*before.ranges, *new), nameservers=before.nameservers if nameservers is None else nameservers
+    )
+    if network != before:
+        await networks.update(transaction, network)
+        await _record(context, transaction, network, actor=changed_by, action="network.change")
+    return network
 
 
 async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None:

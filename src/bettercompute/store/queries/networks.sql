@@ -22,6 +22,10 @@ SELECT name, ranges, nat, selector, nameservers FROM networks WHERE name > :afte
 INSERT INTO networks (name, ranges, nat, selector, nameservers, created_by)
 VALUES (:name, :ranges::text[], :nat, :selector, :nameservers::text[], :created_by);
 
+-- name: networks.update
+-- other: an operator's request, under networks.lock_all and networks.lock
+UPDATE networks SET ranges = :ranges::text[], nameservers = :nameservers::text[] WHERE name = :name;
+
 -- name: networks.delete
 -- other: an operator's request, under networks.lock
 WITH forgotten AS (

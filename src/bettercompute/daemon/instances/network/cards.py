@@ -19,12 +19,15 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.text.quoting import shown
 
-__all__ = ["STAND_IN", "TAP_PREFIX", "Address", "Card", "Prefix", "Rule", "card_of", "tap_name"]
+__all__ = ["ANY_GATEWAY", "STAND_IN", "TAP_PREFIX", "Address", "Card", "Prefix", "Rule", "card_of", "tap_name"]
 
 Address = IPv4Address | IPv6Address
 Prefix = IPv4Network | IPv6Network
 
 TAP_PREFIX: Final = "bcvm"
+# Each tap has this address, and the rules turn a guest's ARP request for its gateway into one for it. The kernel's own
+# proxy would answer only while the host has a route to the gateway's address, and not behind a blackhole route.
+ANY_GATEWAY: Final = IPv4Address("169.254.213.1")
 _INTERFACE_CHARS_MAX: Final = 15
 # Each queue takes a thread of the host and two interrupts of the guest.
 _QUEUES_MAX: Final = 8

@@ -23,6 +23,7 @@ from bettercompute.daemon.blocking import run_blocking
 from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.network import kernel_settings, neighbours, netlink, nftables, probe
 from bettercompute.daemon.instances.network.cards import STAND_IN, TAP_PREFIX, Address, Card, card_of, tap_name
+from bettercompute.daemon.instances.network.counters import Counters, tap_counters
 from bettercompute.daemon.instances.network.firewalls import explain
 from bettercompute.daemon.instances.network.routing import (
     Interface,
@@ -81,6 +82,7 @@ class HostNetwork:
         self._resolver_files = resolver_files
         self._kernel = kernel_settings.KernelSettings(settings.folder / _SETTINGS_FILE)
         self._lock = _LOCKS.setdefault(settings.folder, asyncio.Lock())
+        self._counters = Counters()
         # By tap. None until the first `apply`: guests may run whose entries are not known yet.
         self._cards: dict[str, Card] | None = None
         self._applied = False
@@ -113,7 +115,7 @@ class HostNetwork:
         card = card_of(entry)
         with _as_failure():
             # What a running guest lacks, the first `apply` and `watch` put back for all guests at once.
-            if card.tap not in _counters() or not (await read_tap(card.tap)).held:
+            if card.tap not in tap_counters() or not (await read_tap(card.tap)).held:
                 try:
                     await _check_addresses(card, await self._look())
                     async with self._lock:
@@ -132,12 +134,13 @@ class HostNetwork:
 
     async def traffic(self, allocation_ids: Sequence[str]) -> Mapping[str, Traffic]:
         """Return the counters of those that have a tap."""
-        counters = _counters()
+        counters = await self._counters.read(set(map(tap_name, allocation_ids)))
         return {each: counters[name] for each in allocation_ids if (name := tap_name(each)) in counters}
 
     async def nameservers(self) -> tuple[str, ...]:
         """Return the host's upstream name servers, without those that the rules keep from guests."""
         uplinks = (await self._look()).uplinks
+        found: list[str] = []
         for path in self._resolver_files:
             usable = [
                 str(address)
@@ -145,8 +148,12 @@ class HostNetwork:
                 if nftables.may_resolve_at(address, self._closed)
                 and await interface_towards(address) in (None, *uplinks[address.version])
             ]
-            if usable:
-                return tuple(usable[:MAX_NAMESERVERS])
+            for version in (4, 6):
+                # A guest may have only one IP version, so a later file may serve the other.
+                if not any(ip_address(each).version == version for each in found):
+                    found += [each for each in usable if ip_address(each).version == version][:MAX_NAMESERVERS]
+        if found:
+            return tuple(found)
         log.warning("guests can reach none of the host's name servers: give their network some with --nameserver")
         return ()
 
@@ -220,13 +227,14 @@ class HostNetwork:
         await run_blocking(lambda: netlink.forget_connections(card.prefixes))
         if card.tap not in routing.interfaces:
             await run_ip(new_tap(card.tap, multi_queue=card.queues > 1))
+            await self._counters.begin(card.tap)
         kernel_settings.configure_tap(card)
         await run_ip(self._wiring(card, routing))
         await _answer_for(_proxies(card, routing), routing)
 
     async def _remove(self, name: str, *, even_if_held: bool) -> None:
         async with self._lock:
-            if name not in _counters():
+            if name not in tap_counters():
                 return
             routing = await self._look()
             if not even_if_held and (name not in routing.interfaces or routing.interfaces[name].carrier):
@@ -234,6 +242,7 @@ class HostNetwork:
             prefixes = [prefix for prefix, tap in routing.routes.items() if tap == name]
             answered = [proxy for proxy in routing.proxies if routing.routes.get(ip_network(proxy[0]), name) == name]
             await run_ip([*(proxy_command("delete", *proxy) for proxy in answered), f"link delete {name}"])
+            await self._counters.end(name)
             await run_blocking(lambda: netlink.forget_connections(prefixes))
             if self._cards == {}:
                 await self._enforce(await self._look())
@@ -246,7 +255,7 @@ class HostNetwork:
         attached = [card for card in (self._cards or {}).values() if card.tap in routing.interfaces]
         wanted: set[tuple[Address, str]] = set()
         for card in attached:
-            if kernel_settings.lacks_forwarding(card):
+            if kernel_settings.lacks_settings(card):
                 kernel_settings.configure_tap(card)
             try:
                 await run_ip(self._wiring(card, routing))
@@ -283,9 +292,10 @@ class HostNetwork:
             return
         # Replacing the same rules would refill the buckets of the bandwidth limits, and wake `watch` for ever.
         with contextlib.suppress(ProgramFailed):
-            if self._ruleset.mark in await run_program("nft", nftables.LIST_MARK):
+            listings = [await run_program("nft", command) for command in nftables.LIST_MARKS]
+            if all(self._ruleset.mark in listing for listing in listings):
                 return
-        await run_program("nft", "-f", "-", stdin=self._ruleset.script.encode())
+        await self._counters.load(self._ruleset.script)
 
 
 async def try_forwarding(settings: InstancesSettings) -> str:
@@ -323,6 +333,7 @@ def _surroundings(routing: Routing, changed_settings: Collection[str]) -> nftabl
         ],
         guests_only_ipv6=kernel_settings.FORWARDING6 in changed_settings,
         bridges=routing.bridges,
+        connections_max=kernel_settings.connections_max(),
     )
 
 
@@ -360,7 +371,7 @@ async def _check_addresses(card: Card, routing: Routing) -> None:
             for own in interface.addresses:
                 if own.ip in prefix:
                     raise _in_use(f"{own.ip} is the host's own address on {interface.name}")
-                # The kernel answers no ARP request for a broadcast address, so the guest would find no gateway.
+                # The kernel neither routes to a broadcast address nor, without our rules, answers for it as a gateway.
                 has_broadcast = address.version == own.version == 4 and own.network.prefixlen < 31
                 if has_broadcast and int(address) | 1 == int(own.network.broadcast_address):
                     raise _in_use(f"{address} or its gateway is the broadcast address of {own.network}")
@@ -401,18 +412,6 @@ async def _answer_for(proxies: set[tuple[Address, str]], routing: Routing) -> No
     await run_ip(proxy_command("replace", *proxy) for proxy in proxies)
     for address, name in proxies:
         neighbours.announce(address, routing.interfaces[name])
-
-
-def _counters() -> dict[str, Traffic]:
-    """Return the bytes of each interface as its other end counts them."""
-    counters = {}
-    for line in Path("/proc/thread-self/net/dev").read_bytes().split(b"\n")[2:-1]:
-        name, _, rest = line.rpartition(b":")
-        numbers = rest.split()
-        counters[name.strip().decode(errors="replace")] = Traffic(
-            sent_bytes=int(numbers[0]), received_bytes=int(numbers[8])
-        )
-    return counters
 
 
 def _metadata_service(listen: str) -> tuple[Address, int] | None:

@@ -19,15 +19,19 @@ __all__ = [
     "FORWARDING6",
     "KernelSettings",
     "configure_tap",
+    "connections_max",
     "forwarding4",
     "has_ipv6",
     "ipv6_is_on",
-    "lacks_forwarding",
+    "lacks_settings",
 ]
 
 _NET: Final = Path("/proc/sys/net")
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 FORWARDING6: Final = "ipv6/conf/all/forwarding"
+# A tap must answer ARP for each address of the host. Of its `arp_ignore` and that of `all` the greater counts, and 4 acts
+# like 0.
+_ANSWER_ALL: Final = "4"
 
 
 def forwarding4(interface: str) -> str:
@@ -45,9 +49,14 @@ def ipv6_is_on() -> bool:
     return _read("ipv6/conf/all/disable_ipv6") == "0"
 
 
-def lacks_forwarding(card: Card) -> bool:
-    """Return whether a tap has lost the one setting that others reset, by switching `ip_forward` off."""
-    return _read(forwarding4(card.tap)) == "0"
+def connections_max() -> int:
+    """Return the size of the host's table of connections, or its usual size until our rules have loaded its module."""
+    return int(_read("netfilter/nf_conntrack_max") or 0) or 262_144
+
+
+def lacks_settings(card: Card) -> bool:
+    """Return whether a tap has lost forwarding, as when `ip_forward` is switched off, or is of an earlier release."""
+    return _read(forwarding4(card.tap)) == "0" or _read(f"ipv4/conf/{card.tap}/arp_ignore") != _ANSWER_ALL
 
 
 def configure_tap(card: Card) -> None:
@@ -55,8 +64,7 @@ def configure_tap(card: Card) -> None:
     settings = {
         f"ipv4/conf/{card.tap}/proxy_arp": "1",
         f"ipv4/neigh/{card.tap}/proxy_delay": "0",
-        # The guest's gateway may be an address of the host. Of this and the value of `all`, the greater counts.
-        f"ipv4/conf/{card.tap}/arp_ignore": "3",
+        f"ipv4/conf/{card.tap}/arp_ignore": _ANSWER_ALL,
         f"ipv6/conf/{card.tap}/accept_ra": "0",
         f"ipv6/conf/{card.tap}/addr_gen_mode": "1",
         f"ipv6/conf/{card.tap}/disable_ipv6": "0" if any(each.version == 6 for each in card.addresses) else "1",

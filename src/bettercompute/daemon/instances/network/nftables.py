@@ -10,18 +10,20 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Network, collapse_addresses
+from ipaddress import IPv4Address, IPv4Network, IPv6Network, collapse_addresses
 from typing import Final
 
-from bettercompute.daemon.instances.network.cards import STAND_IN, TAP_PREFIX, Address, Card, Prefix, Rule
+from bettercompute.daemon.instances.network.cards import ANY_GATEWAY, STAND_IN, TAP_PREFIX, Address, Card, Prefix, Rule
 from bettercompute.transport.refused_addresses import CLOUD_NAME_SERVERS, LINK_LOCAL, METADATA
 
 __all__ = [
     "LIST_MARK",
+    "LIST_MARKS",
     "NEVER_REACHED",
     "OWN_TABLES",
     "PROBE_TABLE",
     "REMOVAL",
+    "SENT",
     "TABLE",
     "TAPS",
     "Ruleset",
@@ -35,11 +37,17 @@ __all__ = [
 
 TABLE: Final = "bettercompute"
 PROBE_TABLE: Final = f"{TABLE}_probe"
-OWN_TABLES: Final = (TABLE, PROBE_TABLE)
+# It holds what must outlive a change of the rules: counters and the lists of connections. So it is never replaced.
+_LEDGER: Final = f"{TAP_PREFIX}_ledger"
+SENT: Final = f"inet {_LEDGER} sent"
+OWN_TABLES: Final = (TABLE, PROBE_TABLE, _LEDGER)
 TAPS: Final = f'"{TAP_PREFIX}*"'
 # nft refuses to delete a table that does not exist.
-REMOVAL: Final = "".join(f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "arp"))
+_REPLACED: Final = "".join(f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "arp"))
+REMOVAL: Final = _REPLACED + "".join(f"table inet {each}\ndelete table inet {each}\n" for each in (_LEDGER, PROBE_TABLE))
 LIST_MARK: Final = f"list chain inet {TABLE} sources"
+# Some versions of nft list only the last of two chains that one call names.
+LIST_MARKS: Final = (LIST_MARK, f"list chain inet {_LEDGER} to_host")
 NEVER_REACHED: Final = (*LINK_LOCAL, *METADATA)
 
 # Our forward chains come after those of other firewalls. So the probe meets those first, whatever a guest's rules say.
@@ -54,6 +62,14 @@ _SOLICITATIONS_LIMIT: Final = "limit rate over 5/second burst 20 packets"
 _BURST_BYTES: Final = 128 << 10
 # The kernel refuses a limit whose bytes times nanoseconds overflow 64 bits.
 _BYTES_PER_SECOND_MAX: Final = 16_000_000_000
+# The kernel walks a whole list of connections to add one, so a guest's are spread over many lists of this length.
+_LIST_LENGTH: Final = 64
+_LISTS_MAX: Final = 1 << 18
+# By default a guest may take this part of the host's table of connections, and never more than half.
+_DEFAULT_SHARE: Final = 8
+# A closed TCP connection is on no list, but stays in the table for 120 s. A guest may open as many connections as its
+# bound in this time, so the closed ones stay within four times the bound.
+_REFILL_S: Final = 30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +89,8 @@ class Surroundings:
     """IPv6 is forwarded only because the guests need it."""
     bridges: Sequence[str] = ()
     """The MAC addresses of the host's bridges."""
+    connections_max: int = 262_144
+    """The size of the host's table of connections."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,7 +99,7 @@ class Ruleset:
 
     script: str
     mark: str
-    """Stands in the output of `LIST_MARK` while exactly these rules are loaded."""
+    """Stands in the output of each of `LIST_MARKS` while exactly these rules are loaded."""
 
 
 def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
@@ -103,13 +121,24 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
     # Without this table a guest could fill the host's neighbour table with made-up senders.
     arp = [
         *_set("sources4", "ifname . ipv4_addr", _sources_of(ordered, 4)),
+        *_set("gateways", "ipv4_addr . ipv4_addr", _gateways(ordered)),
         *_chain(
             "sources",
-            [f"iifname {TAPS} iifname . arp saddr ip != @sources4 drop"],
+            [
+                f"iifname != {TAPS} accept",
+                "iifname . arp saddr ip != @sources4 drop",
+                f"arp operation request arp saddr ip . arp daddr ip @gateways arp daddr ip set {ANY_GATEWAY}",
+            ],
             hook="filter hook input priority filter",
         ),
+        *_chain(
+            "gateways",
+            [f"oifname {TAPS} arp operation reply arp saddr ip {ANY_GATEWAY} arp saddr ip set arp daddr ip ^ 0.0.0.1"],
+            hook="filter hook output priority filter",
+        ),
     ]
-    script = REMOVAL + "\n".join([f"table inet {TABLE} {{", *inet, "}", f"table arp {TABLE} {{", *arp, "}", ""])
+    script = _REPLACED + "\n".join([f"table inet {TABLE} {{", *inet, "}", f"table arp {TABLE} {{", *arp, "}", ""])
+    script += "\n".join([*_ledger(ordered, around), ""])
     mark = hashlib.sha256(script.encode()).hexdigest()[:32]
     return Ruleset(script=script.replace('comment "MARK"', f'comment "{mark}"'), mark=mark)
 
@@ -171,6 +200,12 @@ def _sources_of(cards: Sequence[Card], version: int) -> list[str]:
         for prefix in card.prefixes
         if prefix.version == version
     ]
+
+
+def _gateways(cards: Sequence[Card]) -> list[str]:
+    """Return each IPv4 address with its gateway, which is the other address of its /31."""
+    addresses = sorted({address for card in cards for address in card.addresses if isinstance(address, IPv4Address)})
+    return [f"{address} . {IPv4Address(int(address) ^ 1)}" for address in addresses]
 
 
 def _sources() -> Iterator[str]:
@@ -285,6 +320,47 @@ def _bandwidth(cards: Sequence[Card]) -> Iterator[str]:
         ["iifname vmap @sent", "oifname vmap @received", f"iifname {clamp}", f"oifname {clamp}"],
         hook=f"filter hook forward priority {_FORWARD + 2}",
     )
+
+
+def _ledger(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    """Bound connections and count bytes where no firewall can drop a packet any more."""
+    default, most = around.connections_max // _DEFAULT_SHARE, min(around.connections_max // 2, _LISTS_MAX * _LIST_LENGTH)
+    bounds = {card.tap: max(min(card.connections or default, most), 1) for card in cards}
+    yield f"table inet {_LEDGER} {{"
+    yield "  set sent { type ifname; counter; }"
+    yield f"  set lists {{ typeof iifname . numgen random mod 2; flags dynamic; size {1 << 24}; }}"
+    yield from _set("rates", "ifname; flags dynamic, timeout; timeout 1m", [])
+    for side in ("iifname", "oifname"):
+        yield from _map(f"by_{side}", {})
+    yield "}"
+    yield f"flush table inet {_LEDGER}"
+    yield f"flush set inet {_LEDGER} rates"
+    yield from (f"flush map inet {_LEDGER} by_{side}" for side in ("iifname", "oifname"))
+    yield f"table inet {_LEDGER} {{"
+    for side in ("iifname", "oifname"):
+        yield from _map(f"by_{side}", {tap: f"jump {side}_{bound}" for tap, bound in bounds.items()})
+        for bound in sorted(set(bounds.values())):
+            yield from _chain(f"{side}_{bound}", _bounding(side, bound))
+    # The host's own connections to a guest, such as tunnels, get through a flood.
+    yield from _chain("opening", ["iif 0 return", "iifname vmap @by_iifname", "oifname vmap @by_oifname"])
+    passing = ["ct status ! confirmed jump opening", "iifname @sent"]
+    yield from _chain("leaving", passing, hook=f"filter hook postrouting priority {_LAST}")
+    yield from _chain(
+        "to_host", [f'iifname != {TAPS} accept comment "MARK"', *passing], hook=f"filter hook input priority {_LAST}"
+    )
+    yield "}"
+
+
+def _bounding(side: str, bound: int) -> list[str]:
+    lists = -(-bound // _LIST_LENGTH)
+    length = bound // lists
+    # A list keeps the length with which it was made, so the length is a part of its key.
+    key = f"{side} . numgen random mod {lists} offset {length * _LISTS_MAX}"
+    rate = f"{max(bound // _REFILL_S, 10)}/second burst {bound} packets"
+    return [
+        f"update @rates {{ {side} limit rate over {rate} }} drop",
+        f"add @lists {{ {key} ct count over {length} }} drop",
+    ]
 
 
 def _rules(rules: Sequence[Rule], *, peer: str) -> Iterator[str]:

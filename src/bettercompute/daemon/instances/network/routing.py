@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
 from typing import Any, Final
 
-from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card, Prefix
+from bettercompute.daemon.instances.network.cards import ANY_GATEWAY, TAP_PREFIX, Address, Card, Prefix
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 
 __all__ = [
@@ -181,6 +181,8 @@ def wiring(card: Card, routing: Routing, *, metadata: Address | None) -> Iterato
     for address, prefix in zip(card.addresses, card.prefixes, strict=True):
         if address.version == 6 and _GATEWAY6.ip not in present:
             yield f"address replace {_GATEWAY6} dev {card.tap} nodad"
+        if address.version == 4 and ANY_GATEWAY not in present:
+            yield f"address replace {ANY_GATEWAY} dev {card.tap} scope host"
         if metadata and metadata.version == address.version and metadata not in present:
             # With this scope the host does not choose it as the source of its own packets.
             yield f"address replace {metadata} dev {card.tap} {'scope host' if metadata.version == 4 else 'nodad'}"

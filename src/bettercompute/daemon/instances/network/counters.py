@@ -1,0 +1,116 @@
+"""Count what each guest has sent and the host has passed on.
+
+A tap counts also what the host drops, so nftables counts again behind the last firewall. Such a counter goes on from
+the last reading, however its table was lost, so that a sum of readings neither goes back nor jumps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+from bettercompute.daemon.instances.network.cards import STAND_IN, TAP_PREFIX
+from bettercompute.daemon.instances.network.nftables import SENT
+from bettercompute.daemon.instances.network.routing import run_ip
+from bettercompute.daemon.instances.ports import Traffic
+from bettercompute.daemon.instances.programs import ProgramFailed, run_program
+
+__all__ = ["Counters", "tap_counters"]
+
+# The alias of a tap that nftables has counted for. Earlier releases read the tap's own counter.
+_COUNTED: Final = "counted"
+# An interface counts it, and nftables does not.
+_ETHERNET_HEADER_BYTES: Final = 14
+
+
+class Counters:
+    """The counters of a host's taps."""
+
+    def __init__(self) -> None:
+        # A reading that overtook the start of a counter would make the next one look like a new counter's.
+        self._lock = asyncio.Lock()
+        self._sent: dict[str, int] = {}
+
+    async def read(self, taps: Collection[str]) -> dict[str, Traffic]:
+        """Return the traffic of those taps that exist, unless it is unknown for the moment."""
+        async with self._lock:
+            own = {name: traffic for name, traffic in tap_counters().items() if name in taps}
+            if own:
+                self._sent |= await _listed()
+            sent = await self._uncounted(own) | self._sent
+        return {
+            name: Traffic(sent_bytes=sent[name], received_bytes=traffic.received_bytes)
+            for name, traffic in own.items()
+            if name in sent
+        }
+
+    async def load(self, script: str) -> None:
+        """Load rules, and in the same transaction a counter for each tap that has none."""
+        async with self._lock:
+            taps = [name for name in tap_counters() if name.startswith(TAP_PREFIX) and name != STAND_IN.tap]
+            uncounted = await self._uncounted(taps)
+            sent = uncounted | self._sent
+            await _run(script + "".join(_addition(name, sent.get(name, 0)) for name in taps))
+            await run_ip(f"link set {name} alias {_COUNTED}" for name in uncounted)
+
+    async def begin(self, tap: str) -> None:
+        """Count for a new tap, from zero."""
+        async with self._lock:
+            await _run(_deletion(tap) + _addition(tap, 0))
+            self._sent[tap] = 0
+            await run_ip([f"link set {tap} alias {_COUNTED}"])
+
+    async def end(self, tap: str) -> None:
+        """Remove the counter of a tap that is gone."""
+        async with self._lock:
+            self._sent.pop(tap, None)
+            with contextlib.suppress(ProgramFailed):
+                await _run(_deletion(tap))
+
+    async def _uncounted(self, taps: Collection[str]) -> dict[str, int]:
+        """Return the own counters of those taps that nftables has never counted for."""
+        if not (unknown := set(taps) - self._sent.keys()):
+            return {}
+        links = json.loads(await run_program("ip", "-json", "link"))
+        unknown -= {link["ifname"] for link in links if link.get("ifalias") == _COUNTED}
+        return {name: traffic.sent_bytes for name, traffic in tap_counters().items() if name in unknown}
+
+
+def tap_counters() -> dict[str, Traffic]:
+    """Return the bytes of each interface as its other end counts them."""
+    counters = {}
+    for line in Path("/proc/thread-self/net/dev").read_bytes().split(b"\n")[2:-1]:
+        name, _, rest = line.rpartition(b":")
+        numbers = rest.split()
+        counters[name.strip().decode(errors="replace")] = Traffic(
+            sent_bytes=int(numbers[0]), received_bytes=int(numbers[8])
+        )
+    return counters
+
+
+async def _listed() -> dict[str, int]:
+    try:
+        listed = json.loads(await run_program("nft", "--json", f"list set {SENT}"))["nftables"]
+    except ProgramFailed:
+        return {}  # Somebody has flushed the rules, or they are not loaded yet.
+    elements = [element["elem"] for each in listed for element in each.get("set", {}).get("elem", ())]
+    return {
+        each["val"]: each["counter"]["bytes"] + each["counter"]["packets"] * _ETHERNET_HEADER_BYTES for each in elements
+    }
+
+
+def _addition(tap: str, sent_bytes: int) -> str:
+    """Return the command that makes a counter. One that exists stays as it is."""
+    return f'add element {SENT} {{ "{tap}" counter packets 0 bytes {sent_bytes} }}\n'
+
+
+def _deletion(tap: str) -> str:
+    return _addition(tap, 0) + f'delete element {SENT} {{ "{tap}" }}\n'
+
+
+async def _run(script: str) -> None:
+    await run_program("nft", "-f", "-", stdin=script.encode())
