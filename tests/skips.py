@@ -13,7 +13,7 @@ EXCUSED = (
     # What the kernel, or the container around the tests, does not allow.
     r"cannot make namespaces|cannot make a control group|has no cgroup2",
     r"^(unshare|sh) cannot be used here: .*(not permitted|[Pp]ermission denied)",
-    r"run under nohup|no IPv6 loopback",
+    r"run under nohup|no IPv6 loopback|br_netfilter is not loaded",
     # Of two tests, the machine's OpenSSL or Python decides which one applies.
     r"needs OpenSSL 3\.5|OpenSSL can use a TPM's key",
     r"every other test runs on it",

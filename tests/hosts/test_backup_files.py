@@ -204,7 +204,7 @@ async def test_uefi_variables_come_back_where_the_firmware_can_use_them(store, s
     old, new = Host(tmp_path / "old"), Host(tmp_path / "new")
     entry = messages.InstanceSpec(allocation_id="a", image=server.add(b"root"), root_disk_bytes=MIB)
     before = (await old.disks.prepare(entry, Seed()))[0].path
-    variables = ours.read_bytes()[:-10] + b"boot entry"  # noqa: ASYNC240
+    variables = ours.read_bytes()[:-10] + b"boot entry"  # noqa: ASYNC240 - nothing else runs
     before.with_suffix(".vars").write_bytes(variables)
 
     entry.image.CopyFrom(await upload(store, await old.disks.snapshot(entry, "", write=None)))
@@ -213,5 +213,5 @@ async def test_uefi_variables_come_back_where_the_firmware_can_use_them(store, s
     assert [path.read_bytes() for path in after.parent.glob("*.vars")] == [variables] * (template == ours.name)
     # New clusters lie where the variables were, and show nothing of them.
     for disk in (before, after):
-        subprocess.run(["qemu-io", "-c", "write 512k 512", disk], check=True, capture_output=True)  # noqa: ASYNC221
+        subprocess.run(["qemu-io", "-c", "write 512k 512", disk], check=True, capture_output=True)  # noqa: ASYNC221 - nothing else runs
     assert content(after) == content(before)

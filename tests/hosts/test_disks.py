@@ -283,11 +283,11 @@ async def test_disks_are_discarded_on_a_full_file_system_but_never_past_a_guarde
     # Unlike other file systems, tmpfs needs no block for a folder. So it runs out of inodes here.
     machine.run("mkdir", "/var/full")
     with machine.entered():
-        subprocess.run(["mount", "-n", "-t", "tmpfs", "-o", "nr_inodes=32", "full", "/var/full"], check=True)  # noqa: ASYNC221
+        subprocess.run(["mount", "-n", "-t", "tmpfs", "-o", "nr_inodes=32", "full", "/var/full"], check=True)  # noqa: ASYNC221 - nothing else runs
     host = Host(machine.path("/var/full"), LogsSettings(allow_http=True))
 
     def fill():
-        with pytest.raises(OSError, match="No space"):  # noqa: PT012
+        with pytest.raises(OSError, match="No space"):  # noqa: PT012 - it is unknown which file is too many
             while True:
                 (host.folder / os.urandom(8).hex()).touch()
 

@@ -8,6 +8,7 @@ import pytest
 
 from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.network import probe, try_forwarding
+from bettercompute.daemon.instances.network.firewalls import find_obstacle
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from tests.hosts import test_network
 from tests.hosts.namespaces import FAR, ROUTED, ROUTER, ROUTER6
@@ -106,3 +107,10 @@ async def test_a_check_needs_an_uplink(bench):
     bench.host.ip(*(f"route delete default via {each}" for each in (ROUTER, ROUTER6)))
     with pytest.raises(InstanceFailed, match="the host has no uplink"):
         await check(bench)
+
+
+async def test_a_program_may_ask_for_the_obstacle_by_ip_version(bench):
+    await bench.start(entry(A))
+    assert await find_obstacle({4}) == ""
+    firewall(bench, "policy drop")
+    assert (await find_obstacle({4})).startswith("the nftables chain inet own main drops what the host forwards for")

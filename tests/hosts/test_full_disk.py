@@ -44,7 +44,7 @@ def test_a_full_host_names_the_cause_and_still_stops_and_deletes(small_host, ima
             console.stdin.write(sector.WRITE)
             assert console.stdout.read(1) == sector.WRITE
         until(lambda: host.show("writer")["reason"] == "disk-full", what="the report of the pause")
-        until(lambda: "is full" in host.run("doctor", check=False).stdout, what="doctor's finding")
+        until(lambda: "with a full disk" in host.run("doctor", check=False).stdout, what="doctor's finding")
 
         for request in (
             ("set", "other", "--deny-out", "tcp/25"),

@@ -1,6 +1,5 @@
 """What guests and the host's other users must not do to each other, and what a guest is billed for."""
 
-import contextlib
 import errno
 import json
 import socket
@@ -10,9 +9,9 @@ import pytest
 
 from bettercompute.daemon.instances.usage import Meter
 from tests.hosts import test_network
-from tests.hosts.namespaces import FAR, FAR6, HOST, HOST6, ROUTED, ROUTER, ROUTER6, UPLINK, Namespace
+from tests.hosts.namespaces import FAR, HOST, HOST6, ROUTED, ROUTER, ROUTER6, UPLINK, Namespace
 from tests.hosts.pretended_guests import Attempt, entry, passes
-from tests.hosts.test_network import A6, NAT_A, PRIVATE6, A, B, both_ways, state_of, talk
+from tests.hosts.test_network import A6, NAT_A, A, B, both_ways, talk
 
 bench = test_network.bench
 
@@ -41,7 +40,9 @@ async def test_what_the_host_drops_is_not_counted(bench, dropper):
     guest = await bench.start(entry(A, **options))
     both_ways(bench, guest, A)
     if dropper == "other firewall":
-        bench.host.run("nft", "table ip own { chain c { type filter hook postrouting priority 500; udp dport 9 drop; }; }")
+        bench.host.run(
+            "nft", "table ip own { chain c { type filter hook postrouting priority 500; udp dport 9 drop; }; }"
+        )
     # What the host sends for itself is no guest's traffic.
     bench.host.ip(f"link set {UPLINK} multicast off")
     bench.host.set(f"ipv6/conf/{UPLINK}/disable_ipv6", 1)
@@ -154,9 +155,8 @@ async def test_a_tap_of_the_last_release_gets_its_gateway(bench):
     both_ways(bench, guest, B)
 
 
+@pytest.mark.skipif(not Path("/proc/sys/net/bridge").exists(), reason="br_netfilter is not loaded")
 async def test_bridged_guests_of_other_programs_keep_their_network(bench):
-    if not Path("/proc/sys/net/bridge").exists():
-        pytest.skip("br_netfilter is not loaded")
     bench.host.ip(
         "link add br0 address 02:00:00:00:00:02 up type bridge mcast_snooping 0",
         f"address flush dev {UPLINK}",

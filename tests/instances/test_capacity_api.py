@@ -195,7 +195,9 @@ async def test_a_network_in_use_gets_a_further_range_and_other_name_servers(ask,
         return [*leased.addresses, *leased.nameservers]
 
     change = "PATCH /v1/networks/public"
-    await ask("POST /v1/networks", {"name": "public", "ranges": ["203.0.113.8"], "nameservers": ["192.0.2.53"]}, status=201)
+    await ask(
+        "POST /v1/networks", {"name": "public", "ranges": ["203.0.113.8"], "nameservers": ["192.0.2.53"]}, status=201
+    )
     assert await lease("a") == ["203.0.113.8/31", "192.0.2.53"]
     for _ in range(2):
         changed = await ask(change, {"add_ranges": ["203.0.113.4/31"]})

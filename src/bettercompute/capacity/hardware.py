@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
-import uuid
 from typing import Final
 
 from bettercompute.protocol import messages
 
 __all__ = ["first_uuid", "is_machine_type", "machine_uuid"]
 
-_UUID_NAMESPACE: Final = uuid.UUID("6f1d0c0e-5b7a-4c52-9d43-8e2f6a3b71c4")
+_UUID_NAMESPACE: Final = bytes.fromhex("6f1d0c0e5b7a4c529d438e2f6a3b71c4")
 _MACHINE_TYPE: Final = re.compile(r"pc-q35-[a-z0-9][a-z0-9.-]{0,31}")
 
 
 def first_uuid(allocation_id: str) -> str:
     """Return the UUID of a machine that was first started in this allocation."""
-    return str(uuid.uuid5(_UUID_NAMESPACE, allocation_id))
+    # Version 5 of RFC 9562. The module `uuid` also reads clocks and randomness, which pure packages may not import.
+    digits = hashlib.sha1(_UUID_NAMESPACE + allocation_id.encode(), usedforsecurity=False).hexdigest()
+    variant = "89ab"[int(digits[16], 16) % 4]
+    return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
 
 
 def machine_uuid(entry: messages.InstanceSpec) -> str:

@@ -75,7 +75,9 @@ def set_network(
     ] = None,
     nameservers: Annotated[
         list[str] | None,
-        typer.Option("--nameserver", metavar="ADDRESS", help="Replaces the list; may be repeated. default: the host's."),
+        typer.Option(
+            "--nameserver", metavar="ADDRESS", help="Replaces the list; may be repeated. default: the host's."
+        ),
     ] = None,
     _wait: NoWait = None,
     api: Api = None,

@@ -147,7 +147,7 @@ CpuLimit = Annotated[
 ]
 Connections = Annotated[
     int | None,
-    typer.Option("--connections", min=0, metavar="N", help="A limit of tracked connections. No host enforces it yet."),
+    typer.Option("--connections", min=0, metavar="N", help="Limit its tracked connections. 0: the host's default."),
 ]
 ShutdownTimeout = Annotated[
     int | None,

@@ -16,10 +16,20 @@ from bettercompute.daemon.instances.checks import problem_of
 from bettercompute.daemon.instances.places import Places
 from bettercompute.daemon.instances.ports import Ports, Seed, Traffic
 from bettercompute.daemon.instances.rules import Failure, Phase, Record, Situation, Step
-from bettercompute.daemon.instances.runtime import Disk, Guest, GuestState, InstanceFailed, Plan, RuntimeDown, Tap
+from bettercompute.daemon.instances.runtime import (
+    Disk,
+    Guest,
+    GuestState,
+    InstanceFailed,
+    Plan,
+    RuntimeDown,
+    Tap,
+    shutdown_s,
+)
 from bettercompute.daemon.instances.usage import Meter
 from bettercompute.daemon.tasks import run_with_background, wait_for_event
 from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_NAMESERVERS
 from bettercompute.text.quoting import printable
 from bettercompute.world import Clock
 
@@ -31,7 +41,7 @@ _MESSAGE_CHARS_MAX: Final = 1_000
 _WITHOUT_RUNTIME: Final = frozenset({Step.ADMIT, Step.ACCEPT, Step.REST, Step.DISCARD})
 _RUNTIME_RETRY_S: Final = 1.0
 _POLL_S: Final = 0.1
-# A copy waits so long for a start, a stop or a rebuild to end.
+# A copy waits so long for a start or a rebuild to end, and for a stop beyond its guest's time to shut down.
 _AT_REST_S: Final = 600
 
 _T = TypeVar("_T")
@@ -101,13 +111,13 @@ class Instance:
     @contextlib.asynccontextmanager
     async def disks_at_rest(self, *, must_be_stopped: bool) -> AsyncIterator[tuple[messages.InstanceSpec, bool]]:
         """Yield the entry, and whether the guest runs. One that does not is neither started nor rebuilt meanwhile."""
-        situation = self.situation
+        situation, wait_s = self.situation, _AT_REST_S + shutdown_s(self._record.entry)
         try:
-            async with asyncio.timeout(_AT_REST_S):
+            async with asyncio.timeout(wait_s):
                 while not (self.idle and rules.disks_at_rest(situation)):  # noqa: ASYNC110 - many things end the wait
                     await asyncio.sleep(_POLL_S)
         except TimeoutError:
-            problem = f"the instance has been changing for {_AT_REST_S // 60} minutes, or its runtime is down"
+            problem = f"the instance has been changing for {wait_s // 60} minutes, or its runtime is down"
             raise InstanceFailed("busy", f"{problem}: see `instances show`, and try again") from None
         record, running = self._record, situation.guest is GuestState.RUNNING
         if must_be_stopped and (running or not record.rests):
@@ -450,8 +460,14 @@ class Instance:
             return await self._around.fetch_secret(ref, self._id)
 
     async def _nameservers(self) -> tuple[str, ...]:
-        own = [address for network in self._record.entry.networks for address in network.nameservers]
-        return tuple(own) or await self._ports.network.nameservers()
+        networks = self._record.entry.networks
+        own = [address for network in networks for address in network.nameservers]
+        # A guest reaches only servers of an IP version that it has.
+        has_ipv6 = {":" in address for network in networks for address in network.addresses}
+        usable = [each for each in own or await self._ports.network.nameservers() if (":" in each) in has_ipv6]
+        if networks and not usable:
+            _log.warning("a guest can reach no name server: see `networks set --nameserver`", allocation_id=self._id)
+        return tuple(usable[:MAX_NAMESERVERS])
 
     async def _attach(self) -> Tap | None:
         await self._around.apply_rules()

@@ -90,7 +90,7 @@ class LackingHost:
         self.looks += 1
         return self.verdicts
 
-    async def try_out(self, examined, *, sold_page_bytes):
+    async def try_out(self, _examined, **_options):
         return []
 
     async def clear_trial(self):

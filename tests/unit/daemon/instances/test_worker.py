@@ -165,6 +165,16 @@ async def test_after_a_boot_without_journal_or_control_plane_the_right_guests_st
 
 
 @on_bench
+async def test_a_guest_gets_only_name_servers_that_it_can_reach(bench):
+    with_own, with_the_hosts = entry(1), entry(2)
+    with_own.networks[0].nameservers[:] = ["192.0.2.54", "2001:db8::53"]
+    with_own.networks[0].addresses[:] = ["2001:db8:1::1/64"]
+    with_the_hosts.networks[0].addresses[:] = ["2001:db8:2::1/64"]
+    await bench.put(with_own, with_the_hosts)
+    assert [bench.host.seeds[each].nameservers for each in (A, B)] == [("2001:db8::53",), ()]
+
+
+@on_bench
 async def test_a_guest_is_not_stopped_for_a_password_that_cannot_be_fetched(bench):
     await bench.put(entry())
     await bench.change(password_ref="secret://new", boots=1, wait_s=100)

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
-from bettercompute.daemon.instances.network.cards import TAP_PREFIX
+from bettercompute.daemon.instances.network.cards import STAND_IN, TAP_PREFIX
 from bettercompute.daemon.instances.network.nftables import TAPS
-from bettercompute.daemon.instances.network.probe import FAR, Drop
+from bettercompute.daemon.instances.network.probe import FAR, Drop, find_drops, tracing, ways_of
+from bettercompute.daemon.instances.network.routing import read_routing
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 
-__all__ = ["explain"]
+__all__ = ["explain", "find_obstacle"]
 
 _TAPS: Final = f"{TAP_PREFIX}+"
 _POLICY: Final = f"to-{TAP_PREFIX}"
@@ -33,6 +34,14 @@ _FIREWALLD: Final = "; ".join(
         f"--zone={TAP_PREFIX} --change-interface={_TAPS}",
     )
 )
+
+
+async def find_obstacle(versions: Collection[int]) -> str:
+    """Return a sentence with the cure if a chain drops guests' packets of these IP versions, or else an empty text."""
+    uplinks = (await read_routing(uplink="", ipv6=6 in versions)).uplinks
+    ways = [way for version in versions for way in await ways_of(STAND_IN, version, uplinks[version])]
+    async with tracing():
+        return await explain([drop for drop in await find_drops(ways) if drop.chain])
 
 
 async def explain(drops: Sequence[Drop]) -> str:

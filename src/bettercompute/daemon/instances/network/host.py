@@ -29,6 +29,7 @@ from bettercompute.daemon.instances.network.routing import (
     Interface,
     Routing,
     interface_towards,
+    is_held,
     new_tap,
     proxy_command,
     read_routing,
@@ -115,7 +116,7 @@ class HostNetwork:
         card = card_of(entry)
         with _as_failure():
             # What a running guest lacks, the first `apply` and `watch` put back for all guests at once.
-            if card.tap not in tap_counters() or not (await read_tap(card.tap)).held:
+            if card.tap not in tap_counters() or not await is_held(card.tap):
                 try:
                     await _check_addresses(card, await self._look())
                     async with self._lock:

@@ -23,14 +23,15 @@ __all__ = [
     "forwarding4",
     "has_ipv6",
     "ipv6_is_on",
+    "lacks_forwarding",
     "lacks_settings",
 ]
 
 _NET: Final = Path("/proc/sys/net")
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 FORWARDING6: Final = "ipv6/conf/all/forwarding"
-# A tap must answer ARP for each address of the host. Of its `arp_ignore` and that of `all` the greater counts, and 4 acts
-# like 0.
+# A tap must answer ARP for each address of the host. Of its `arp_ignore` and that of `all` the greater counts, and 4
+# acts like 0.
 _ANSWER_ALL: Final = "4"
 
 
@@ -54,9 +55,14 @@ def connections_max() -> int:
     return int(_read("netfilter/nf_conntrack_max") or 0) or 262_144
 
 
+def lacks_forwarding(card: Card) -> bool:
+    """Return whether a tap has lost the one setting that others reset, by switching `ip_forward` off."""
+    return _read(forwarding4(card.tap)) == "0"
+
+
 def lacks_settings(card: Card) -> bool:
-    """Return whether a tap has lost forwarding, as when `ip_forward` is switched off, or is of an earlier release."""
-    return _read(forwarding4(card.tap)) == "0" or _read(f"ipv4/conf/{card.tap}/arp_ignore") != _ANSWER_ALL
+    """Return whether a tap has lost forwarding, or was configured by an earlier release."""
+    return lacks_forwarding(card) or _read(f"ipv4/conf/{card.tap}/arp_ignore") != _ANSWER_ALL
 
 
 def configure_tap(card: Card) -> None:

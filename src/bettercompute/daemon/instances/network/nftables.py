@@ -44,7 +44,9 @@ OWN_TABLES: Final = (TABLE, PROBE_TABLE, _LEDGER)
 TAPS: Final = f'"{TAP_PREFIX}*"'
 # nft refuses to delete a table that does not exist.
 _REPLACED: Final = "".join(f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "arp"))
-REMOVAL: Final = _REPLACED + "".join(f"table inet {each}\ndelete table inet {each}\n" for each in (_LEDGER, PROBE_TABLE))
+REMOVAL: Final = _REPLACED + "".join(
+    f"table inet {each}\ndelete table inet {each}\n" for each in (_LEDGER, PROBE_TABLE)
+)
 LIST_MARK: Final = f"list chain inet {TABLE} sources"
 # Some versions of nft list only the last of two chains that one call names.
 LIST_MARKS: Final = (LIST_MARK, f"list chain inet {_LEDGER} to_host")
@@ -324,7 +326,10 @@ def _bandwidth(cards: Sequence[Card]) -> Iterator[str]:
 
 def _ledger(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Bound connections and count bytes where no firewall can drop a packet any more."""
-    default, most = around.connections_max // _DEFAULT_SHARE, min(around.connections_max // 2, _LISTS_MAX * _LIST_LENGTH)
+    default, most = (
+        around.connections_max // _DEFAULT_SHARE,
+        min(around.connections_max // 2, _LISTS_MAX * _LIST_LENGTH),
+    )
     bounds = {card.tap: max(min(card.connections or default, most), 1) for card in cards}
     yield f"table inet {_LEDGER} {{"
     yield "  set sent { type ifname; counter; }"

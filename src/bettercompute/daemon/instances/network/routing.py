@@ -6,7 +6,7 @@ import functools
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ __all__ = [
     "Routing",
     "TapState",
     "interface_towards",
+    "is_held",
     "new_tap",
     "proxy_command",
     "read_routing",
@@ -59,9 +60,9 @@ class Routing:
     interfaces: Mapping[str, Interface]
     uplinks: Mapping[int, tuple[str, ...]]
     """By IP version."""
-    entrances: Mapping[int, tuple[str, ...]]
+    entrances: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
     """By IP version: the uplinks, and the interfaces of worse default routes, by which packets only come in."""
-    bridges: tuple[str, ...]
+    bridges: tuple[str, ...] = ()
     """Their MAC addresses."""
     routers: frozenset[Address]
     routes: Mapping[Prefix, str]
@@ -164,6 +165,11 @@ async def read_tap(name: str) -> TapState:
     return TapState(
         held="LOWER_UP" in listed["flags"], multi_queue=listed["linkinfo"]["info_data"].get("multi_queue", False)
     )
+
+
+async def is_held(tap: str) -> bool:
+    """Return whether a process holds a tap that exists."""
+    return (await read_tap(tap)).held
 
 
 def new_tap(name: str, *, multi_queue: bool = False) -> list[str]:
