@@ -72,6 +72,8 @@ def test_a_host_takes_only_what_it_can_start(provider, machine, images):
     until_lacks(provider, "no-uefi")
     assert "install ovmf" in provider.run("capacity", "show", NODE).stdout
     assert "install ovmf" in provider.run("instances", "create", "b", "--image", "modern", *SMALL, check=False).stderr
+    for verb in ("rebuild", "rescue"):
+        assert "boots by UEFI" in provider.run("instances", verb, "web-1", "--image", "modern", check=False).stderr
     provider.run("instances", "create", "c", "--image", "sector", *SMALL, *WAIT)
     assert guest.process() == process
 

@@ -11,7 +11,7 @@ from bettercompute.console.app import WEB
 from bettercompute.models.instances import InstanceShape, SettingsRequest
 from bettercompute.protocol import capabilities
 from tests.e2e.in_process import in_process_site as in_process_site  # noqa: PLC0414 - a fixture
-from tests.instances.hosting_site import until
+from tests.instances.hosting_site import KEY, until
 from tests.instances.moving_site import moving as moving  # noqa: PLC0414 - a fixture
 from tests.instances.moving_site import store as store  # noqa: PLC0414 - a fixture
 
@@ -212,3 +212,24 @@ async def test_a_machine_and_the_origin_of_its_disk_outlast_a_move_and_a_repair_
         assert "equal ids" in await moving.refused("POST", f"instances/{name}/rescue", {"image": "demo"})
     await moving.do(clone, "rebuild", "running", {"image": "other"})
     await moving.do(clone, "rescue", "running", {"image": "demo"})
+
+
+async def test_a_restore_refuses_a_key_that_would_not_reach_the_guest(moving):
+    await moving.add_hosts("h1")
+    web = await moving.create("web")
+    await moving.ask("POST", "instances/web/backup", {"name": "saved"})
+    await moving.ends(web, "succeeded")
+    for new in ({"ssh_keys": [KEY]}, {"user_data": "IyEvYmluL3No"}):
+        assert "installs no key" in await moving.refused("POST", "instances/web/rebuild", {"image": "saved", **new})
+    await moving.do(web, "rebuild", "running", {"image": "saved"})
+    assert "installs no key" in await moving.refused("POST", "instances/web/rebuild", {"ssh_keys": [KEY]})
+    await moving.do(await moving.create("other"), "rebuild", "running", {"image": "saved", "ssh_keys": [KEY]})
+
+
+async def test_an_instance_of_0_2_0_keeps_its_smaller_overhead_until_it_grows(moving):
+    await moving.add_hosts("h1")
+    await moving.create("web", vcpus=12, memory_bytes=1 << 30)
+    await moving.database.query("UPDATE allocations SET memory_bytes = (1024 + 128) * 1048576")
+    await moving.ask("PATCH", "instances/web", {"cpu_percent": 50})
+    [row] = await moving.database.query("SELECT memory_bytes FROM allocations")
+    assert row["memory_bytes"] == (1024 + 128) << 20

@@ -96,6 +96,9 @@ def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: H
     if CLOUD_HYPERVISOR in runtimes or (LIBVIRT_KVM in runtimes and settings.accelerator == "kvm"):
         yield _kvm(root, runtime="" if settings.accelerator == "kvm" else CLOUD_HYPERVISOR)
     yield _programs(_PACKAGES)
+    if shutil.which("tc") is None:
+        problem = "without tc, the host cannot find a firewall that cuts its guests off: install iproute2 or iproute-tc"
+        yield _verdict("tc", problem, reason="no-tc", closes="")
     yield _taps()
     yield _folder(settings)
     if (problem := why_no_passthrough(root)) is not None:

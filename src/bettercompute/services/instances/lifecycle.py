@@ -194,11 +194,22 @@ async def rebuild(
         changes.rebuild(entry, held.state, image=None if source is None else source.message, ssh_keys=ssh_keys)
         if not changes.could_not_rebuild(held.entry, held.state, reason=held.reason):
             await rebuilds.remember(transaction, held.entry)
+        origin = source
         if source is None and entry.image.authorization_ref:
-            entry.image.CopyFrom((await _own_backup(asker, transaction, entry)).message)
+            origin = await _own_backup(asker, transaction, entry)
+            entry.image.CopyFrom(origin.message)
+        is_new = bool(user_data) or entry.ssh_authorized_keys != held.entry.ssh_authorized_keys
+        if is_new and origin is not None and origin.backup_of == entry.instance_id:
+            raise refuse(
+                Reason.BAD_REQUEST,
+                f"cloud-init installs no key and runs no user data on a disk that is restored from {origin.name}: "
+                "leave --ssh-key and --user-data out, and change the key in the guest, if need be after "
+                "`instances password`",
+            )
+        await room.check_firmware(transaction, node_id=held.node_id, runtime=entry.runtime, image=entry.image)
         if source is not None and volumes:
             changes.restore_volumes(entry, source.volumes)
-            if asker.is_customer and demand_of(entry) != demand_of(held.entry):
+            if asker.is_customer and _takes_other_room(entry, held.entry):
                 raise refuse(
                     Reason.ACCESS_DENIED,
                     f"backup {source.name} has volumes that instance {entry.name} lacks, or larger ones: leave "
@@ -252,6 +263,7 @@ async def rescue(
             changes.end_rescue(entry, held.state)
         else:
             changes.rescue(entry, held.state, image=source.message)
+            await room.check_firmware(transaction, node_id=held.node_id, runtime=entry.runtime, image=source.message)
             entry.password_ref = await _put_secret(asker, transaction, entry, "password", shadow_hash.encode())
 
     details = {"off": True} if image is None else {"image": image}
@@ -390,10 +402,19 @@ async def _own_backup(asker: Asker, transaction: Transaction, entry: messages.In
     )
 
 
+def _takes_other_room(entry: messages.InstanceSpec, before: messages.InstanceSpec) -> bool:
+    return replace(demand_of(entry), uefi=False) != replace(demand_of(before), uefi=False)
+
+
 async def _resize(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-    needed = demand_of(entry)
-    if needed != demand_of(held.entry):
-        placed = await room.resize(transaction, allocation_id=entry.allocation_id, node_id=held.node_id, demand=needed)
+    if _takes_other_room(entry, held.entry):
+        placed = await room.resize(
+            transaction,
+            allocation_id=entry.allocation_id,
+            node_id=held.node_id,
+            demand=demand_of(entry),
+            before=demand_of(held.entry),
+        )
         _set_placement(entry, placed)
 
 
