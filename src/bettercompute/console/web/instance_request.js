@@ -40,7 +40,7 @@ export const LIMITS = {
     read: percent,
     write: (share) => `${share}%`,
     label: "CPU limit",
-    hint: "100% is one",
+    hint: "e.g. 150%",
     show: (share) => `${share}% of one processor`,
   },
   connections: {
@@ -56,7 +56,7 @@ export const LIMITS = {
     read: duration_ms,
     write: exactDuration,
     label: "Shutdown time",
-    hint: "1m; up to 30m",
+    hint: "e.g. 5m",
     show: (ms) => `${exactDuration(ms)} to shut down`,
   },
 };
