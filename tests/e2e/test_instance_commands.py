@@ -145,7 +145,7 @@ def test_a_network_whose_guests_may_get_no_name_server_says_so_until_it_is_chang
     assert "reach none of its name servers" in said("set", "six", "--nameserver", "192.0.2.53")
     assert said("set", "six", "--add-range", "198.51.100.7") == ""
     [network] = rows(stack, "networks", "set", "six", "--nameserver", "default")
-    assert (network["ranges"], network["nameservers"]) == (["2001:db8:6::/56", "198.51.100.7"], [])
+    assert (network["ranges"], network["nameservers"]) == (["2001:db8:6::/56", "198.51.100.7/32"], [])
     stack.run("networks", "remove", "six")
 
 

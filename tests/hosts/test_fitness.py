@@ -58,6 +58,14 @@ def test_a_host_takes_only_what_it_can_start(provider, machine, images):
     assert (status, outcomes["guest"], outcomes["forwarding"]) == (0, "ok", "ok")
     assert traces(provider) == before
 
+    machine.network.run("nft", "table inet other { chain out { type filter hook forward priority 0; policy drop; }; }")
+    assert check(provider)[1]["forwarding"] == "forwarding-blocked"
+    until(lambda: "on the host, run: nft" in provider.run("capacity", "show", NODE).stdout, what="the cure")
+    machine.network.run("nft", "delete table inet other")
+    limited = provider.run("instances", "set", "web-1", "--cpu-limit", "50%", *WAIT, check=False)
+    assert "--cpu-limit none" in " ".join(limited.stderr.split())
+    provider.run("instances", "set", "web-1", "--cpu-limit", "none", "--connections", "none", *WAIT)
+
     provider.run("images", "add", "modern", "--url", images.add(sector.DEAF).url, "--firmware", "uefi")
     mount_empty(machine, FIRMWARE.parent)
     machine.kill("libvirtd")

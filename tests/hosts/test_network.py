@@ -794,7 +794,7 @@ async def test_a_firewall_that_drops_forwarded_packets_is_named_with_the_cure(be
     bench.host.run("nft", f"table inet own {{ chain routed {{ type filter hook forward priority 0; {verdict} }}; }}")
     assert bench.dropped(guest, bench.router, FAR)
     problem, _, cure = (await bench.network.forwarding_blocked()).partition("; on the host, run: ")
-    assert problem == "the nftables chain inet own routed drops what the host forwards for its guests"
+    assert problem.startswith("the nftables chain inet own routed drops what the host forwards for its guests (the")
     bench.host.run("sh", "-c", cure)
     assert await bench.network.forwarding_blocked() == ""
     both_ways(bench, guest, A)

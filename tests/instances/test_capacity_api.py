@@ -210,7 +210,12 @@ async def test_a_network_in_use_gets_a_further_range_and_other_name_servers(ask,
     assert "of the network nat" in await ask(change, {"add_ranges": ["10.0.0.0/8"]}, status=409)
     assert "of the network public" in await ask(change, {"add_ranges": ["203.0.113.0/24"]}, status=409)
     many = [f"198.51.100.{number}" for number in range(255)]
-    assert "the limit is 256" in await ask(change, {"add_ranges": many}, status=409)
+    assert "from 1 to 256" in await ask(change, {"add_ranges": many}, status=409)
+    await ask(change, {"add_ranges": ["192.0.2.0/28"]})
+    corrected = await ask(change, {"remove_ranges": ["192.0.2.0/28"], "add_ranges": ["192.0.2.12-192.0.2.14"]})
+    assert corrected["ranges"] == ["203.0.113.8/32", "203.0.113.4/31", "192.0.2.12-192.0.2.14"]
+    assert "has no range" in await ask(change, {"remove_ranges": ["192.0.2.12"]}, status=409)
+    assert "delete them first" in await ask(change, {"remove_ranges": ["203.0.113.8"]}, status=409)
     assert "no network" in await ask("PATCH /v1/networks/other", {}, status=404)
     for token in ("operator", "team", "customer"):
         await ask(change, {"nameservers": ["192.0.2.66"]}, token=token, status=403)

@@ -59,6 +59,8 @@ class NetworkChange(Body):
     """Further ranges. Each is CIDR, FIRST-LAST or one IPv4 address."""
     nameservers: Annotated[list[Text], Field(max_length=MAX_NAMESERVERS)] | None = None
     """They replace the network's DNS servers. Empty: the host's upstream ones. Null: no change."""
+    remove_ranges: list[Text] = Field(default_factory=list, max_length=addresses.RANGES_MAX)
+    """Whole ranges of the network, of which no instance has an address."""
 
 
 class NetworkShape(Model):
@@ -142,13 +144,20 @@ async def change_network(
     caller: Annotated[Principal, Depends(require(Role.ADMIN))],
     once: Once,
 ) -> NetworkShape:
-    """Give a network further ranges or other name servers. Its instances keep what they have."""
-    ranges = tuple(map(addresses.parse_range, request.add_ranges))
+    """Change the ranges or the name servers of a network. Its instances keep what they have."""
+    added = tuple(map(addresses.parse_range, request.add_ranges))
+    removed = tuple(map(addresses.parse_range, request.remove_ranges))
     nameservers = None if request.nameservers is None else _nameservers(request.nameservers)
 
     async def work(transaction: Transaction) -> NetworkShape:
         network = await networks.change(
-            context, transaction, name, further_ranges=ranges, nameservers=nameservers, changed_by=caller.name
+            context,
+            transaction,
+            name,
+            further_ranges=added,
+            removed_ranges=removed,
+            nameservers=nameservers,
+            changed_by=caller.name,
         )
         [shape] = await _shapes(transaction, [network])
         return shape

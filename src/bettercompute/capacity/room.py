@@ -38,7 +38,7 @@ __all__ = [
 CAPACITY_SHORT: Final = "CapacityShort"
 """The condition of a host that has less than was sold."""
 EMULATOR_BYTES: Final = 128 << 20
-"""The least memory that an instance takes besides what its guest sees. Up to 0.3 it was all that any took."""
+"""The least memory that an instance takes besides what its guest sees. In 0.2.0 it was all that any took."""
 VCPU_FACTOR_MAX: Final = 64
 SIZE_BYTES_MAX: Final = 1 << 56
 """More than any host has. Larger numbers are cut to it, so that they fit the database's columns."""

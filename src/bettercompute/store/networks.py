@@ -78,13 +78,14 @@ async def insert(transaction: Transaction, network: Network, *, created_by: str)
     )
 
 
-async def update(transaction: Transaction, network: Network) -> None:
-    """Store the ranges and name servers of a network."""
+async def update(transaction: Transaction, network: Network, *, removed: Sequence[Range]) -> None:
+    """Store the ranges and name servers of a network, and forget which addresses of `removed` were once leased."""
     await transaction.execute(
         "networks.update",
         name=network.name,
         ranges=[str(one) for one in network.ranges],
         nameservers=list(network.nameservers),
+        **_spans(removed),
     )
 
 

@@ -267,6 +267,8 @@ def show(
             {"node": host["node_id"], "state": _explained("lost"), "offline since": dated(host["away_since"])}
         )
         return
+    conditions = client.get(path_of("nodes", node))["conditions"] if host["runtimes"] else ()
+    holding = {one["type"]: one["message"] for one in conditions if one["status"] == "true"}
     output.print_facts(
         {
             "node": host["node_id"],
@@ -274,6 +276,7 @@ def show(
             "draining": "its instances are moved away" if host.get("draining") else None,
             "offline since": dated(host["away_since"]),
             "shortage": host["shortage"],
+            "firewall": holding.get("ForwardingBlocked"),
             **{
                 ", ".join(filter(None, (one["reason"], one["runtime"]))): one["message"]
                 for one in host.get("lacks", ())

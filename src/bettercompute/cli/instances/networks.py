@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any
 
 import typer
@@ -58,11 +58,7 @@ def add(
         output.print_json(network)
         return
     _show(network)
-    if not nat and any(re.fullmatch(r"[0-9.]+/([12]?[0-9]|30)", text) for text in network["ranges"]):
-        output.note(
-            "every address is given out, the first and the last too, which suits a subnet that is routed to the host; "
-            "on the hosts' own LAN give the free addresses as FIRST-LAST instead"
-        )
+    _warn_of_whole_subnets(network, network["ranges"])
     output.note(f"next: better-compute instances create NAME --image IMAGE --network {network['name']}")
 
 
@@ -72,6 +68,12 @@ def set_network(
     ranges: Annotated[
         list[str] | None,
         typer.Option("--add-range", metavar="CIDR|FIRST-LAST", help="Further addresses; may be repeated."),
+    ] = None,
+    removed: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--remove-range", metavar="CIDR|FIRST-LAST", help="A range that no instance uses; may be repeated."
+        ),
     ] = None,
     nameservers: Annotated[
         list[str] | None,
@@ -83,23 +85,36 @@ def set_network(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Give a network further addresses or other name servers. Its instances keep what they have.
+    """Change a network's ranges or name servers. Its instances keep what they have.
 
     \b
     Examples:
       better-compute networks set public --add-range 203.0.113.32/29
       better-compute networks set public --nameserver 192.0.2.53 --nameserver 2001:db8::53
     """
-    if not ranges and not nameservers:
-        raise typer.BadParameter("nothing to change: give --add-range or --nameserver")
-    request = {"add_ranges": split(ranges), "nameservers": [] if nameservers == ["default"] else split(nameservers)}
+    if not (ranges or removed or nameservers):
+        raise typer.BadParameter("nothing to change: give --add-range, --remove-range or --nameserver")
+    request = {
+        "add_ranges": split(ranges),
+        "remove_ranges": split(removed),
+        "nameservers": [] if nameservers == ["default"] else split(nameservers),
+    }
     network = ApiClient.from_environment(api).patch(path_of("networks", name), given(request))
     if json:
         output.print_json(network)
         return
     _show(network)
+    _warn_of_whole_subnets(network, split(ranges) or ())
     if nameservers:
         output.note("new instances get these name servers; in an existing guest, change them by hand")
+
+
+def _warn_of_whole_subnets(network: Mapping[str, Any], ranges: Iterable[str]) -> None:
+    if not network["nat"] and any(re.fullmatch(r"[0-9.]+/([12]?[0-9]|30)", text) for text in ranges):
+        output.note(
+            "every address is given out, the first and the last too, which suits a subnet that is routed to the host; "
+            "on the hosts' own LAN give the free addresses as FIRST-LAST instead"
+        )
 
 
 def _show(network: Mapping[str, Any]) -> None:

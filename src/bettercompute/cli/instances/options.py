@@ -59,6 +59,14 @@ def _cpu_percent(text: str) -> int:
     return int(found[1])
 
 
+def _connections(text: str) -> int:
+    if text.strip().lower() in _NO_LIMIT:
+        return 0
+    if not re.fullmatch(r"[0-9]{1,12}", text.strip()):
+        raise typer.BadParameter(f"{shown(text)} is not a number of connections: write 50000, or none for the default")
+    return int(text)
+
+
 def expand(texts: Iterable[str]) -> list[str]:
     """Return each name once, with `a,b` and `web-[1-3]` expanded."""
     names: list[str] = []
@@ -147,7 +155,12 @@ CpuLimit = Annotated[
 ]
 Connections = Annotated[
     int | None,
-    typer.Option("--connections", min=0, metavar="N", help="Limit its tracked connections. 0: the host's default."),
+    typer.Option(
+        "--connections",
+        parser=_connections,
+        metavar="N",
+        help="Limit its tracked connections, to 100 or more. none: the host's default.",
+    ),
 ]
 ShutdownTimeout = Annotated[
     int | None,

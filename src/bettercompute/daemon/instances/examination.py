@@ -97,8 +97,8 @@ def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: H
         yield _kvm(root, runtime="" if settings.accelerator == "kvm" else CLOUD_HYPERVISOR)
     yield _programs(_PACKAGES)
     if shutil.which("tc") is None:
-        problem = "without tc, the host cannot find a firewall that cuts its guests off: install iproute2 or iproute-tc"
-        yield _verdict("tc", problem, reason="no-tc", closes="")
+        no_tc = "without tc, the host cannot find a firewall that cuts its guests off: install iproute2 or iproute-tc"
+        yield _verdict("tc", no_tc, reason="no-tc", closes="")
     yield _taps()
     yield _folder(settings)
     if (problem := why_no_passthrough(root)) is not None:

@@ -60,6 +60,7 @@ _ENDED = {1: GuestState.SHUT_DOWN, 3: GuestState.CRASHED}
 
 _NO_MACHINE = "does not support machine type|unsupported machine type|[Mm]achine type .* is not supported"
 _NO_CONTROL_GROUP = "controller is not (mounted|available)|CPU tuning is not available"
+_WITHOUT_CPU_LIMIT = "give libvirt the controller `cpu` of cgroups, or run `instances set --cpu-limit none`"
 
 
 class LibvirtKvm:
@@ -156,10 +157,16 @@ class LibvirtKvm:
                 unless=f"{NOT_RUNNING}|not found in (the )?domain",
             )
         quota_us = limits.cpu_percent * CPU_PERIOD_US // 100
-        await virsh(
-            *("schedinfo", domain, "--live", f"global_period={CPU_PERIOD_US}", f"global_quota={quota_us or -1}"),
-            unless=NOT_RUNNING if quota_us else f"{NOT_RUNNING}|{_NO_CONTROL_GROUP}",
-        )
+        try:
+            await virsh(
+                *("schedinfo", domain, "--live", f"global_period={CPU_PERIOD_US}", f"global_quota={quota_us or -1}"),
+                unless=NOT_RUNNING,
+            )
+        except ProgramFailed as failure:
+            if not re.search(_NO_CONTROL_GROUP, failure.problem):
+                raise
+            if quota_us:
+                raise InstanceFailed(failure.reason, f"{plain(failure.problem)}: {_WITHOUT_CPU_LIMIT}") from None
         with file_errors():
             host_shutdown.enlist(entry.allocation_id, shutdown_s(entry))
 
@@ -297,6 +304,8 @@ def _start_failure(problem: str, folder: Path) -> InstanceFailed:
         cure = f"let QEMU's user pass through every folder above {folder}, and look for denials of AppArmor or SELinux"
     elif "firmware" in problem:
         cure = "install the package ovmf or edk2-ovmf on the host"
+    elif "cgroup cpu is required" in problem:
+        cure = _WITHOUT_CPU_LIMIT
     elif "already exists with uuid" in problem:
         cure = "rename the host's other domain of that name"
     elif "already defined with uuid" in problem:

@@ -187,6 +187,8 @@ class InstancesPart:
         await self._measure()
         living = (entry for entry in self._entries().instances if entry.state != messages.INSTANCE_STATE_DELETED)
         verdicts = await self._fitness.check(sold_page_bytes={entry.placement.huge_page_bytes for entry in living})
+        if self._worker is not None:
+            self._worker.try_firewall_soon()
         return [verdict.check for verdict in verdicts]
 
     # For tunnels. They raise `InstanceFailed` or `RuntimeDown`.

@@ -282,6 +282,10 @@ class Worker:
             else:
                 await self._rules_due.wait()
 
+    def try_firewall_soon(self) -> None:
+        """Bring the condition `ForwardingBlocked` up to date."""
+        self._firewall_due.set()
+
     async def _watch_firewall(self) -> None:
         while True:
             await wait_for_event(self._firewall_due, timeout_s=_FIREWALL_S)

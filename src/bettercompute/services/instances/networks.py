@@ -61,29 +61,45 @@ async def change(
     name: str,
     *,
     further_ranges: Sequence[Range],
+    removed_ranges: Sequence[Range],
     nameservers: tuple[str, ...] | None,
     changed_by: str,
 ) -> Network:
-    """Give a network further ranges, or other name servers unless they are None. Its instances keep what they have."""
+    """Add and remove ranges, and set the name servers unless they are None. Its instances keep what they have."""
     await networks.lock_all(transaction)
     before = await networks.lock(transaction, name)
     if before is None:
         raise _no_network(name)
-    new = [one for one in further_ranges if one not in before.ranges]
-    if len(before.ranges) + len(new) > addresses.RANGES_MAX:
+    await _check_removable(transaction, before, removed_ranges)
+    kept = tuple(one for one in before.ranges if one not in removed_ranges)
+    new = [one for one in further_ranges if one not in kept]
+    if not 1 <= len(kept) + len(new) <= addresses.RANGES_MAX:
         raise refuse(
             Reason.CONFLICT,
-            f"the network {name} would have {len(before.ranges) + len(new)} ranges, and the limit is "
-            f"{addresses.RANGES_MAX}: add another network",
+            f"the network {name} would have {len(kept) + len(new)} ranges, and can have from 1 to "
+            f"{addresses.RANGES_MAX}: {'add another network' if kept or new else 'remove the network instead'}",
         )
-    addresses.check_apart(new, {other.name: other.ranges for other in await networks.page(transaction)})
+    addresses.check_apart(new, {other.name: other.ranges for other in await networks.page(transaction)} | {name: kept})
     network = replace(
-        before, ranges=(*before.ranges, *new), nameservers=before.nameservers if nameservers is None else nameservers
+        before, ranges=(*kept, *new), nameservers=before.nameservers if nameservers is None else nameservers
     )
     if network != before:
-        await networks.update(transaction, network)
+        await networks.update(transaction, network, removed=removed_ranges)
         await _record(context, transaction, network, actor=changed_by, action="network.change")
     return network
+
+
+async def _check_removable(queries: Queries, network: Network, ranges: Sequence[Range]) -> None:
+    for one, used in zip(ranges, await networks.used(queries, ranges), strict=True):
+        if one not in network.ranges:
+            raise refuse(
+                Reason.CONFLICT, f"the network {network.name} has no range {one}: write it as `networks list` shows it"
+            )
+        if used:
+            raise refuse(
+                Reason.CONFLICT,
+                f"instances have addresses of {one}: delete them first; `better-compute instances list` shows which",
+            )
 
 
 async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None:

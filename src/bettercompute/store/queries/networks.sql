@@ -24,6 +24,9 @@ VALUES (:name, :ranges::text[], :nat, :selector, :nameservers::text[], :created_
 
 -- name: networks.update
 -- other: an operator's request, under networks.lock_all and networks.lock
+WITH forgotten AS (
+  DELETE FROM addresses a USING unnest(:firsts::cidr[], :lasts::cidr[]) AS span (first, last)
+   WHERE a.address BETWEEN span.first AND span.last AND a.instance_id IS NULL)
 UPDATE networks SET ranges = :ranges::text[], nameservers = :nameservers::text[] WHERE name = :name;
 
 -- name: networks.delete

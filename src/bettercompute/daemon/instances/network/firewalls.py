@@ -53,9 +53,10 @@ async def explain(drops: Sequence[Drop]) -> str:
     whose = "for" if len(directions) == 2 else "from" if True in directions else "to"
     names, cures = (list(dict.fromkeys(each)) for each in zip(*culprits, strict=True))
     verb = "drops" if len(names) == 1 else "drop"
-    return (
-        f"{' and '.join(names)} {verb} what the host forwards {whose} its guests; on the host, run: {'; '.join(cures)}"
-    )
+    problem = f"{' and '.join(names)} {verb} what the host forwards {whose} its guests"
+    if any(cure.startswith(("nft", "iptables", "ip6tables")) for cure in cures):
+        problem += " (the cure ends with the next boot, unless you add it to the saved rules)"
+    return f"{problem}; on the host, run: {'; '.join(cures)}"
 
 
 async def _culprit(drop: Drop) -> tuple[str, str]:
