@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from bettercompute.daemon.instance_settings import InstancesSettings
-from bettercompute.daemon.instances import host_shutdown, libvirt_kvm
+from bettercompute.daemon.instances import host_shutdown, hugetlbfs, libvirt_kvm
 from bettercompute.daemon.instances.disks import FileDisks
 from bettercompute.daemon.instances.domain import domain_uuid, domain_xml
 from bettercompute.daemon.instances.libvirt_kvm import LibvirtKvm
@@ -317,12 +317,19 @@ async def test_libvirt_accepts_the_definition_of_a_guest_that_needs_hardware(hos
     assert machine.virsh("vcpupin", f"bc-{plan.entry.allocation_id}", "--config").split() == ["0", "4"]
 
 
-async def test_pages_of_any_size_need_no_mount(host, machine):
+async def test_pages_without_a_mount_get_one_and_restart_libvirt_only_once(host, monkeypatch):
+    """This host has no systemd. `make test-host` boots guests in such pages."""
+    calls = []
+
+    async def note(*argv, **_options):
+        calls.append(argv)
+
+    monkeypatch.setattr(hugetlbfs, "run_program", note)
     plan = await host.plan(memory_bytes=1 << 30, placement=messages.InstancePlacement(huge_page_bytes=1 << 30))
-    xml = domain_xml(plan, accelerator="tcg", serial_socket=Path("/s"), serial_log=Path("/l"), direct_io=True)
-    arguments = machine.virsh("domxml-to-native", "qemu-argv", "/dev/stdin", stdin=xml)
-    assert '"memory-backend-memfd"' in arguments
-    assert f'"hugetlbsize":{1 << 30}' in arguments
+    for _ in range(2):
+        with pytest.raises(InstanceFailed, match="hugetlbfs_mount"):
+            await host.runtime.start(plan)
+    assert [call[-1] for call in calls] == ["/dev/hugepages1024M", "libvirtd.service", "virtqemud.service"]
 
 
 @pytest.mark.long

@@ -127,8 +127,6 @@ def _add_memory(domain: Element, entry: messages.InstanceSpec) -> None:
     _add(backing, "nosharepages")
     if entry.placement.huge_page_bytes:
         _add(_add(backing, "hugepages"), "page", size=entry.placement.huge_page_bytes // 1024, unit="KiB")
-        # This needs no mount of hugetlbfs, which systemd makes only for the default size of pages.
-        _add(backing, "source", type="memfd")
     if entry.placement.HasField("numa_node"):
         _add(_add(domain, "numatune"), "memory", mode="strict", nodeset=entry.placement.numa_node)
 

@@ -15,6 +15,7 @@ from typing import Final
 
 from bettercompute.capacity import lacks
 from bettercompute.daemon.instance_settings import CLOUD_HYPERVISOR, LIBVIRT_KVM, InstancesSettings
+from bettercompute.daemon.instances import hugetlbfs
 from bettercompute.daemon.instances.passthrough import why_no_passthrough
 from bettercompute.daemon.instances.programs import ProgramFailed
 from bettercompute.daemon.instances.runtime import RuntimeDown
@@ -72,8 +73,7 @@ async def examine(runtimes: Sequence[str], settings: InstancesSettings, root: Ho
     verdicts = await asyncio.to_thread(lambda: list(_examine_files(runtimes, settings, root)))
     if LIBVIRT_KVM in runtimes:
         lacks_kvm = any(one.reason == "no-kvm" for one in verdicts)
-        has_pages = bool((await asyncio.to_thread(host_room, root)).huge_pages)
-        verdicts += await _ask_libvirt(emulated=lacks_kvm or settings.accelerator == "tcg", has_pages=has_pages)
+        verdicts += await _ask_libvirt(emulated=lacks_kvm or settings.accelerator == "tcg")
     return verdicts
 
 
@@ -103,6 +103,8 @@ def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: H
     yield _folder(settings)
     if (problem := why_no_passthrough(root)) is not None:
         yield _verdict("iommu", problem, reason="no-iommu", closes=lacks.GPUS)
+    if LIBVIRT_KVM in runtimes:
+        yield from _huge_pages(root)
     if CLOUD_HYPERVISOR in runtimes:
         yield from _cloud_hypervisor(settings)
 
@@ -142,6 +144,13 @@ def _folder(settings: InstancesSettings) -> Verdict:
     return _verdict("folder", problem, reason="no-folder")
 
 
+def _huge_pages(root: HostRoot) -> Iterator[Verdict]:
+    unmounted = {pages.size_bytes for pages in host_room(root).huge_pages} - hugetlbfs.mounted_sizes(root)
+    if unmounted and shutil.which(hugetlbfs.MOUNTER) is None:
+        problem = f"pages of {format_size(max(unmounted))} have no mount of hugetlbfs: make one, and restart libvirt"
+        yield _verdict("huge-pages", problem, reason="no-hugetlbfs", closes=lacks.HUGE_PAGES, runtime=LIBVIRT_KVM)
+
+
 def _cloud_hypervisor(settings: InstancesSettings) -> Iterator[Verdict]:
     from bettercompute.daemon.instances.cloud_hypervisor.landlock import LANDLOCK_ABI_MIN, landlock_abi
 
@@ -155,7 +164,7 @@ def _cloud_hypervisor(settings: InstancesSettings) -> Iterator[Verdict]:
     yield _verdict("landlock", "" if is_confined else problem, reason="no-landlock", closes="", runtime=runtime)
 
 
-async def _ask_libvirt(*, emulated: bool, has_pages: bool) -> list[Verdict]:
+async def _ask_libvirt(*, emulated: bool) -> list[Verdict]:
     """Only libvirt knows where its QEMU and its firmware are, and whether QEMU's user may open /dev/kvm."""
     runtime = LIBVIRT_KVM
     machine = ("--virttype", "qemu" if emulated else "kvm", "--arch", "x86_64", "--machine", "q35")
@@ -176,11 +185,7 @@ async def _ask_libvirt(*, emulated: bool, has_pages: bool) -> list[Verdict]:
         return [_verdict("libvirt", problem, reason=reason, runtime=runtime)]
     no_uefi = "the host has no UEFI firmware, which guests with GPUs need too: install ovmf or edk2-ovmf"
     has_uefi = "<value>efi</value>" in offered
-    verdicts = [
+    return [
         Verdict(name="libvirt", runtime=runtime),
         _verdict("firmware", "" if has_uefi else no_uefi, reason="no-uefi", closes=lacks.UEFI, runtime=runtime),
     ]
-    if has_pages:
-        problem = "" if "<value>memfd</value>" in offered else "QEMU cannot take huge pages by memfd: upgrade it"
-        verdicts.append(_verdict("huge-pages", problem, reason="no-memfd", closes=lacks.HUGE_PAGES, runtime=runtime))
-    return verdicts

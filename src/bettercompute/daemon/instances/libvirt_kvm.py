@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Literal
 
 from bettercompute.daemon.instance_settings import InstancesSettings
-from bettercompute.daemon.instances import host_shutdown, selinux
+from bettercompute.daemon.instances import host_shutdown, hugetlbfs, selinux
 from bettercompute.daemon.instances.consoles import connect_console, own_log_folder, read_serial_log
 from bettercompute.daemon.instances.domain import CPU_PERIOD_US, NAME_PREFIX, Definition, definitions, domain_xml
 from bettercompute.daemon.instances.folders import COPY_PREFIX, checked_id, file_errors, folder_of, make_folder
@@ -59,6 +59,7 @@ _PAUSED_BY_IO_ERROR = 5
 _ENDED = {1: GuestState.SHUT_DOWN, 3: GuestState.CRASHED}
 
 _NO_MACHINE = "does not support machine type|unsupported machine type|[Mm]achine type .* is not supported"
+_NO_MOUNT = "usable hugetlbfs mount|hugetlbfs filesystem is not mounted"
 _NO_CONTROL_GROUP = "controller is not (mounted|available)|CPU tuning is not available"
 _WITHOUT_CPU_LIMIT = "give libvirt the controller `cpu` of cgroups, or run `instances set --cpu-limit none`"
 
@@ -77,11 +78,13 @@ class LibvirtKvm:
         """If such a guest shuts down by then, it was not its own decision. libvirt keeps the same reason for both."""
         self._pressed_by_us: set[str] = set()
         self._resume_at = 0.0
+        self._offering = asyncio.Lock()
+        self._offered_page_bytes: set[int] = set()
 
     async def start(self, plan: Plan) -> None:
         """Define the domain and start it, unless it runs."""
         try:
-            await self._start(plan)
+            await self._start_with_pages(plan)
         except ProgramFailed as failure:
             if not (plan.entry.machine_type and re.search(_NO_MACHINE, failure.problem)):
                 raise _start_failure(plain(failure.problem), self._settings.folder) from None
@@ -89,6 +92,20 @@ class LibvirtKvm:
             entry = messages.InstanceSpec.FromString(plan.entry.SerializeToString())
             entry.machine_type = ""
             await self.start(replace(plan, entry=entry))
+
+    async def _start_with_pages(self, plan: Plan) -> None:
+        try:
+            await self._start(plan)
+        except ProgramFailed as failure:
+            if not re.search(_NO_MOUNT, failure.problem):
+                raise
+            page_bytes = plan.entry.placement.huge_page_bytes
+            async with self._offering:
+                # Once only: qemu.conf may name other mounts, and each new try would restart libvirt again.
+                if page_bytes not in self._offered_page_bytes:
+                    await hugetlbfs.offer(page_bytes, self._root())
+                    self._offered_page_bytes.add(page_bytes)
+            await self._start(plan)
 
     async def _start(self, plan: Plan) -> None:
         allocation_id = plan.entry.allocation_id
@@ -304,6 +321,8 @@ def _start_failure(problem: str, folder: Path) -> InstanceFailed:
         cure = f"let QEMU's user pass through every folder above {folder}, and look for denials of AppArmor or SELinux"
     elif "firmware" in problem:
         cure = "install the package ovmf or edk2-ovmf on the host"
+    elif re.search(_NO_MOUNT, problem):
+        cure = "leave `hugetlbfs_mount` out of /etc/libvirt/qemu.conf, and restart libvirt"
     elif "cgroup cpu is required" in problem:
         cure = _WITHOUT_CPU_LIMIT
     elif "already exists with uuid" in problem:

@@ -23,7 +23,7 @@ from tests.unit.daemon.instances.worker_bench import Bench
 
 MIB, GIB = 1 << 20, 1 << 30
 BOTH = ("libvirt-kvm", "cloud-hypervisor")
-SOUND = "echo '<value>efi</value><value>memfd</value>'"
+SOUND = "echo '<value>efi</value>'"
 
 
 def fails(text):
@@ -45,8 +45,8 @@ def fails(text):
         ("", fails("failed to connect to the hypervisor"), [("no-libvirt", "", "instances")]),
         ("", fails("the accel 'kvm' is not supported"), [("no-kvm", BOTH[0], "instances")]),
         ("", fails("unable to find any emulator"), [("no-qemu", BOTH[0], "instances")]),
-        ("", "echo '<value>memfd</value>'", [("no-uefi", BOTH[0], "uefi")]),
-        ("", "echo '<value>efi</value>'", [("no-memfd", BOTH[0], "huge-pages")]),
+        ("", "true", [("no-uefi", BOTH[0], "uefi")]),
+        ("proc/self/mounts", SOUND, [("no-hugetlbfs", BOTH[0], "huge-pages")]),
     ],
 )
 async def test_each_lack_is_found_and_closes_only_what_needs_it(tmp_path, monkeypatch, without, virsh, stated):
@@ -56,6 +56,7 @@ async def test_each_lack_is_found_and_closes_only_what_needs_it(tmp_path, monkey
     contents |= {"bin/virsh": f"#!/bin/sh\n{virsh}\n", "dev/kvm": "", "CLOUDHV.fd": "", "landlock": ""}
     contents |= {"sys/devices/system/cpu/online": "0-1\n", "proc/meminfo": "MemTotal: 8388608 kB\n"}
     contents |= {"sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages": "8\n"}
+    contents |= {"proc/self/mounts": "hugetlbfs /dev/hugepages hugetlbfs rw,nosuid,nodev,relatime,pagesize=2M 0 0\n"}
     for name, text in contents.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
