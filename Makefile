@@ -22,7 +22,7 @@ PYTEST := $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo terminal wheel release test test-system test-long durations test-tpm api-tools rack-setup test-rack sim check format golden proto fuzz mutation bench bench-peers docs pictures lock clean
+.PHONY: help setup demo terminal wheel release test test-system test-long durations test-tpm api-tools rack-setup test-rack test-host sim check format golden proto fuzz mutation bench bench-peers docs pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -92,6 +92,9 @@ rack-setup: $(VENV)/.dev build/sushy/.installed  ## install the programs of test
 
 test-rack: $(VENV)/.dev build/sushy/.installed  ## deploy and wipe machines with real firmware in QEMU; ONLY= one part; needs root
 	VENV=$(VENV) ONLY=$(ONLY) tests/rack/run
+
+test-host: $(VENV)/.dev  ## instances on a stock Debian 13 with KVM, in QEMU; ONLY= some parts; needs root
+	VENV=$(VENV) ONLY=$(ONLY) tests/stock_host/run
 
 sim: $(VENV)/.dev  ## simulate seeded faults on virtual time: SEED=7 or SEED=1..200, SCENARIO=name or file.toml
 	$(BIN)/better-compute sim run --seed $(SEED) --scenario $(SCENARIO)

@@ -3,15 +3,13 @@
 `python -m tests.rack.builds` says what this machine lacks, or builds both.
 """
 
-import fcntl
-import hashlib
 import os
 import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
+from tests.build_cache import kept, sources_of_bcd
 from tests.hosts import debian
 from tests.rack import cloud_image
 from tests.rack.guest import OVMF_CODE
@@ -49,34 +47,18 @@ def missing_packages():
 
 def image():
     """Return the cloud image."""
-    return _kept("image", [Path(cloud_image.__file__), Path(debian.__file__)], cloud_image.build)
+    return kept(CACHE, "image", [Path(cloud_image.__file__), Path(debian.__file__)], cloud_image.build)
 
 
 def ramdisk():
     """Return the archive of build-ramdisk, with the bcd of this checkout."""
-    found = [path for name in ("src", "packaging", "requirements") for path in (ROOT / name).rglob("*")]
-    return _kept("ramdisk", [path for path in found if path.is_file() and path.suffix != ".pyc"], _build_ramdisk)
+    return kept(CACHE, "ramdisk", sources_of_bcd(), _build_ramdisk)
 
 
 def _build_ramdisk(folder):
     """Only the first build downloads: the scripts keep their Python and their Debian."""
     command = [sys.executable, BUILD_RAMDISK, "--cache", CACHE, "--out", folder]
     return Path(subprocess.check_output(command, text=True).strip())
-
-
-def _kept(name, sources, build):
-    digest = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(sources)))
-    path = CACHE / f"{name}-{digest.hexdigest()[:16]}"
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with (CACHE / f"{name}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not path.exists():
-            sys.stderr.write(f"building the {name}\n")
-            with tempfile.TemporaryDirectory(dir=CACHE) as folder:
-                build(Path(folder)).rename(path)
-            for old in set(CACHE.glob(f"{name}-*")) - {path}:
-                old.unlink()
-    return path
 
 
 def main():

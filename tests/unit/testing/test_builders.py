@@ -1,4 +1,4 @@
-"""The builders of the rack and of the long tests, from end to end, with stand-ins for what they would download."""
+"""The builders of the rack, the stock host and the long tests, from end to end, with stand-ins for their downloads."""
 
 import io
 import os
@@ -19,13 +19,16 @@ LIBRARY = runpy.run_path(str(ROOT / "packaging/build-release"))["LIBRARY"]
 DEBIAN_FILES = (
     "boot/{vmlinuz-1,initrd.img-1,grub/{i386-pc,x86_64-efi}.img} usr/lib/grub/i386-pc/boot.img etc/login.defs "
     "usr/lib/ipxe/{undionly.kpxe,snponly.efi} usr/lib/shim/{shimx64.efi,fbx64.efi,BOOTX64.CSV} "
-    "usr/lib/systemd/boot/efi/systemd-bootx64.efi"
+    "usr/lib/systemd/boot/efi/systemd-bootx64.efi usr/bin/busybox"
 )
 STAND_INS = {
     "apt-get": "echo http://mirror.invalid",
     # The first absolute path among the arguments is the folder to install into.
     "mmdebstrap": f"""until [[ $1 = /* ]]; do shift; done
-        for file in {DEBIAN_FILES}; do mkdir -p "$1/${{file%/*}}"; truncate -s 512 "$1/$file"; done""",
+        for file in {DEBIAN_FILES}; do mkdir -p "$1/${{file%/*}}"; truncate -s 512 "$1/$file"; done
+        mkdir -p "$1/usr/lib/modules/1"; cd "$1/usr/lib/modules/1"
+        printf 'virtio_net.ko.xz: failover.ko.xz\\nother.ko.xz:\\n' >modules.dep
+        for module in virtio_net failover other; do xz </dev/null >$module.ko.xz; done""",
     "micromamba": f"""until [[ $1 = /* ]]; do shift; done
         mkdir -p "$1/bin" "$1/{LIBRARY}"; cp "${{0%/*}}/conda-python" "$1/bin/python3" """,
     "conda-python": f'[[ $* =~ "-m "(pip|compileall) ]] || exec "{sys.executable}" "$@"',
@@ -84,6 +87,23 @@ def test_a_cloud_image_has_a_boot_sector(build, builder, tmp_path):
     [image] = build("-c", f"from {builder} import image; print(image())")
     subprocess.run(["qemu-img", "dd", "-f", "qcow2", "count=1", f"if={image}", f"of={tmp_path}/sector"], check=True)
     assert (tmp_path / "sector").read_bytes()[510:] == b"\x55\xaa"
+
+
+@needs("cpio", "mcopy", "mke2fs", "ssh-keygen", "syslinux", "xz")
+def test_the_stock_host_has_a_disk_and_its_guest_loads_modules_in_order(build):
+    script = "from tests.stock_host import builds; print(builds.host_system()); print(builds.guest_image())"
+    system, guest = build("-c", script)
+    assert {"disk.raw", "initrd", "kernel", "key"} <= {path.name for path in system.iterdir()}
+    listed = subprocess.check_output(["sh", "-c", 'mcopy -i "$0" ::initrd - | cpio --list --quiet', guest], text=True)
+    modules = sorted(name for name in listed.split() if name.startswith("modules/"))
+    assert modules == ["modules/00-failover.ko", "modules/01-virtio_net.ko"]
+
+
+@needs("dpkg-deb")
+def test_the_stock_host_gets_the_archive_and_the_package_of_bcd(build):
+    [folder] = build("-c", "from tests.stock_host import builds; print(builds.packages())")
+    assert len(list(folder.glob("bcd-*.tar.gz"))) == 1
+    assert "./usr/lib/bcd/bin/bcd\n" in subprocess.check_output(["dpkg-deb", "-c", folder / "bcd.deb"], text=True)
 
 
 @needs("dpkg-deb", "rpmbuild")

@@ -14,7 +14,7 @@ import pytest
 from bench import timings
 from tests.e2e.installing import ROOT, skip_unless_it_runs
 
-FOLDERS = ("bench", "tests/high_availability", "tests/hosts", "tests/rack", "tests/tpm")
+FOLDERS = ("bench", "tests/high_availability", "tests/hosts", "tests/rack", "tests/stock_host", "tests/tpm")
 FILES = sorted(
     {path.relative_to(ROOT) for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")}
     | {path.relative_to(ROOT) for path in ROOT.glob("tests/**/*.py") if re.search(r"mark\.long", path.read_text())}
@@ -79,10 +79,11 @@ def test_a_use_that_does_not_fit_is_found(use):
 def test_every_test_is_collected_and_finds_its_fixtures():
     files = {str(path) for path in FILES if path.match("test_*.py")} | {test.split("::")[0] for test in timings.TARGETS}
     command = [sys.executable, "-m", "pytest", "--setup-plan", "-q", "-m", "", "-p", "no:cacheprovider", *sorted(files)]
-    environment = os.environ | {"BC_TEST_RACK": "1", "BC_TEST_TPM": "1", "BC_TEST_STRICT": "", "PYTEST_ADDOPTS": ""}
+    suites = dict.fromkeys(("BC_TEST_HOST", "BC_TEST_RACK", "BC_TEST_TPM"), "1")
+    environment = os.environ | suites | {"BC_TEST_STRICT": "", "PYTEST_ADDOPTS": ""}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-6000:] + done.stderr
-    expected = ("tests/rack/test_rack.py::test_wipe", "tests/tpm/test_nodes.py::", *timings.TARGETS)
+    expected = ("test_rack.py::test_wipe", "test_stock_host.py::test_reboot", "tpm/test_nodes.py::", *timings.TARGETS)
     assert [test for test in expected if test not in done.stdout] == []
 
 

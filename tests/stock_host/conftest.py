@@ -1,0 +1,34 @@
+"""The stock host's tests run only by `make test-host`, which has checked this machine and built what they need."""
+
+import os
+
+import pytest
+
+from tests.stock_host import lab as labs
+
+if "BC_TEST_HOST" not in os.environ:
+    collect_ignore_glob = ["test_*.py"]
+
+
+@pytest.fixture(scope="session")
+def booted(tmp_path_factory):
+    with labs.running_lab(tmp_path_factory.mktemp("lab")) as running:
+        yield running
+
+
+@pytest.fixture
+def bare_lab(booted):
+    """The host as the tests before have left it. No test may make AppArmor deny anything."""
+    yield booted
+    # pytest shows this if the test has failed.
+    print(booted.ssh("journalctl --lines 60 --unit bcd --unit 'libvirt*' --output cat", check=False))  # noqa: T201
+    assert booted.denials() == []
+
+
+@pytest.fixture
+def lab(bare_lab):
+    """The host with the bcd of this checkout, enabled for instances."""
+    if not bare_lab.has_bcd():
+        bare_lab.paste_line()
+        bare_lab.enable()
+    return bare_lab

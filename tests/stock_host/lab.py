@@ -1,0 +1,227 @@
+"""A control plane, a stock host in QEMU, and the router between them. QEMU's emulated processor gives the host KVM."""
+
+import contextlib
+import json
+import shlex
+import subprocess
+import urllib.request
+
+from bettercompute.cli import better_compute
+from tests.e2e import conftest as e2e
+from tests.hosts.image_server import serve_images
+from tests.hosts.namespaces import Namespace
+from tests.hosts.sector import SECTOR
+from tests.stock_host import builds, small_linux
+from tests.stock_host.system import ADDRESS, NAME, ROUTER
+
+WAIT_S = 600
+WAIT = ("--wait", f"{WAIT_S}s")
+PUBLIC = "public"
+"""The network whose addresses are on the router's segment."""
+
+KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 net.ifnames=0 mitigations=off no_timer_check"
+SSH_OPTIONS = (
+    *("BatchMode=yes", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR"),
+    *("ControlMaster=auto", "ControlPersist=yes", "ServerAliveInterval=20"),
+)
+
+
+def until(found, *, what):
+    return e2e.until(found, what=what, timeout_s=WAIT_S, pause_s_max=3)
+
+
+class Lab:
+    """The operator's view. The thread that uses it must be in the router's namespace."""
+
+    def __init__(self, folder, *, web):
+        self.folder, self.web = folder, web
+
+    def run(self, *arguments, check=True):
+        """Run `better-compute`."""
+        token = (self.folder / "state/operator-token").read_text()
+        environment = {"BETTER_COMPUTE_API": "http://127.0.0.1:8420", "BETTER_COMPUTE_TOKEN": token}
+        return _better_compute(*arguments, environment=environment, check=check)
+
+    def read(self, *arguments):
+        """Return the objects that a command prints with `--json`."""
+        return [json.loads(line) for line in self.run(*arguments, "--json").stdout.splitlines()]
+
+    def node(self):
+        return self.read("nodes", "show", NAME)[0]
+
+    def ssh(self, script, *, stdin=b"", check=True):
+        """Return what a script prints that runs as root on the host."""
+        options = [f"-o{option}" for option in (*SSH_OPTIONS, f"ControlPath={self.folder}/ssh")]
+        command = ["ssh", "-F", "none", "-i", self.folder / "key", *options, f"root@{ADDRESS}", f"set -e; {script}"]
+        done = subprocess.run(command, input=stdin, capture_output=True, check=False)
+        printed = done.stdout.decode(errors="replace").strip()
+        assert not check or done.returncode == 0, f"{script}: {printed} {done.stderr.decode(errors='replace')}"
+        return printed
+
+    def boot_id(self):
+        """It is empty while the host is down."""
+        return self.ssh("cat /proc/sys/kernel/random/boot_id", check=False)
+
+    def denials(self):
+        """Return what AppArmor has denied since the last call, also in an earlier boot."""
+        logged = self.ssh("journalctl --cursor-file /var/tmp/seen --output cat _TRANSPORT=kernel _TRANSPORT=audit")
+        return [line for line in logged.splitlines() if 'apparmor="DENIED"' in line]
+
+    def forwarding_blocked(self):
+        """Return the message of that condition, or nothing."""
+        holding = {each["type"]: each["message"] for each in self.node()["conditions"] if each["status"] == "true"}
+        return holding.get("ForwardingBlocked", "")
+
+    def has_bcd(self):
+        return bool(self.ssh("command -v bcd", check=False))
+
+    def install_package(self, folder):
+        self.ssh("cat >/var/tmp/bcd.deb", stdin=(folder / "bcd.deb").read_bytes())
+        self.ssh("apt-get install --yes --reinstall /var/tmp/bcd.deb")
+
+    def paste_line(self):
+        """Add the host as docs/adding-a-machine.md says, and return what the line prints."""
+        line = self.run("token", "create", "--install", "--allow-root", "--node-id", NAME).stdout
+        return self.ssh("sh 2>&1", stdin=line.encode())
+
+    def enable(self):
+        """Let the host take instances, whose images come by plain HTTP."""
+        self.ssh(r"sed -i '/^\[logs\]$/a allow_http = true' /etc/bcd/config.toml; systemctl reload bcd")
+        self.run("capacity", "enable", NAME, "--keep-memory", "1GiB", "--keep-disk", "5GiB", *WAIT)
+
+    def remove_bcd(self):
+        self.ssh("sh -s -- --uninstall --purge", stdin=self.run("daemon", "install-script").stdout.encode())
+        self.run("nodes", "revoke", NAME)
+
+    def guests(self):
+        return [Guest(self, row["name"]) for row in self.read("instances", "list")]
+
+    def order(self, name, *options, image="linux", memory="256MiB"):
+        """Return a guest, which may still be starting. It stays for the tests that follow."""
+        if name not in [other.name for other in self.guests()]:
+            self.run("instances", "create", name, "--image", image, "--memory", memory, "--disk", "1GiB", *options)
+        return Guest(self, name)
+
+    def linux_guests(self):
+        """Return one with a public address and two vCPUs, and one behind NAT. They start side by side."""
+        guests = self.order("public", "--vcpus", "2", "--network", PUBLIC), self.order("private")
+        for guest in guests:
+            guest.await_boot()
+        return guests
+
+
+class Guest:
+    def __init__(self, lab, name):
+        self.lab, self.name = lab, name
+
+    def show(self):
+        return self.lab.read("instances", "show", self.name)[0]
+
+    @property
+    def address(self):
+        return self.show()["addresses"][0]
+
+    @property
+    def domain(self):
+        return f"bc-{self.show()['allocation_id']}"
+
+    def qemu(self):
+        """Return the id of its process, or nothing."""
+        return self.lab.ssh(f"cat /run/libvirt/qemu/{self.domain}.pid", check=False)
+
+    def scope(self, name):
+        """Return a file of its scope, the control group that competes with those of the other guests."""
+        return self.lab.ssh(f"cat /sys/fs/cgroup$(grep -o '/.*scope' /proc/{self.qemu()}/cgroup)/{name}")
+
+    def processor_limit(self):
+        """Return the processors' worth of time that all its threads may use, or None."""
+        quota, period = self.scope("libvirt/cpu.max").split()
+        return None if quota == "max" else int(quota) / int(period)
+
+    def serial_log(self):
+        return self.lab.ssh(f"cat /var/lib/bcd-instances/{self.show()['allocation_id']}/serial.log", check=False)
+
+    def boots(self):
+        """Count them in the serial log. Both images write one line with `boot` as they come up."""
+        return sum(line.startswith((small_linux.UP, "boot ")) for line in self.serial_log().splitlines())
+
+    def await_boot(self, *, after=0):
+        def has_booted():
+            shown = self.show()
+            assert shown["state"] != "failed", shown["message"]
+            return shown["state"] == "running" and self.boots() > after
+
+        until(has_booted, what=f"a boot of {self.name}")
+
+    def run(self, script):
+        """Return what a script prints in a Linux guest. The host sends it, so it passes no forward chain."""
+        url = f"http://{self.address}{small_linux.SHELL}"
+        return self.lab.ssh(f"curl --silent --show-error --max-time {WAIT_S} --data-binary {shlex.quote(script)} {url}")
+
+    def boot_id(self):
+        return self.run("cat /proc/sys/kernel/random/boot_id")
+
+    def connects_out(self):
+        """Return whether it fetches a page from the router."""
+        return self.run(f"timeout 10 wget -q -O - {self.lab.web}/hello") == "hello"
+
+    def is_reached(self):
+        """Return whether the router gets an answer from its web server."""
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        try:
+            with direct.open(f"http://{self.address}{small_linux.SHELL}", b"echo hello", timeout=10) as answer:
+                return answer.read() == b"hello\n"
+        except OSError:
+            return False
+
+
+@contextlib.contextmanager
+def running_lab(folder):
+    """Boot the host, which has no bcd yet. Each program has a log in `folder`."""
+    with Namespace() as router, router.entered(), contextlib.ExitStack() as stack:
+
+        def start(name, *command):
+            with (folder / f"{name}.log").open("ab") as log:
+                process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            stack.enter_context(process)
+            stack.callback(process.terminate)
+            return process
+
+        router.ip("tuntap add host mode tap", f"address add {ROUTER}/24 dev host", "link set host up")
+        qemu = start("qemu", *_qemu_command(folder))
+        web = stack.enter_context(serve_images(router.socket(), ROUTER))
+        web.answers |= {"/hello": b"hello", "/linux": builds.guest_image(), "/sector": SECTOR.ljust(1 << 20, b"\0")}
+
+        config = folder / "server.toml"
+        config.write_text(f'state_dir = "{folder}/state"\n[install]\narchives = "{builds.packages()}"\n')
+        _better_compute("pki", "init", "--config", config)
+        _better_compute("pki", "issue-gateway", "--san", ROUTER, "--config", config)
+        start("server", *e2e.BETTER_COMPUTE, "serve", "--config", config)
+        lab = Lab(folder, web=web.url)
+        until((folder / "state/operator-token").exists, what="a token")
+        until(lambda: lab.run("nodes", "list", check=False).returncode == 0, what="the API")
+        for image in ("linux", "sector"):
+            lab.run("images", "add", image, "--url", f"{web.url}/{image}")
+        lab.run("networks", "add", PUBLIC, "--range", "192.0.2.200-192.0.2.219")
+
+        (folder / "key").symlink_to(builds.host_system() / "key")
+        until(lambda: qemu.poll() is not None or lab.boot_id(), what="the host")
+        assert qemu.poll() is None, (folder / "qemu.log").read_text()
+        yield lab
+
+
+def _better_compute(*arguments, **options):
+    return e2e.run_here(better_compute.main, "better-compute", *map(str, arguments), **options)
+
+
+def _qemu_command(folder):
+    system = builds.host_system()
+    # Guests with two vCPUs need two processors. `snapshot` leaves the built disk as it is.
+    return (
+        *("env", f"TMPDIR={folder}", "qemu-system-x86_64", "-nodefaults", "-display", "none"),
+        *("-accel", "tcg", "-machine", "q35", "-cpu", "EPYC,+svm,+npt,check=off", "-smp", "2", "-m", "6G"),
+        *("-drive", f"file={system}/disk.raw,format=raw,if=virtio,snapshot=on", "-device", "virtio-rng-pci"),
+        *("-netdev", "tap,id=net,ifname=host,script=no,downscript=no", "-device", "virtio-net-pci,netdev=net,romfile="),
+        *("-kernel", system / "kernel", "-initrd", system / "initrd", "-append", KERNEL_OPTIONS),
+        *("-serial", f"file:{folder}/console.log"),
+    )

@@ -1,0 +1,59 @@
+"""Installs the Debian 13 of the host from this machine's mirror, with nothing of better-compute on it."""
+
+import shutil
+
+from tests.hosts import debian
+
+SUITE = "trixie"
+SERVER = (
+    *("linux-image-amd64", "systemd-sysv", "libpam-systemd", "dbus", "apparmor", "openssh-server"),
+    *("ca-certificates", "curl", "zstd", "busybox-static"),
+)
+OF_THE_MANUAL = ("libvirt-daemon-system", "qemu-system-x86", "qemu-utils", "ovmf", "nftables")
+FIREWALLS = ("firewalld", "ufw")
+NAME, ADDRESS, ROUTER = "host-1", "192.0.2.11", "192.0.2.1"
+
+# They are written before the packages are installed, because the initial RAM disk is made then.
+EARLY_FILES = {
+    "etc/initramfs-tools/conf.d/small": "MODULES=list\nRESUME=none\n",
+    "etc/initramfs-tools/modules": "virtio_pci\nvirtio_blk\next4\n",
+}
+FILES = {
+    "etc/fstab": "LABEL=root / ext4 defaults 0 0\n",
+    "etc/hostname": f"{NAME}\n",
+    "etc/hosts": f"127.0.0.1 localhost\n{ADDRESS} {NAME}\n",
+    "etc/resolv.conf": f"nameserver {ROUTER}\n",
+    "etc/network/interfaces.d/eth0": f"auto eth0\niface eth0 inet static\n address {ADDRESS}/24\n gateway {ROUTER}\n",
+    "etc/apt/sources.list": "",
+    # An emulated processor on a busy machine needs longer than systemd allows.
+    "etc/systemd/system.conf.d/slow.conf": "[Manager]\nDefaultTimeoutStartSec=15min\nDefaultDeviceTimeoutSec=15min\n",
+    # Guests that run on both emulated processors corrupt the host's memory.
+    "etc/systemd/system/machine.slice.d/one-processor.conf": "[Slice]\nAllowedCPUs=1\n",
+}
+
+
+def build(folder):
+    """Return a folder with the disk, root's SSH key, and the kernel, modules and busybox that are on the disk."""
+    root, built = folder / "root", folder / "built"
+    built.mkdir()
+    debian._write(folder / "early", EARLY_FILES)
+    folder.chmod(0o755)  # apt downloads as the user _apt.
+    packages = ",".join((*SERVER, *OF_THE_MANUAL, *FIREWALLS))
+    debian._run(
+        *("unshare", "--mount", "mmdebstrap", "--variant=important", f"--include={packages}"),
+        *(f"--setup-hook=sync-in {folder / 'early'} /", SUITE, root, debian._mirror()),
+    )
+    debian._run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "tests", "-f", built / "key")
+    debian._write(root, FILES | {"root/.ssh/authorized_keys": (built / "key.pub").read_text()})
+    # Without an id, the first boot would enable every unit.
+    debian._write(root, {"etc/machine-id": "5f0c1d7e9a3b4c6d8e2f1a0b3c4d5e6f\n"})
+    # The tests turn firewalld on, and no timer shall take the processor from them.
+    for pattern in ("*.wants/firewalld.*", "dbus-*.FirewallD1.service", "timers.target.wants/*"):
+        for link in list(root.glob(f"etc/systemd/system/{pattern}")):
+            link.unlink()
+    debian._run("mke2fs", "-q", "-t", "ext4", "-L", "root", "-d", root, built / "disk.raw", "40G")
+    for name, pattern in {"kernel": "boot/vmlinuz-*", "initrd": "boot/initrd.img-*"}.items():
+        shutil.copy(next(root.glob(pattern)), built / name)
+    shutil.copy(root / "usr/bin/busybox", built)
+    next(root.glob("usr/lib/modules/*")).rename(built / "modules")
+    return built

@@ -1,0 +1,186 @@
+"""bcd on a stock Debian 13 with systemd, AppArmor and KVM. The word after `test_` is the part that `ONLY=` names.
+
+A boot takes minutes, so the tests share one host, and each leaves its guests and firewalls running. The reboot then
+meets all of them. Each part also runs alone.
+"""
+
+import json
+import re
+
+import pytest
+
+from bettercompute import __version__
+from bettercompute.daemon.instances.runtime import cpu_weight
+from tests.stock_host import builds, small_linux
+from tests.stock_host.lab import WAIT, until
+from tests.stock_host.system import NAME
+
+UUID = "cat /sys/class/dmi/id/product_uuid"
+FIREWALLS = {
+    "firewalld": ("systemctl enable --now firewalld", "firewall-cmd --reload"),
+    "ufw": ("ufw allow ssh; ufw --force enable", "ufw reload"),
+}
+"""How each is turned on, and how it loads its stored rules again."""
+
+
+@pytest.fixture
+def public(lab):
+    return lab.linux_guests()[0]
+
+
+@pytest.fixture
+def private(lab):
+    """A guest behind NAT. After the part `upgrade` it is one that the earlier release has started."""
+    return lab.linux_guests()[1]
+
+
+def test_install_by_the_pasted_line(bare_lab):
+    lab = bare_lab
+    assert lab.ssh("cat /etc/debian_version").startswith("13.")
+    assert not lab.has_bcd()
+    assert lab.paste_line().endswith(f"this machine is connected as {NAME}")
+    assert lab.ssh("systemctl is-enabled bcd; systemctl is-active bcd").split() == ["enabled", "active"]
+    lab.enable()
+    assert f"goes to {NAME}" in lab.run("capacity", "preview", "--memory", "1GiB", "--disk", "1GiB").stdout
+
+
+def test_check_passes_and_leaves_nothing(lab):
+    state = "virsh list --all --name; ip -brief link; ip route; nft list tables; ip netns"
+    before = lab.ssh(state)
+    [result] = lab.read("capacity", "check", NAME)
+    outcomes = {check["name"]: check["outcome"] for check in result["checks"]}
+    assert [outcomes[name] for name in ("kvm", "guest", "forwarding")] == ["ok"] * 3, result
+    assert lab.ssh(state) == before
+
+
+def test_upgrade_under_running_guests(bare_lab):
+    lab = bare_lab
+    if lab.has_bcd():
+        lab.remove_bcd()
+    lab.install_package(builds.earlier_packages())
+    lab.paste_line()
+    lab.enable()
+    assert f"commit {builds.EARLIER_RELEASE}" in lab.ssh("bcd --version")
+    guest, other = lab.linux_guests()
+    processes, boot_id, uuid = (guest.qemu(), other.qemu()), guest.boot_id(), guest.run(UUID)
+    assert re.fullmatch(r"[0-9a-f-]{36}", uuid)
+    guest.run("ping -i 0.5 192.0.2.1 >/pings 2>&1 </dev/null &")
+
+    lab.install_package(builds.packages())
+    until(lambda: (lab.node()["session"] or {}).get("daemon_version") == __version__, what="the new bcd")
+    # Once a change has been applied, the new daemon has been through its guests and has loaded its rules.
+    lab.run("instances", "set", guest.name, "--allow", "tcp/80", *WAIT)
+    assert (guest.qemu(), other.qemu()) == processes
+    assert (guest.is_reached(), guest.connects_out(), other.connects_out()) == (True, True, True)
+    answered = sorted(map(int, re.findall(r"seq=(\d+)", guest.run("cat /pings"))))
+    assert answered == list(range(answered[-1] + 1))
+    assert f"{small_linux.UP} {boot_id}" in guest.serial_log()
+
+    lab.run("instances", "restart", guest.name, *WAIT)
+    guest.await_boot(after=1)
+    assert guest.run(UUID) == uuid
+    assert f"{small_linux.DOWN} {boot_id}" in guest.serial_log()
+
+
+def test_guest_runs_under_kvm_and_apparmor(lab, public):
+    process = public.qemu()
+    assert "anon_inode:kvm-vcpu:1" in lab.ssh(f"readlink /proc/{process}/fd/*")
+    assert re.fullmatch(r"libvirt-\S+ \(enforce\)", lab.ssh(f"cat /proc/{process}/attr/current"))
+    assert public.run("nproc") == "2"
+    assert (public.is_reached(), public.connects_out()) == (True, True)
+
+
+def test_guest_has_vhost_and_a_queue_for_each_vcpu(lab, public):
+    assert public.run("ls /sys/class/net/eth0/queues").split() == ["rx-0", "rx-1", "tx-0", "tx-1"]
+    threads = lab.ssh(f"cat /proc/{public.qemu()}/task/*/comm").splitlines()
+    assert sum(thread.startswith("vhost-") for thread in threads) == 2
+
+
+def test_shares_follow_the_vcpus_and_the_limit(lab, public, private):
+    assert [int(guest.scope("cpu.weight")) for guest in (private, public)] == [cpu_weight(1), cpu_weight(2)]
+    lab.run("instances", "set", public.name, "--cpu-limit", "150%", *WAIT)
+    assert (public.processor_limit(), private.processor_limit()) == (1.5, None)
+
+
+def test_pages_of_both_sizes_hold_a_guest(lab):
+    pools = [{"size_bytes": 1 << 30, "count": 1}, {"size_bytes": 2 << 20, "count": 64}]
+    lab.run("spec", "set", NAME, "--section", "host", json.dumps({"huge_pages": pools}), *WAIT)
+    free = "cat /sys/kernel/mm/hugepages/hugepages-*/free_hugepages"
+    assert lab.ssh(free).split() == ["1", "64"]
+    sizes = {"giga": "1GiB", "mega": "128MiB"}
+    guests = [lab.order(name, "--huge-pages", image="sector", memory=memory) for name, memory in sizes.items()]
+    for guest in guests:
+        guest.await_boot()
+    assert lab.ssh(free).split() == ["0", "0"]
+    for guest in guests:
+        lab.run("instances", "delete", guest.name, *WAIT)
+
+
+def test_firewalld_is_found_and_cured(lab, public, private):
+    find_and_cure("firewalld", lab, public=public, private=private)
+
+
+def test_ufw_is_found_and_cured(lab, public, private):
+    find_and_cure("ufw", lab, public=public, private=private)
+
+
+def find_and_cure(firewall, lab, *, public, private):
+    def connections():
+        return [public.is_reached(), public.connects_out(), private.connects_out()]
+
+    turn_on, reload = FIREWALLS[firewall]
+    assert connections() == [True] * 3
+    lab.ssh(turn_on)
+    message = until(lab.forwarding_blocked, what="the condition")
+    assert firewall in message
+    assert connections() == [False] * 3
+
+    lab.ssh(message.partition("on the host, run: ")[2])
+    assert connections() == [True] * 3
+    until(lambda: not lab.forwarding_blocked(), what="the end of the condition")
+    lab.ssh(reload)
+    assert connections() == [True] * 3
+
+
+def test_reboot_shuts_guests_down_and_brings_them_back(lab, public, private):
+    firewalls = "systemctl is-active firewalld || true; ufw status | head -n 1"
+    host_boot_id, active = lab.boot_id(), lab.ssh(firewalls)
+    boots = {guest: guest.boots() for guest in lab.guests()}
+    boot_ids = {guest: guest.boot_id() for guest in (public, private)}
+    limit = public.processor_limit()
+
+    lab.run("run", "node.reboot", "--node", NAME)
+    until(lambda: lab.boot_id() not in ("", host_boot_id), what="the host")
+    for guest, count in boots.items():
+        guest.await_boot(after=count)
+    for guest, boot_id in boot_ids.items():
+        assert f"{small_linux.DOWN} {boot_id}" in guest.serial_log()
+    # libvirt-guests found none left, so it was bcd's unit that had shut them down.
+    stopping = lab.ssh("journalctl --boot -1 --output cat --unit bcd-guests --unit libvirt-guests")
+    assert "Stopped bcd-guests.service" in stopping
+    assert "bc-" not in stopping
+    assert public.processor_limit() == limit
+    assert lab.ssh(firewalls) == active
+    assert [public.is_reached(), public.connects_out(), private.connects_out()] == [True] * 3
+    assert not lab.forwarding_blocked()
+
+
+def test_ended_by_libvirt_guests_they_start_again(lab, private):
+    boots = {guest: guest.boots() for guest in lab.guests()}
+    lab.ssh("systemctl restart libvirt-guests")
+    for guest, count in boots.items():
+        guest.await_boot(after=count)
+    assert private.connects_out()
+
+
+def test_ended_by_sigterm_it_starts_again(lab, private):
+    boots = private.boots()
+    lab.ssh(f"kill -TERM {private.qemu()}")
+    private.await_boot(after=boots)
+    assert private.connects_out()
+
+
+def test_ended_by_itself_it_stays_off(lab, private):
+    private.run("(sleep 1; poweroff -f) >/dev/null 2>&1 </dev/null &")
+    until(lambda: private.show()["state"] == "off", what="the state off")
+    assert not private.qemu()
