@@ -145,10 +145,12 @@ class Guest:
         """Count them in the serial log. Both images write one line with `boot` as they come up."""
         return sum(line.startswith((small_linux.UP, "boot ")) for line in self.serial_log().splitlines())
 
-    def await_boot(self, *, after=0):
+    def await_boot(self, *, after=0, by_way_of=None):
+        """`by_way_of` is the reason for which it may be failed meanwhile."""
+
         def has_booted():
             shown = self.show()
-            assert shown["state"] != "failed", shown["message"]
+            assert shown["state"] != "failed" or shown["reason"] == by_way_of, shown["message"]
             return shown["state"] == "running" and self.boots() > after
 
         until(has_booted, what=f"a boot of {self.name}")

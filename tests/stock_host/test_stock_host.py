@@ -169,14 +169,14 @@ def test_ended_by_libvirt_guests_they_start_again(lab, private):
     boots = {guest: guest.boots() for guest in lab.guests()}
     lab.ssh("systemctl restart libvirt-guests")
     for guest, count in boots.items():
-        guest.await_boot(after=count)
+        guest.await_boot(after=count, by_way_of="crashed")
     assert private.connects_out()
 
 
 def test_ended_by_sigterm_it_starts_again(lab, private):
     boots = private.boots()
     lab.ssh(f"kill -TERM {private.qemu()}")
-    private.await_boot(after=boots)
+    private.await_boot(after=boots, by_way_of="crashed")
     assert private.connects_out()
 
 

@@ -44,6 +44,8 @@ _PROPERTIES: Final = (
     "Description=Shut the guests of bcd down with the host",
     "Before=bcd.service",
     "After=libvirtd.service virtqemud.service libvirt-guests.service virt-guest-shutdown.target",
+    # Without it, the last words of a guest are missing from its serial log.
+    "After=virtlogd.service",
     "Wants=virt-guest-shutdown.target",
     "RemainAfterExit=yes",
     f"ExecStop=/bin/sh {_FOLDER}/script",
