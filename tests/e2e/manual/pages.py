@@ -80,6 +80,7 @@ EXCEPTIONS = {
     ("testing.md", "SEED=1..200"): "tests/sim/test_seeds.py runs as many seeds",
     ("testing.md", "rack-setup"): "installs packages",
     ("testing.md", "test-rack"): "boots guests for many minutes",
+    ("testing.md", "test-host"): "boots a host and its guests for many minutes",
     ("tunnels.md", "--user postgres"): "needs a user of that name",
     ("tunnels.md", "ansible"): "needs ansible, which the locks do not have",
 }

@@ -198,7 +198,7 @@ def test_capacity(page):
     page.run("preview")
 
 
-@plays("networks.md", commands=9)
+@plays("networks.md", commands=11)
 def test_networks(page):
     page.start_stack("--runtime", "files")
     page.play()
