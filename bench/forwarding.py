@@ -25,6 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the file also ru
 from bench.measure import Figures, options, report
 from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances.network import HostNetwork, tap_name
+from bettercompute.daemon.instances.network.cards import ANY_GATEWAY
 from tests.hosts import namespaces
 from tests.hosts.pretended_guests import Attempt, entry
 
@@ -44,7 +45,7 @@ def loads_of(stack: contextlib.ExitStack, *, with_rules: bool) -> dict[str, Load
     ]
     tap = tap_name(entries[0].allocation_id)
     site.host.connect(tap, guest, "eth0")
-    site.host.ip(f"address add {GATEWAY}/31 dev {tap}")
+    site.host.ip(f"address add {GATEWAY}/31 dev {tap}", f"address add {ANY_GATEWAY} dev {tap} scope host")
     site.host.set("ipv4/ip_forward", 1)
     guest.ip(f"address add {ADDRESS}/31 dev eth0", f"route add default via {GATEWAY}")
     if with_rules:
