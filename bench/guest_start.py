@@ -57,7 +57,7 @@ def seconds_to_first_byte(start: Callable[[], Path]) -> float:
     while not (log.exists() and log.stat().st_size):
         if time.perf_counter() - began > WAIT_S:
             raise SystemExit(f"the guest has written nothing to {log}")
-        time.sleep(0.01)
+        time.sleep(0.01)  # another process makes the file
     return time.perf_counter() - began
 
 
@@ -74,7 +74,7 @@ def ours_s(provider: Any, size_mib: int) -> float:
         while not (made := set(provider.path().glob("*-*")) - before):
             if time.perf_counter() > deadline:
                 raise SystemExit("the host has not begun to make the instance")
-            time.sleep(0.01)
+            time.sleep(0.01)  # another process makes the file
         return Path(made.pop(), "serial.log")
 
     seconds = seconds_to_first_byte(start)

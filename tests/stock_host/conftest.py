@@ -20,8 +20,8 @@ def booted(tmp_path_factory):
 def bare_lab(booted):
     """The host as the tests before have left it. No test may make AppArmor deny anything."""
     yield booted
-    # pytest shows this if the test has failed.
-    print(booted.ssh("journalctl --lines 60 --unit bcd --unit 'libvirt*' --output cat", check=False))  # noqa: T201
+    journal = booted.ssh("journalctl --lines 60 --unit bcd --unit 'libvirt*' --output cat", check=False)
+    print(journal)  # noqa: T201 - pytest shows it if the test has failed
     assert booted.denials() == []
 
 

@@ -325,7 +325,7 @@ def _bandwidth(cards: Sequence[Card]) -> Iterator[str]:
 
 
 def _ledger(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
-    """Bound connections and count bytes where no firewall can drop a packet any more."""
+    """Bound connections and count bytes behind the last firewall."""
     default, most = (
         around.connections_max // _DEFAULT_SHARE,
         min(around.connections_max // 2, _LISTS_MAX * _LIST_LENGTH),
