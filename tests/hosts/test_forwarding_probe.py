@@ -38,6 +38,18 @@ async def test_a_firewall_that_lets_guests_only_out_is_reported(bench, address):
         assert said.startswith(f"firewalld drops what the host forwards to its guests{RUN}firewall-cmd --permanent ")
 
 
+async def test_udev_may_give_the_probes_tap_another_address(bench, monkeypatch):
+    wire = probe._wire
+
+    async def wire_and_rename(ways):
+        await wire(ways)
+        bench.host.ip(f"link set {probe.STAND_IN.tap} address 02:11:22:33:44:55")
+
+    monkeypatch.setattr(probe, "_wire", wire_and_rename)
+    await bench.start(entry(A))
+    assert await bench.network.forwarding_blocked() == ""
+
+
 async def test_a_nat_guest_needs_only_its_replies(bench):
     guest = await bench.start(entry(NAT_A, "fd00:213::1:1/112", nat=True))
     firewall(bench, 'policy drop; iifname "bcvm*" accept; ct state established accept')

@@ -28,9 +28,10 @@ __all__ = ["FAR", "Drop", "Way", "find_drops", "tracing", "ways_of"]
 FAR: Final = {4: ip_address("192.88.99.200"), 6: ip_address("3fff:bc::200")}
 
 _FAR_PORT, _GUEST_PORT = 443, 61_443
-_MAC_ADDRESS: Final = bytes.fromhex("02bc00000000")
+_SENDERS: Final = bytes.fromhex("02bc000000")
 # From <linux/if_tun.h>: a tap whose frames have no header of their own.
 _TUNSETIFF, _PLAIN_TAP = 0x400454CA, 0x1002
+_SIOCGIFHWADDR, _ADDRESS_IN_REQUEST = 0x8927, slice(18, 24)
 # A packet's end is nearly always known when its write returns. Only a drop outside nftables takes this long.
 _WAIT_S: Final = 1
 
@@ -87,11 +88,8 @@ async def find_drops(ways: Sequence[Way]) -> list[Drop]:
         await _wire(ways)
         drops = []
         for number, way in enumerate(ways):
-            with netlink.traces() as traces:
-                if way.as_reply:
-                    netlink.track_datagrams((way.address, _GUEST_PORT), (FAR[way.address.version], _FAR_PORT))
-                os.write(tap, _frame(way, number))
-                chain = await _end_of_packet(traces)
+            # One packet may be lost by chance, as when the tap's address changes under it.
+            chain = await _send(tap, way, number) or await _send(tap, way, number)
             # Our own chains come after those of others, and drop only what an instance's rules ask for.
             if chain is None or chain.table not in nftables.OWN_TABLES:
                 drops.append(Drop(way=way, chain=chain))
@@ -100,11 +98,21 @@ async def find_drops(ways: Sequence[Way]) -> list[Drop]:
         os.close(tap)
 
 
+async def _send(tap: int, way: Way, number: int) -> netlink.Step | None:
+    with netlink.traces() as traces:
+        if way.as_reply:
+            netlink.track_datagrams((way.address, _GUEST_PORT), (FAR[way.address.version], _FAR_PORT))
+        # udev gives a new tap another address at a moment of its own, and the host routes no frame to the old one.
+        receiver = fcntl.ioctl(tap, _SIOCGIFHWADDR, bytes(40))[_ADDRESS_IN_REQUEST]
+        os.write(tap, receiver + _frame(way, number))
+        return await _end_of_packet(traces)
+
+
 async def _wire(ways: Sequence[Way]) -> None:
     name = STAND_IN.tap
     kernel_settings.configure_tap(STAND_IN)
     routes = {f"route add {way.address} dev {name}" for way in ways if way.address in STAND_IN.addresses}
-    await run_ip([f"link set {name} address {_MAC_ADDRESS.hex(':')} up", *routes])
+    await run_ip([f"link set {name} up", *routes])
     filters = [
         f"filter add dev {name} ingress protocol all u32 match ether src {_sender(number).hex(':')} "
         f"action mirred ingress redirect dev {way.arrives_by}\n"
@@ -135,11 +143,11 @@ async def _end_of_packet(traces: socket.socket) -> netlink.Step | None:
 
 
 def _sender(number: int) -> bytes:
-    return _MAC_ADDRESS[:-1] + bytes([number + 1])
+    return _SENDERS + bytes([number + 1])
 
 
 def _frame(way: Way, number: int) -> bytes:
-    """Return the SYN of a TCP connection, or the datagram that is a reply."""
+    """Return the SYN of a TCP connection, or the datagram that is a reply, without the frame's first address."""
     far = FAR[way.address.version]
     source, target = (way.address, far) if way.outwards else (far, way.address)
     addresses = source.packed + target.packed
@@ -155,7 +163,7 @@ def _frame(way: Way, number: int) -> bytes:
         header = b"\x08\x00" + _with_checksum(header, 10)
     else:
         header = b"\x86\xdd" + struct.pack("!IHBB", 6 << 28, len(segment), protocol, 64) + addresses
-    return _MAC_ADDRESS + _sender(number) + header + segment
+    return _sender(number) + header + segment
 
 
 def _with_checksum(data: bytes, at: int, *, also: bytes = b"") -> bytes:
