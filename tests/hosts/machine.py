@@ -33,6 +33,7 @@ CONFIGURATION = {
     "virtlogd.conf": f"max_size = {SERIAL_LOG_BYTES}\nmax_backups = {SERIAL_LOG_BACKUPS}\n",
 }
 # The shell stays as the first process of the PID namespace, and reaps the guests that end.
+# With a /dev/kvm that only root may open, libvirt would probe QEMU again for each call, which takes seconds.
 BOOT = """
 mount -t tmpfs -o mode=755 run /run
 for path in var etc/libvirt etc/passwd etc/group; do mount -n --bind "$1/$path" "/$path"; done
@@ -40,6 +41,7 @@ mount -n -t tmpfs -o size=20M small /var/small
 mount -n --bind "$1/boot_id" /proc/sys/kernel/random/boot_id
 umount -l /sys && mount -t sysfs -o ro sys /sys
 if mountpoint -q /dev/hugepages; then umount /dev/hugepages; fi
+if [ -e /dev/kvm ]; then install -m 600 /dev/null /run/no-kvm && mount -n --bind /run/no-kvm /dev/kvm; fi
 echo booted
 cat
 exit
