@@ -9,7 +9,6 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from bettercompute.daemon.commands.programs import Programs
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.devices.local import local_ports
 from bettercompute.daemon.devices.ports import Timing
@@ -20,16 +19,13 @@ from tests.unit.daemon.devices.devices_bench import Daemon
 
 
 async def serve(folder):
-    async def forget(_):
-        pass
-
-    os.open(folder / "dev/nvidia0", os.O_RDONLY)  # as bcd has it while another thread reads NVML
+    os.open(folder / "dev/nvidia2", os.O_RDONLY)  # so only its pid keeps it from being signalled
     root = gpu_stand_in.root_of(folder)
     ports = local_ports(
         DaemonConfig(state_dir=folder / "state"),
         node_id="n1",
         root=lambda: root,
-        run_program=Programs("devices", "space", forget, asyncio.Event(), interruptible=False),
+        run_program=gpu_stand_in.programs(),
         joins_cluster=lambda: True,
     )
     daemon = Daemon(replace(ports, timing=Timing(grace_s=1, retry_s_max=2)), system_world().clock)

@@ -1,100 +1,90 @@
-"""A machine with NVIDIA's driver below a folder: stand-ins for NVML and nvidia-smi that are steered by files.
+"""The real code for GPUs, with real processes and programs, on the machine of `hgx`."""
 
-`gpus/ADDRESS/` has the files `hangs`, `refuses-reset` and `reset-hangs` when that goes wrong. A file `pids/PID` names
-the UUID of the device on which NVML lists that process, for as long as it runs.
-"""
-
-# ruff: noqa: N802 - the functions have NVML's names
-
-import time
-from pathlib import Path
+import asyncio
+import subprocess
+from dataclasses import asdict, replace
 from types import SimpleNamespace
 
-import pynvml
-
-from bettercompute.daemon.inventory.gpus import kernel_address
+from bettercompute.daemon.commands.programs import Programs
+from bettercompute.daemon.config import DaemonConfig
+from bettercompute.daemon.devices.local import local_ports
+from bettercompute.daemon.devices.ports import Timing
+from bettercompute.system import system_world
+from tests.hosts import hgx
+from tests.unit.daemon.devices.devices_bench import Daemon
 from tests.unit.daemon.inventory.recorded import host_at
-from tests.unit.daemon.inventory.recorded_nvml import RecordedGpu, RecordedNvml
 
-FIRST, SECOND, DIVIDED = "0000:1b:00.0", "0000:2a:00.0", "0000:3c:00.0"
+FIRST, SECOND, DIVIDED = hgx.ADDRESSES[:3]
 PARTS = ("MIG-11111111-5a5a-5a5a-5a5a-000000000001", "MIG-11111111-5a5a-5a5a-5a5a-000000000002")
-UUIDS = {FIRST: "GPU-1", SECOND: "GPU-2", DIVIDED: "GPU-3"}
-
-_NVIDIA_SMI = """#!/bin/sh
-cd "{folder}" && test "$1" = --gpu-reset || exit 2
-for gpu in $(echo "${{2#--id=}}" | /usr/bin/tr , ' '); do
-    test -d "gpus/$gpu" || {{ echo "No devices were found"; exit 6; }}
-    while test -e "gpus/$gpu/reset-hangs"; do /bin/sleep 0.1; done
-    if test -e "gpus/$gpu/refuses-reset"; then
-        printf 'The following GPUs could not be reset:\\n  GPU 0000%s: In use by another client\\n' "$gpu"
-        exit 255
-    fi
-done
-echo "${{2#--id=}}" >> resets
-echo "All done."
-"""
+UUIDS = {address: hgx.uuid_of(address) for address in hgx.ADDRESSES}
+# No call reaches these limits on a loaded machine. A test of a hang shortens one until the hang is noticed.
+TIMING = Timing(read_s=100, reset_s=100, turn_s=0.2, grace_s=0.1, retry_s=0.3, retry_s_max=1, health_s=0.3)
 
 
 def install(folder, *, programs):
-    """Make the files of the machine, and put nvidia-smi into a folder of programs."""
-    for minor, address in enumerate(UUIDS):
-        (folder / "gpus" / address).mkdir(parents=True)
-        (folder / "dev").mkdir(exist_ok=True)
-        (folder / f"dev/nvidia{minor}").touch()
-        (pci := folder / "sys/bus/pci/devices" / address).mkdir(parents=True)
-        (pci / "vendor").write_text("0x10de\n")
-        (pci / "class").write_text("0x030200\n")
-        (pci / "driver").symlink_to("../../drivers/nvidia")
-    (folder / "pids").mkdir()
-    (folder / "resets").touch()
-    programs.mkdir(parents=True, exist_ok=True)
-    (programs / "nvidia-smi").write_text(_NVIDIA_SMI.format(folder=folder))
-    (programs / "nvidia-smi").chmod(0o755)
+    """Make a bare machine: two whole GPUs, and one with two MIG parts and an unused slot."""
+    machine = hgx.Hgx(folder).install(programs=programs, count=3, switches=False, services=False)
+    machine.change(DIVIDED, MigMode=1, parts=[PARTS[0], None, PARTS[1]])
+    return machine
 
 
 def root_of(folder):
-    return host_at(folder, nvml=Nvml(folder))
+    return host_at(folder, nvml=hgx.Nvml(hgx.Hgx(folder)))
 
 
-class Nvml(RecordedNvml):
-    """Two whole GPUs, and one with two MIG parts and an unused slot. It sees those that are bound to its driver."""
+def programs():
+    async def forget(_):
+        pass
 
-    def __init__(self, folder):
-        parts = [
-            RecordedGpu(uuid=uuid, name="NVIDIA H100 80GB HBM3 MIG 3g.40gb", memory_bytes=40 << 30) for uuid in PARTS
-        ]
-        self._folder = folder
-        self._all = [RecordedGpu(bus_id=f"0000{address.upper()}", uuid=uuid) for address, uuid in UUIDS.items()]
-        self._all[2].mig, self._all[2].parts = 1, (parts[0], None, parts[1])
-        self._init_error, self.opened = None, 0
-
-    @property
-    def _gpus(self):
-        pci = self._folder / "sys/bus/pci/devices"
-        return [gpu for gpu in self._all if (pci / kernel_address(gpu.bus_id) / "driver").readlink().name == "nvidia"]
-
-    def nvmlDeviceGetHandleByPciBusId(self, address):
-        while (self._folder / "gpus" / address / "hangs").exists():
-            time.sleep(0.05)
-        for gpu in self._gpus:
-            if kernel_address(gpu.bus_id) == address:
-                return gpu
-        raise pynvml.NVMLError(pynvml.NVML_ERROR_NOT_FOUND)
-
-    def nvmlDeviceGetMinorNumber(self, gpu):
-        return self._all.index(gpu)
-
-    def nvmlDeviceGetComputeRunningProcesses(self, gpu):
-        uuids = {gpu.uuid, *(part.uuid for part in gpu.parts if part)}
-        pids = [int(file.name) for file in (self._folder / "pids").iterdir() if file.read_text().strip() in uuids]
-        return [SimpleNamespace(pid=pid, usedGpuMemory=1 << 20) for pid in pids if _runs(pid)]
-
-    def nvmlDeviceGetGraphicsRunningProcesses(self, _gpu):
-        return []
+    return Programs("devices", "space", forget, asyncio.Event(), interruptible=False)
 
 
-def _runs(pid):
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
+class Node(Daemon):
+    def __init__(self, machine):
+        self.machine, self.folder, self.processes = machine, machine.folder, []
+        self.root = root_of(self.folder)
+        ports = local_ports(
+            DaemonConfig(state_dir=self.folder / "state", host_root=self.folder),
+            node_id="n1",
+            root=lambda: self.root,
+            run_program=programs(),
+            joins_cluster=bool,
+        )
+        super().__init__(replace(ports, timing=SimpleNamespace(**asdict(TIMING))), system_world().clock)
+
+    async def __aenter__(self):
+        await self.start()
+        await self.until(self.listed)
+        return self
+
+    async def __aexit__(self, *_):
+        for file in self.folder.glob("gpus/*/*hangs"):
+            file.unlink()
+        await self.part.close()
+        self.machine.power_off()
+        for process in self.processes:
+            process.kill()
+            process.communicate()
+
+    def run(self, device_id, *, opens="dev/nvidia0", deaf=False):
+        """Start a process that has a file open, and that NVML lists on a device if one is named."""
+        script = ("trap '' TERM; " if deaf else "") + "echo; exec cat"
+        with (self.folder / opens).open() as file:
+            process = subprocess.Popen(
+                ["/bin/sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=file
+            )
+        self.processes.append(process)
+        process.stdout.readline()
+        if device_id:
+            (self.folder / "pids" / str(process.pid)).write_text(UUIDS.get(device_id, device_id))
+        return process
+
+    async def put(self, *entries, then):
+        self.publish(*entries)
+        await self.until(lambda: all(self.state(number) == state for number, state in then.items()))
+
+    def ended(self, number):
+        return self.changed(number, deleted=True)
+
+    def resets(self):
+        return set(self.machine.resets())

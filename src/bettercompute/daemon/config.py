@@ -17,7 +17,14 @@ from bettercompute.daemon.access import LOCAL_TCP, OPS, AccessSettings, parse_tc
 from bettercompute.daemon.boot_settings import HTTP_PORT, BootNetwork, BootSettings, parse_networks
 from bettercompute.daemon.device_settings import DevicesSettings
 from bettercompute.daemon.http_proxy_settings import HttpProxySettings, is_entry
-from bettercompute.daemon.instance_settings import CLOUD_HYPERVISOR, FILES, LIBVIRT_KVM, NO_RUNTIME, InstancesSettings
+from bettercompute.daemon.instance_settings import (
+    CLOUD_HYPERVISOR,
+    FILES,
+    LIBVIRT_KVM,
+    NO_RUNTIME,
+    InstancesSettings,
+    installed_firmware,
+)
 from bettercompute.daemon.inventory.capabilities import NVIDIA_DRIVER, RebootSettings
 from bettercompute.daemon.inventory.facts import DEFAULT_PROGRAM_TIMEOUT_MS, MAX_PROGRAM_TIMEOUT_MS, FactSettings
 from bettercompute.daemon.log_sources import SIZE_DEFAULT_BYTES, SIZE_LIMIT_BYTES, LogsSettings
@@ -57,6 +64,7 @@ TRIAL_MAX_S = 600
 _INTERFACE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}")
 _KEEP_DELETED_S_MAX = 365 * 86_400
 _UNIT = re.compile(r"[A-Za-z0-9][A-Za-z0-9:_.@\\-]{0,254}")
+_DEVICE = re.compile(r"(/dev/|char-|block-)[A-Za-z0-9_./:*-]{1,100}")
 _PRETENDED_GPUS_MAX = 64
 
 T = TypeVar("T")
@@ -236,6 +244,12 @@ def parse(values: Mapping[str, Any], *, path: Path) -> DaemonConfig:
                 lambda name: _UNIT.fullmatch(name) is not None and name not in {"bcd", "bcd.service"},
             ),
             pretend=reader.integer("devices.pretend", 0, _PRETENDED_GPUS_MAX, default=0),
+            slice_devices=reader.texts(
+                "devices.slice_devices",
+                'a list of device files or groups, as in ["/dev/kvm", "char-nvme"]',
+                lambda name: _DEVICE.fullmatch(name) is not None,
+            ),
+            shared_cluster=reader.boolean("devices.shared_cluster", default=False),
         ),
         boot=BootSettings(
             interface=reader.interface("boot.interface"),
@@ -278,7 +292,7 @@ def _instances(reader: _Reader, drivers: Mapping[str, Path]) -> InstancesSetting
         keep_deleted_s=reader.integer(
             "instances.keep_deleted_s", 0, _KEEP_DELETED_S_MAX, default=defaults.keep_deleted_s
         ),
-        firmware=reader.path("instances.firmware") or defaults.firmware,
+        firmware=reader.path("instances.firmware") or installed_firmware(),
         nested=reader.boolean("instances.nested", default=defaults.nested),
     )
 

@@ -18,6 +18,10 @@ class DevicesSettings:
     reset: bool = True
     """False: a GPU is clean once no process uses it."""
     stop_for_reset: tuple[str, ...] = ()
-    """The systemd units of monitors, which keep GPUs open."""
+    """The systemd units of monitors that keep GPUs open, besides the usual ones."""
     pretend: int = 0
     """So many GPUs are pretended as files, and the real ones are left alone."""
+    slice_devices: tuple[str, ...] = ()
+    """Further devices that the slices of bookings admit, as systemd's `DeviceAllow` names them."""
+    shared_cluster: bool = False
+    """The provider sees to it that one customer's pods do not start during another's booking."""

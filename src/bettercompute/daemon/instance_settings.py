@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -15,6 +16,7 @@ __all__ = [
     "NO_RUNTIME",
     "RUNTIME_KIND",
     "InstancesSettings",
+    "installed_firmware",
     "runtime_of",
     "runtimes_of",
 ]
@@ -27,6 +29,8 @@ RUNTIME_KIND: Final = "runtime"
 """The kind of driver under which Hello lists a runtime."""
 
 _PROGRAMS: Final = {LIBVIRT_KVM: "virsh", CLOUD_HYPERVISOR: "cloud-hypervisor"}
+# The second is that of Debian's package.
+_FIRMWARES: Final = (Path("/usr/share/cloud-hypervisor/CLOUDHV.fd"), Path("/usr/share/cloudhv-efi-x86-64/CLOUDHV.fd"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,10 +47,15 @@ class InstancesSettings:
     closed_networks: tuple[str, ...] = ()
     """Guests never reach these."""
     keep_deleted_s: int = 86_400
-    firmware: Path = Path("/usr/share/cloud-hypervisor/CLOUDHV.fd")
+    firmware: Path = _FIRMWARES[0]
     """The file by which `cloud-hypervisor` boots its guests."""
     nested: bool = True
     """Whether guests may run virtual machines of their own, where the host's KVM allows it."""
+
+
+def installed_firmware() -> Path:
+    """Return where this host has Cloud Hypervisor's firmware, or else where to put it."""
+    return next((path for path in _FIRMWARES if os.access(path, os.F_OK)), _FIRMWARES[0])
 
 
 def runtimes_of(settings: InstancesSettings, root: HostRoot) -> tuple[str, ...]:

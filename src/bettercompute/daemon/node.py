@@ -75,6 +75,7 @@ from bettercompute.protocol.capabilities import (
     BINDING_KUBERNETES,
     BOOT_PREFIX,
     CDI,
+    DEVICES_INSTANCES,
     DEVICES_LIMITS,
     DOWNGRADE,
     INSTALLED_PREFIX,
@@ -108,7 +109,7 @@ FIRST_COLLECTION_S = 5.0
 
 SERVING_CA_DOCUMENT = "serving-ca"
 
-_DEVICE_CLAIMS = frozenset({BINDING_KUBERNETES, CDI, DEVICES_LIMITS})
+_DEVICE_CLAIMS = frozenset({BINDING_KUBERNETES, CDI, DEVICES_INSTANCES, DEVICES_LIMITS})
 
 
 @dataclass(slots=True)
@@ -382,6 +383,7 @@ class NodeRuntime:
             site=lambda: self._site,
             ramdisk=self._parts.ramdisk,
             instances=lambda: self._instances,
+            devices=lambda: self._devices,
             other_work=lambda: [*(f"unit host.{name}" for name in sorted(self._busy_units)), *self.tunnels.names()],
         )
         handlers = load_handlers(dependencies) if self._parts.handlers is None else self._parts.handlers
@@ -579,17 +581,20 @@ class NodeRuntime:
             clock=self._parts.world.clock,
             guests=lambda: None if self._instances is None else self._instances.guests(),
             offer_changed=self._announce_drivers,
+            guests_up=lambda: {} if self._instances is None else self._instances.guests_up(),
+            server_time_ms=self._known_time_ms,
+            boot_id=self._boot_id,
         )
         return self._devices
 
+    def _known_time_ms(self) -> int:
+        clock, host = self.driver.state.clock, self._parts.world.clock
+        session_ms = session_clock.session_time(clock, now_ms=host.monotonic_ms())
+        # Before a session, the time that the daemon was down does not count. No lease may come back because of it.
+        return session_ms if clock.session_ms is not None else max(session_ms, host.now_ms())
+
     def _make_site(self) -> OptionalPart:
         from bettercompute.daemon.site.part import SiteDependencies, SitePart
-
-        def server_time_ms() -> int:
-            clock, host = self.driver.state.clock, self._parts.world.clock
-            session_ms = session_clock.session_time(clock, now_ms=host.monotonic_ms())
-            # Before a session, the time that the daemon was down does not count. No lease may come back because of it.
-            return session_ms if clock.session_ms is not None else max(session_ms, host.now_ms())
 
         self._site = SitePart(
             SiteDependencies(
@@ -602,7 +607,7 @@ class NodeRuntime:
                 conditions=self.conditions,
                 reconcile_soon=self.spec.desired.reconcile_soon,
                 clock=self._parts.world.clock,
-                server_time_ms=server_time_ms,
+                server_time_ms=self._known_time_ms,
             )
         )
         self.spec.desired.add_section("site", self._site)
@@ -635,9 +640,10 @@ class NodeRuntime:
     async def _lend_devices(self, entry: messages.InstanceSpec) -> None:
         from bettercompute.daemon.instances.runtime import InstanceFailed
 
-        if self._devices is None:
+        if self._devices is not None:
+            await self._devices.lend(entry)
+        elif entry.device_ids:
             raise InstanceFailed("no-device", "this host has found no GPUs: check `nodes show`")
-        await self._devices.lend(entry)
 
     def _add_to_report(self, report: messages.StatusReport) -> None:
         for part in (self._instances, self._site):

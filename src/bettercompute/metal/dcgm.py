@@ -17,6 +17,8 @@ _ROOTS: Final = ("DCGM Diagnostic", "DCGM GPU Diagnostic")
 _STATUSES: Final = {"pass": "pass", "warn": "warn", "skip": "skip", "skipped": "skip", "not run": "skip"}
 # These tests look at the software only. They are all that level 1 runs.
 _SOFTWARE: Final = "Deployment"
+# This one tests the bus, and also runs on models whose GPU DCGM cannot test.
+_BUS: Final = "Integration"
 # Sixteen GPUs have about 300 outcomes. The limits keep a result below the limit of a command's update.
 _OUTCOMES_MAX: Final = 512
 _NAME_BYTES: Final = 64
@@ -56,6 +58,9 @@ def fault_of(result: messages.DiagDcgmResult, *, level: int) -> tuple[str, str] 
     # DCGM skips its tests of hardware on models that it does not know, and still reports success.
     if all(test.status == "skip" for test in result.tests if level == 1 or test.category != _SOFTWARE):
         return "diag-skipped", f"DCGM skipped every test of level {level}: check that it supports these GPUs"
+    tested = {test.gpu for test in result.tests if test.status != "skip" and test.category not in {_SOFTWARE, _BUS}}
+    if level > 1 and (left := {test.gpu for test in result.tests if test.HasField("gpu")} - tested):
+        return "diag-skipped", f"DCGM tested neither memory nor cores of GPU {min(left)}: check that it supports it"
     return None
 
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["BINDINGS", "KUBERNETES", "WHOLE_NODE", "cdi_name", "slice_of"]
+__all__ = ["BINDINGS", "KUBERNETES", "OTHER_CLUSTER", "WHOLE_NODE", "cdi_name", "slice_of"]
 
 WHOLE_NODE: Final = "node"
 KUBERNETES: Final = "kubernetes"
 BINDINGS: Final = ("", WHOLE_NODE, KUBERNETES)
+OTHER_CLUSTER: Final = "other-cluster"
+"""The reason against a node whose cluster has run pods for another customer."""
 
 
 def slice_of(allocation_id: str) -> str:

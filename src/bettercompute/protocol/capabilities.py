@@ -24,6 +24,7 @@ DRIVER_LABEL_PREFIX = "bc.dev/driver."
 
 CDI = "cdi"
 DEVICES_LIMITS = "devices.limits"
+DEVICES_INSTANCES = "devices.instances"
 BINDING_KUBERNETES = "binding.kubernetes"
 NVML = "nvml"
 REBOOT = "reboot"
@@ -67,6 +68,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
         for row in (
             Capability(CDI, _GPU_NODE, "nothing; shown, and usable in selectors"),
             Capability(DEVICES_LIMITS, _GPU_NODE, "reservations that book host resources with devices"),
+            Capability(DEVICES_INSTANCES, _GPU_NODE, "`instances create --booking`"),
             Capability(BINDING_KUBERNETES, _GPU_NODE, "reservations with binding `kubernetes`"),
             Capability(
                 NVML, "a node whose inventory reports a CUDA driver version", "nothing; shown, and usable in selectors"

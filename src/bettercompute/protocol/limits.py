@@ -66,6 +66,7 @@ MAX_SPEC_SECTIONS = 64
 MAX_INSTANCES = 4_096
 # GPUs and MIG parts of one node.
 MAX_DEVICES = 256
+MAX_OUTAGES = 2 * MAX_DEVICES
 # Unknown machines that one site agent reports.
 MAX_DISCOVERED = 1_024
 # Boot entries that one site agent reports.

@@ -39,6 +39,7 @@ _PLAIN_CHARS = min(limits.MAX_EVENT_CONTAINERS, limits.MAX_EVENT_PAYLOAD_BYTES /
 
 # Maximum number of entries of each list and map.
 COUNTS: Mapping[str, int] = {
+    "AssignmentStatus.outages": limits.MAX_OUTAGES,
     "AssignmentStatus.released_device_ids": limits.MAX_DEVICES,
     "AttestedReportBody.assignments": limits.MAX_INSTANCES,
     "AttestedReportBody.instances": limits.MAX_INSTANCES,

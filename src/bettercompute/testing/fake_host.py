@@ -82,6 +82,8 @@ class FakeHost:
                 conditions=self._conditions,
                 clock=self._clock,
                 guests=lambda: () if self._instances is None else self._instances.guests(),
+                guests_up=lambda: {} if self._instances is None else self._instances.guests_up(),
+                boot_id=boot_id,
             )
         if self.host is not None:
             self._instances = InstancesPart(

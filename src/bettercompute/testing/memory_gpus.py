@@ -7,15 +7,30 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from bettercompute.daemon.devices.files import CAPABILITIES, pretended_gpus, pretended_room
-from bettercompute.daemon.devices.ports import DeviceFailed, Ports, Process, Timing, Use
-from bettercompute.protocol import messages
+from bettercompute.daemon.devices.monitors import FABRIC_MANAGER
+from bettercompute.daemon.devices.ports import (
+    ECC,
+    MIG,
+    PERSISTENCE,
+    POWER_LIMIT,
+    DeviceFailed,
+    Modes,
+    Ports,
+    Process,
+    Reading,
+    Timing,
+    Use,
+    Xid,
+)
+from bettercompute.protocol import gpu_faults, messages
 
 __all__ = ["MemoryGpus"]
 
 _POLL_S = 0.5
+_FACTORY = {PERSISTENCE: 0, POWER_LIMIT: 700_000}
 
 
 class MemoryGpus:
@@ -36,6 +51,14 @@ class MemoryGpus:
         self.linked: set[str] = set()
         """NVLink connects these GPUs, so that they can only be reset together."""
         self.records: dict[str, bytes] = {}
+        self.modes = {one.device_id: {**_FACTORY, PERSISTENCE: 1, ECC: 1, MIG: 0} for one in self.devices}
+        """A reset is refused in persistence mode, and gives a GPU its factory's power limit."""
+        self.opened: dict[str, list[Process]] = {}
+        """These have a GPU open, and NVML does not list them."""
+        self.slice_files: dict[str, Sequence[str]] = {}
+        self.cluster_name = "first"
+        self._whole = {one.device_id: one for one in self.devices}
+        self._pending: dict[str, dict[str, int]] = {}
         # What was done to it.
         self.resets = Counter[str]()
         # What goes wrong.
@@ -45,6 +68,10 @@ class MemoryGpus:
         """NVML does not answer for these devices until they leave the set."""
         self.reset_hangs: set[str] = set()
         self.refuses_reset: set[str] = set()
+        self.faults: dict[str, str] = {}
+        """What a reading of a GPU shows. A reset ends an uncorrected error."""
+        self.log: list[Xid] = []
+        self._read = 0
         self.failures: dict[str, Exception] = {}
         """A method of a port raises this, by the method's name."""
         self.on_call: Callable[[str], Awaitable[None]] | None = None
@@ -71,12 +98,18 @@ class MemoryGpus:
         """End a process."""
         left = {key: [one for one in found if one.pid != pid] for key, found in self.processes.items()}
         self.processes = {key: found for key, found in left.items() if found}
+        self.opened = {key: [one for one in found if one.pid != pid] for key, found in self.opened.items()}
+
+    def log_xid(self, address: str, number: int) -> None:
+        """Let the driver log an error."""
+        self.log.append(Xid(address=address, number=number, text="made up", sequence=len(self.log)))
 
     def divide(self, device_id: str, parts: int, *, model: str = "1g.10gb") -> list[str]:
         """Divide a GPU by MIG, and return the ids of its parts."""
         gpu = next(device for device in self.devices if device.device_id == device_id)
         ids = [f"MIG-{gpu.uuid[4:-2]}{index:02x}" for index in range(parts)]
         self.devices.remove(gpu)
+        self.modes[device_id][MIG] = 1
         self.devices += [
             messages.HostDevice(device_id=key, uuid=key, model=model, parent_id=device_id, memory_bytes=10 << 30)
             for key in ids
@@ -85,8 +118,9 @@ class MemoryGpus:
 
     def reboot(self) -> None:
         """End all processes and hangs. Unit files and masks stay."""
-        for found in (self.processes, self.hangs, self.reset_hangs):
+        for found in (self.processes, self.opened, self.hangs, self.reset_hangs, self.log):
             found.clear()
+        self._read = 0
 
     # Gpus.
 
@@ -122,9 +156,54 @@ class MemoryGpus:
             await asyncio.sleep(_POLL_S)
         if keys & self.linked and not self.linked <= keys:
             raise DeviceFailed("the reset failed: its NVLink peers must be reset with it")
-        if self.services or keys & (self.refuses_reset | self.processes.keys()):
+        is_open = any(self.opened.get(key) or self.modes.get(key, {}).get(PERSISTENCE) for key in keys)
+        if is_open or self.services - {FABRIC_MANAGER} or keys & (self.refuses_reset | self.processes.keys()):
             raise DeviceFailed("the reset failed: In use by another client")
         self.resets.update(sorted(keys))
+        for key in keys & self.modes.keys():
+            self.modes[key] |= _FACTORY | self._pending.pop(key, {})
+            if self.faults.get(key) == gpu_faults.UNCORRECTED:
+                del self.faults[key]
+            if not self.modes[key][MIG] and any(one.parent_id == key for one in self.devices):
+                self.devices = [*(one for one in self.devices if one.parent_id != key), self._whole[key]]
+
+    async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
+        """Return what `faults` and `modes` say. A GPU that is not in `devices` is gone."""
+        await self._called("examine")
+        while not self.hangs.isdisjoint(addresses):  # noqa: ASYNC110 - a test changes the set
+            await asyncio.sleep(_POLL_S)
+        present, found = {one.parent_id or one.device_id: one for one in self.devices}, {}
+        for address in addresses:
+            device, fault = present.get(address), self.faults.get(address, "")
+            if device is None or not device.uuid or fault in {gpu_faults.GONE, gpu_faults.NVML_FAILED}:
+                fault = gpu_faults.GONE if device is None else fault or gpu_faults.NO_DRIVER
+                found[address] = Reading(fault=fault, message=f"it shows {fault}")
+            else:
+                uuid = self._whole[address].uuid if device.parent_id else device.uuid
+                modes = dict(self.modes.get(address, {}))
+                found[address] = Reading(uuid=uuid, fault=fault, message=fault and f"it shows {fault}", modes=modes)
+        return found
+
+    async def xids(self) -> Sequence[Xid]:
+        """Return what is new in `log`."""
+        new, self._read = self.log[self._read :], len(self.log)
+        return new
+
+    async def configure(self, device: messages.HostDevice, modes: Modes) -> None:
+        """Change `modes`. ECC and MIG wait for a reset."""
+        await self._called("configure")
+        for name, value in modes.items():
+            (self._pending if name in {ECC, MIG} else self.modes).setdefault(device.device_id, {})[name] = value
+
+    async def openers(self, devices: Sequence[messages.HostDevice]) -> Mapping[str, Sequence[Process]]:
+        """Return those of `opened`."""
+        await self._called("openers")
+        return {device.device_id: self.opened.get(device.device_id, ()) for device in devices}
+
+    async def files_of(self, devices: Sequence[messages.HostDevice]) -> Sequence[str]:
+        """Return a made-up file for each."""
+        await self._called("files_of")
+        return [f"/dev/{device.device_id}" for device in devices]
 
     # Units.
 
@@ -132,10 +211,19 @@ class MemoryGpus:
         """Return copies of `room` and `claims`."""
         return messages.HostRoom.FromString(self.room.SerializeToString()), tuple(self.claims)
 
-    async def open_slice(self, name: str, limits: messages.ResourceLimits) -> None:
+    async def stale_cdi(self, uuids: Collection[str]) -> Mapping[str, str]:
+        """Return none."""
+        del uuids
+        return {}
+
+    async def cluster(self) -> str:
+        """Return `cluster_name`."""
+        return self.cluster_name
+
+    async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
         """Add it to `slices`."""
         await self._called("open_slice")
-        self.slices[name] = limits
+        self.slices[name], self.slice_files[name] = limits, files
 
     async def close_slice(self, name: str) -> None:
         """Move it to `masks`, and end its processes."""

@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Final
 
 import structlog
 
 from bettercompute.daemon.devices import rules
 from bettercompute.daemon.devices.cleaning import Cleaner, Neighbours, require_unused
 from bettercompute.daemon.devices.driver import Driver
-from bettercompute.daemon.devices.ports import DeviceFailed, Ports
-from bettercompute.daemon.devices.rules import Record
+from bettercompute.daemon.devices.health import Health, address_of
+from bettercompute.daemon.devices.ports import DeviceFailed, Modes, Ports
+from bettercompute.daemon.devices.rules import Outage, Record
 from bettercompute.daemon.tasks import wait_for_event
 from bettercompute.protocol import messages
-from bettercompute.protocol.assignments import KUBERNETES, slice_of
+from bettercompute.protocol.assignments import KUBERNETES, OTHER_CLUSTER, slice_of
 from bettercompute.world import Clock
 
-__all__ = ["Allocation", "Host"]
+__all__ = ["CLUSTER_OWNER", "Allocation", "Host"]
 
 _log = structlog.get_logger("bcd.devices")
+
+CLUSTER_OWNER: Final = "cluster-owner"
+"""The document that names the node's cluster, and the customer for whom the kubelet has last run in it."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -39,6 +45,35 @@ class Host:
     devices: dict[str, messages.HostDevice] = field(default_factory=dict)
     not_clean: dict[str, str] = field(default_factory=dict)
     allocations: dict[str, Allocation] = field(default_factory=dict)
+    guests_up: Callable[[], Mapping[str, bool] | None] = dict
+    """Returns the allocations whose guests may have a process, each with whether it is starting. None: not known."""
+    now_ms: Callable[[], int] = int
+    """The control plane's time, by which deliveries are counted."""
+    cluster_owner: tuple[str, str] | None = None
+
+    @property
+    def health(self) -> Health:
+        """The faults of the devices."""
+        return self.cleaner.health
+
+    def addresses(self, device_ids: Iterable[str]) -> set[str]:
+        """Return the whole GPUs that these devices are, or are parts of."""
+        return {address_of(self.device(key)) for key in device_ids}
+
+    def fault_of(self, device_id: str) -> messages.DeviceFault | None:
+        """Return why a device is off sale."""
+        return self.health.fault_of(address_of(self.device(device_id)))
+
+    def bookings(self) -> list[Allocation]:
+        """Return the bookings whose customers have their devices."""
+        return [one for one in self.allocations.values() if one.record.active and not one.entry.deleted]
+
+    async def bound_owner(self) -> str | None:
+        """Return the only customer for whom the kubelet may run. None: any."""
+        if self.cluster_owner is None or self.cleaner.settings().shared_cluster:
+            return None
+        cluster, owner = self.cluster_owner
+        return owner if cluster == await self.ports.units.cluster() else None
 
     def device(self, device_id: str) -> messages.HostDevice:
         """Return a device, also one that is not listed."""
@@ -85,7 +120,7 @@ class Allocation:
         self._host = host
         self._taking: tuple[str, ...] = ()
         self._slice = slice_of(record.entry.allocation_id)
-        self._steps, self._releasing = asyncio.Lock(), asyncio.Lock()
+        self._steps, self._releasing, self._storing = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
 
     @property
     def held(self) -> tuple[str, ...]:
@@ -128,8 +163,56 @@ class Allocation:
     async def lend(self, device_ids: Sequence[str]) -> None:
         """Hold devices for a guest that is about to start. Unbinding one that a process uses would hang for ever."""
         async with self._steps:
-            await self._check(device_ids)
-            await self._take(tuple(dict.fromkeys([*self.record.held, *device_ids])), self.entry)
+            modes = await self._check(device_ids)
+            await self._take(tuple(dict.fromkeys([*self.record.held, *device_ids])), self.entry, modes)
+
+    async def lend_to(self, guest_id: str, device_ids: Sequence[str]) -> None:
+        """Let a guest that is about to start have GPUs of this booking. It then cannot end before the guest has."""
+        async with self._steps:
+            if self.entry.deleted or not self.record.active or not set(device_ids) <= set(self.record.held):
+                raise DeviceFailed("its booking does not have these GPUs now", reason=rules.NO_DEVICE)
+            if self.record.lent_to != guest_id:
+                self._require_guest_down()
+                await self._store(lent_to=guest_id)
+
+    async def take_back(self) -> None:
+        """Record that the guest which had the GPUs has ended."""
+        await self._store(lent_to="")
+        self.due.set()
+
+    async def try_out(self, device_id: str) -> None:
+        """Hand a free GPU over and clean it, as for a booking. Nothing is stored, so nothing stays held."""
+        host, problems = self._host, []
+
+        async def outcome(_: messages.HostDevice, problem: str) -> None:
+            problems.append(problem)
+
+        self._require_free([device_id])
+        self._taking = (device_id,)
+        try:
+            modes = await self._check([device_id])
+            files = await host.driver.files_of([host.device(device_id)])
+            try:
+                await host.ports.units.open_slice(self._slice, messages.ResourceLimits(), files)
+            finally:
+                await host.ports.units.close_slice(self._slice)
+                await host.ports.units.forget_slice(self._slice)
+            await host.cleaner.clean([host.device(device_id)], neighbours=None, outcome=outcome, modes=modes)
+        finally:
+            self._taking = ()
+            host.wake()
+        if any(problems):
+            raise DeviceFailed(f"{device_id}: {problems[0]}", reason=rules.NOT_CLEAN)
+
+    async def count_outages(self, *, down_since_ms: int = 0) -> None:
+        """Store since when its devices have had faults, and that the machine was down from then until now."""
+        record, host = self.record, self._host
+        outages, now_ms = list(record.outages), host.now_ms()
+        if down_since_ms and all(one.from_ms != down_since_ms for one in outages):
+            outages += [Outage(key, down_since_ms, max(now_ms, down_since_ms + 1)) for key in record.held]
+        faults_ms = {key: fault.since_ms for key in record.held if (fault := host.fault_of(key)) is not None}
+        if (counted := rules.outages_now(outages, faults_ms, now_ms=now_ms)) != record.outages:
+            await self._store(outages=counted)
 
     async def _begin(self, entry: messages.DeviceAssignment) -> None:
         host = self._host
@@ -139,29 +222,59 @@ class Allocation:
             await self._store(entry=entry)
         if not self.record.held:
             rules.check_entry(entry, claims=host.claims, in_cluster=host.room.in_cluster)
-            if not entry.handed_over:
-                await self._check(entry.device_ids)
+            await self._require_own_cluster(entry)
+            modes = {} if entry.handed_over else await self._check(entry.device_ids)
+            # A customer who has the devices already, or has all of them, is not confined.
+            is_confined = not (entry.handed_over or entry.binding)
+            files = await host.driver.files_of(list(map(host.device, entry.device_ids))) if is_confined else ()
             if entry is not self.entry:
                 return
-            await self._take(tuple(entry.device_ids), entry)
+            await self._take(tuple(entry.device_ids), entry, modes, files=tuple(files))
         elif (set(entry.device_ids), entry.binding == KUBERNETES) != (set(self.record.held), self.record.kubelet):
             cure = "end the booking, and make another"
             raise DeviceFailed(
                 f"the devices and the binding of an allocation cannot change: {cure}", reason="bad-entry"
             )
-        await host.ports.units.open_slice(self._slice, entry.limits)
+        elif self.record.files:
+            with contextlib.suppress(DeviceFailed):  # a boot may have numbered them differently
+                files = await host.driver.files_of(list(map(host.device, self.record.held)))
+                if tuple(files) != self.record.files:
+                    await self._store(files=tuple(files))
+        further = host.cleaner.settings().slice_devices if self.record.files else ()
+        await host.ports.units.open_slice(self._slice, entry.limits, (*self.record.files, *further))
         if self.record.kubelet:
+            await self._bind_cluster(entry.owner)
             await host.ports.units.start_kubelet()
         if not self.record.active:
-            await self._store(active=True)
+            await self._store(active=True, handed_over_ms=0 if entry.handed_over else host.now_ms())
             _log.info("devices handed over", allocation_id=entry.allocation_id, devices=list(self.held))
 
-    async def _check(self, device_ids: Sequence[str]) -> None:
-        """Raise `DeviceFailed` unless the devices are there and clean. A process that no booking made is not ended."""
+    async def _require_own_cluster(self, entry: messages.DeviceAssignment) -> None:
+        """The cluster would start the last customer's pods again, or make new ones in their place."""
+        if entry.binding == KUBERNETES and await self._host.bound_owner() not in {None, entry.owner}:
+            cure = "join the node to this customer's cluster, or drain it and set `[devices] shared_cluster = true`"
+            raise DeviceFailed(f"the node's cluster has another customer's pods: {cure}", reason=OTHER_CLUSTER)
+
+    async def _bind_cluster(self, owner: str) -> None:
+        host = self._host
+        if (bound := (await host.ports.units.cluster(), owner)) != host.cluster_owner:
+            await host.ports.records.write(CLUSTER_OWNER, " ".join(bound).encode())
+            host.cluster_owner = bound
+
+    async def _check(self, device_ids: Sequence[str]) -> dict[str, Modes]:
+        """Return the settings of the GPUs. Raises `DeviceFailed` unless they are there, sound and clean.
+
+        A process that no booking made is not ended.
+        """
         host = self._host
         self._require_free(device_ids)
         if any(key not in host.devices for key in device_ids):
             await host.look()
+        readings = await host.health.check(host.addresses(key for key in device_ids if key in host.devices))
+        for key in device_ids:
+            # An instance keeps a GPU that it has, whatever becomes of it.
+            if key not in self.record.held and (fault := host.fault_of(key)) is not None:
+                raise DeviceFailed(f"{key}: {fault.message}", reason=rules.FAULT)
         for key in device_ids:
             absent = key not in host.devices
             try:
@@ -176,13 +289,24 @@ class Allocation:
                 what = "is divided by MIG" if use is not None else "is gone, or NVIDIA's driver does not have it"
                 raise DeviceFailed(f"{key} {what}: put it back, or choose another GPU", reason=rules.NO_DEVICE)
         self._require_clean(device_ids)
+        return {key: readings[key].modes for key in device_ids if key in readings}
 
-    async def _take(self, device_ids: tuple[str, ...], entry: messages.DeviceAssignment) -> None:
+    async def _take(
+        self,
+        device_ids: tuple[str, ...],
+        entry: messages.DeviceAssignment,
+        modes: Mapping[str, Modes],
+        *,
+        files: tuple[str, ...] = (),
+    ) -> None:
         # Nothing is awaited between the check and `_taking`, so two allocations never take one device.
         self._require_free(device_ids)
         self._taking = device_ids
         try:
-            await self._store(entry=entry, held=device_ids, kubelet=entry.binding == KUBERNETES)
+            modes = {**modes, **self.record.modes}
+            await self._store(
+                entry=entry, held=device_ids, kubelet=entry.binding == KUBERNETES, modes=modes, files=files
+            )
         finally:
             self._taking = ()
 
@@ -192,10 +316,11 @@ class Allocation:
             # The customer had the devices without this record. Those that have gone to another are not touched.
             free = tuple(key for key in entry.device_ids if key in host.devices and host.holder_of(key) is None)
             if free:
-                await self._take(free, entry)
+                await self._take(free, entry, {})
         if self.record.entry != entry:
             await self._store(entry=entry)
         if not self.record.stopped:
+            self._require_guest_down()
             if self.record.kubelet:
                 await host.ports.units.stop_kubelet()
             if (self.record.held or entry.handed_over) and not record.guest:
@@ -203,8 +328,15 @@ class Allocation:
             await self._store(stopped=True, active=False)
         if self.record.held:
             devices = [host.device(key) for key in self.record.held]
+            if self.record.guest_id:
+                host.health.spare(self.record.held, for_s=host.ports.timing.fabric_s)
+                await host.cleaner.resume()
             await host.cleaner.clean(
-                devices, neighbours=None if record.guest else host.neighbours, outcome=self._cleaned
+                devices,
+                neighbours=None if record.guest else host.neighbours,
+                outcome=self._cleaned,
+                modes=self.record.modes,
+                had_machine=bool(entry.binding),
             )
             self._require_clean(self.record.held)
         if not self.record.gone_ms:
@@ -216,6 +348,11 @@ class Allocation:
                 await self._store(held=tuple(key for key in self.record.held if key != device.device_id))
             self._host.wake(besides=self)
         self._host.note(device.device_id, problem)
+
+    def _require_guest_down(self) -> None:
+        up = self._host.guests_up()
+        if self.record.lent_to and (up is None or self.record.lent_to in up):
+            raise DeviceFailed("the guest that has the booking's GPUs has not shut down yet", reason=rules.IN_USE)
 
     def _require_free(self, device_ids: Sequence[str]) -> None:
         for key in device_ids:
@@ -230,7 +367,8 @@ class Allocation:
             raise DeviceFailed("; ".join(sentences), reason=rules.NOT_CLEAN)
 
     async def _store(self, **changes: object) -> None:
-        record = replace(self.record, **changes)  # type: ignore[arg-type]  # the callers name its fields
-        await self._host.ports.records.write(record.entry.allocation_id, rules.encode(record))
-        self.record = record
+        async with self._storing:
+            record = replace(self.record, **changes)  # type: ignore[arg-type]  # the callers name its fields
+            await self._host.ports.records.write(record.entry.allocation_id, rules.encode(record))
+            self.record = record
         self._host.changed()

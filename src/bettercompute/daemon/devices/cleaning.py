@@ -1,10 +1,10 @@
-"""Clean GPUs: end the processes that NVML lists, reset, and read back. See docs/gpu-nodes.md, "Cleaning"."""
+"""Clean GPUs: end their processes, reset, put the settings back, and read back. See docs/gpu-nodes.md, "Cleaning"."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -12,17 +12,31 @@ import structlog
 
 from bettercompute.daemon.device_settings import DevicesSettings
 from bettercompute.daemon.devices.driver import Driver
-from bettercompute.daemon.devices.ports import DeviceFailed, DriverHangs, Ports, Process, Use
+from bettercompute.daemon.devices.health import Health, address_of
+from bettercompute.daemon.devices.monitors import PAUSED, Monitors, is_companion
+from bettercompute.daemon.devices.ports import (
+    ECC,
+    MIG,
+    PERSISTENCE,
+    DeviceFailed,
+    DriverHangs,
+    Modes,
+    Ports,
+    Process,
+    Reading,
+    Use,
+)
 from bettercompute.daemon.tasks import run_all
-from bettercompute.protocol import messages
+from bettercompute.protocol import gpu_faults, messages
 
 __all__ = ["PAUSED", "Cleaner", "Neighbours", "require_unused"]
 
 _log = structlog.get_logger("bcd.devices")
 
-PAUSED: Final = "paused-units"
-"""The document that names the units which were stopped for a reset."""
-
+# Customers start programs through these, so what runs in them is not the provider's.
+_LOGIN_SERVICES: Final = frozenset(f"{name}.service" for name in ("ssh", "sshd", "bcd", "cron", "crond", "atd"))
+_SAME_REFUSALS_MAX: Final = 2
+_REFUSAL_STANDS_S: Final = 3_600.0
 _POLLS: Final = 5
 _NAMED_MAX: Final = 3
 
@@ -47,53 +61,96 @@ def require_unused(use: Use | None) -> None:
     raise DeviceFailed(f"pid {named}{more} still use{'' if use.processes[1:] else 's'} it")
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Refusal:
+    message: str
+    blockers: frozenset[int]
+    count: int
+    at_s: float
+
+
 class Cleaner:
     """Cleans the devices of all allocations of a node."""
 
-    def __init__(self, ports: Ports, driver: Driver, *, settings: Callable[[], DevicesSettings]) -> None:
-        self.paused: list[str] = []
-        """The units that must be started again."""
+    def __init__(
+        self, ports: Ports, driver: Driver, *, settings: Callable[[], DevicesSettings], health: Health | None = None
+    ) -> None:
+        self.health = health or Health(ports, driver)
+        self.monitors = Monitors(ports, settings=settings)
+        self.settings = settings
         self._ports = ports
         self._driver = driver
-        self._settings = settings
-        self._resets = 0
-        self._pausing = asyncio.Lock()
+        self._refusals: dict[str, _Refusal] = {}
 
     async def clean(
-        self, devices: Sequence[messages.HostDevice], *, neighbours: Callable[[], Neighbours] | None, outcome: Outcome
+        self,
+        devices: Sequence[messages.HostDevice],
+        *,
+        neighbours: Callable[[], Neighbours] | None,
+        outcome: Outcome,
+        modes: Mapping[str, Modes] | None = None,
+        had_machine: bool = False,
     ) -> None:
-        """Make one attempt, and pass on each device's outcome when it is known. Without `neighbours`, end nothing."""
+        """Make one attempt, and pass on each device's outcome when it is known. Without `neighbours`, end nothing.
+
+        `modes` are the settings that GPUs get back. One that it lacks keeps those that it has.
+        """
+        # A reset erases the counts of errors.
+        readings = await self.health.check(set(map(address_of, devices)))
+        wanted = {address: {**one.modes, **(modes or {}).get(address, {})} for address, one in readings.items()}
         uses = await asyncio.gather(*(self._vacate(device, neighbours) for device in devices), return_exceptions=True)
-        to_reset = []
+        whole = []
         for device, use in zip(devices, uses, strict=True):
             if isinstance(use, DeviceFailed):
                 await outcome(device, use.message)
             elif isinstance(use, BaseException):
                 raise use
-            elif use is not None and not device.parent_id and self._settings().reset:
-                to_reset.append(device)
-            else:
+            elif use is None or device.parent_id:
                 await outcome(device, "")
-        if not to_reset:
-            return
-        async with self._monitors_stopped() as problem:
-            if not problem:
-                await self._reset(to_reset, outcome)
-            for device in to_reset if problem else ():
-                await outcome(device, problem)
+            elif self.settings().reset:
+                whole.append(device)
+            else:
+                await outcome(device, await _problem_of(self._put_back(device, wanted.get(device.device_id, {}))))
+        if had_machine:
+            await _problem_of(self._end_openers(whole))
+        if whole := await self._worth_trying(whole, outcome):
+            async with contextlib.AsyncExitStack() as stack:
+                if not (problem := await _problem_of(stack.enter_async_context(self.monitors.stopped()))):
+                    await self._reset(whole, wanted, outcome)
+                for device in whole if problem else ():
+                    await outcome(device, problem)
 
     async def resume(self) -> None:
         """Start the units that were stopped for a reset, also by an earlier process, unless one is under way."""
-        async with self._pausing:
-            if not self.paused or self._resets:
-                return
-            try:
-                await self._ports.units.start(self.paused)
-                await self._ports.records.write(PAUSED, b"")
-            except (DeviceFailed, OSError) as error:
-                _log.warning("units that were stopped for a reset do not start", units=self.paused, why=str(error))
-            else:
-                self.paused = []
+        await self.monitors.resume()
+
+    def forget_refusals(self) -> None:
+        """Try every reset again."""
+        self._refusals.clear()
+
+    async def blockers(self, devices: Sequence[messages.HostDevice]) -> Mapping[str, list[Process]]:
+        """Return, by device id, the processes for which the driver would refuse a reset."""
+        found = await self._driver.openers(devices) if devices else {}
+        return {key: list(filter(self.monitors.would_block, processes)) for key, processes in found.items()}
+
+    async def set_persistence(self, device: messages.HostDevice, modes: Modes, *, on: bool) -> None:
+        """Turn persistence mode off, or on again if `modes` have it. While it is on, the GPU counts as in use."""
+        if modes.get(PERSISTENCE) if on else PERSISTENCE in modes:
+            await _problem_of(self._driver.configure(device, {PERSISTENCE: int(on)}))
+
+    @contextlib.asynccontextmanager
+    async def ready_for_reset(self, devices: Sequence[messages.HostDevice]) -> AsyncIterator[None]:
+        """Let another part of bcd reset GPUs within the block."""
+        readings = await self.health.check([device.device_id for device in devices])
+        modes = [(device, readings.get(device.device_id, Reading()).modes) for device in devices]
+        async with self.monitors.stopped(), contextlib.AsyncExitStack() as stack:
+            stack.callback(self.health.spare, readings, for_s=self._ports.timing.fabric_s)
+            for device, its in modes:
+                stack.push_async_callback(self.set_persistence, device, its, on=True)
+                await self.set_persistence(device, its, on=False)
+            async with self._driver.resetting():
+                yield
+        self.forget_refusals()
 
     async def _vacate(self, device: messages.HostDevice, neighbours: Callable[[], Neighbours] | None) -> Use | None:
         use = await self._driver.use_of(device)
@@ -119,52 +176,121 @@ class Cleaner:
                         found.pop(process.pid, None)
         return list(found.values())
 
-    async def _reset(self, devices: Sequence[messages.HostDevice], outcome: Outcome) -> None:
+    async def _end_openers(self, devices: Sequence[messages.HostDevice]) -> None:
+        """End what the customer of a whole machine has left with a GPU open, such as nvtop. NVML lists none of it."""
+        for force in (False, True):
+            found = await self._driver.openers(devices) if devices else {}
+            doomed = {one.pid: one for its in found.values() for one in its if not _is_providers(one)}
+            if not doomed:
+                return
+            _log.info("ending processes that have a GPU open", pids=sorted(doomed))
+            await self._ports.gpus.signal(list(doomed.values()), force=force)
+            await asyncio.sleep(self._ports.timing.grace_s / (_POLLS if force else 1))
+
+    async def _worth_trying(
+        self, devices: Sequence[messages.HostDevice], outcome: Outcome
+    ) -> list[messages.HostDevice]:
+        """Leave out the GPUs whose reset would stop the node's monitors once more, only to be refused as before."""
+        since_s, left = asyncio.get_running_loop().time() - _REFUSAL_STANDS_S, []
+        for device in devices:
+            last = self._refusals.get(device.device_id)
+            stands = last is not None and last.count >= _SAME_REFUSALS_MAX and last.at_s > since_s
+            if last and stands and await self.monitors.are_running() and last.blockers == await self._pids(device):
+                await outcome(device, last.message)
+            else:
+                left.append(device)
+        return left
+
+    async def _note_refusal(self, device: messages.HostDevice, message: str) -> None:
+        last, blockers = self._refusals.get(device.device_id), await self._pids(device)
+        count = last.count + 1 if last is not None and (last.message, last.blockers) == (message, blockers) else 1
+        at_s = asyncio.get_running_loop().time()
+        self._refusals[device.device_id] = _Refusal(message=message, blockers=blockers, count=count, at_s=at_s)
+
+    async def _pids(self, device: messages.HostDevice) -> frozenset[int]:
+        with contextlib.suppress(DeviceFailed):
+            return frozenset(one.pid for one in (await self.blockers([device])).get(device.device_id, ()))
+        return frozenset()
+
+    async def _reset(
+        self, devices: Sequence[messages.HostDevice], wanted: Mapping[str, Modes], outcome: Outcome
+    ) -> None:
         """Reset each alone, so that one that hangs holds no other back, and then those together that have refused.
 
         Many machines refuse to reset only one of the GPUs that NVLink connects.
         """
         refused: list[tuple[messages.HostDevice, str]] = []
+        timing = self._ports.timing
+
+        async def conclude(device: messages.HostDevice, problem: str) -> None:
+            modes = wanted.get(device.device_id, {})
+            if problem := problem or await _problem_of(self._put_back(device, modes, was_reset=True)):
+                await self.set_persistence(device, modes, on=True)
+                await self._note_refusal(device, problem)
+            else:
+                self._refusals.pop(device.device_id, None)
+            self.health.spare([device.device_id], for_s=0)
+            await self.health.check([device.device_id])
+            await outcome(device, problem)
 
         async def alone(device: messages.HostDevice) -> None:
+            self.health.spare([device.device_id], for_s=timing.reset_s + timing.fabric_s)
+            await self.set_persistence(device, wanted.get(device.device_id, {}), on=False)
             try:
                 await self._driver.reset([device])
             except DriverHangs as failure:
-                await outcome(device, failure.message)
+                await conclude(device, failure.message)
             except DeviceFailed as failure:
                 refused.append((device, failure.message))
             else:
-                await outcome(device, await _problem_of(self._read_back(device)))
+                await conclude(device, "")
 
         await run_all(*map(alone, devices))
         together = len(refused) > 1 and not await _problem_of(self._driver.reset([device for device, _ in refused]))
         for device, problem in refused:
-            await outcome(device, await _problem_of(self._read_back(device)) if together else problem)
+            await conclude(device, "" if together else problem)
 
-    async def _read_back(self, device: messages.HostDevice) -> None:
+    async def _put_back(self, device: messages.HostDevice, wanted: Modes, *, was_reset: bool = False) -> None:
+        """Give a GPU its settings, wait until it is in the fabric, and read back."""
+        reading = await self._read(device)
+        if pending := {name: value for name, value in _changed(reading, wanted).items() if name in {ECC, MIG}}:
+            # They wait for a reset. The first one has removed the MIG parts, with which the mode cannot change.
+            await self._driver.configure(device, pending)
+            if was_reset:
+                await self._driver.reset([device])
+            reading = await self._read(device)
+        if changed := _changed(reading, wanted):
+            await self._driver.configure(device, changed)
+            reading = await self._read(device)
+        timing, loop = self._ports.timing, asyncio.get_running_loop()
+        until_s = loop.time() + (0 if self.health.fault_of(device.device_id) else timing.fabric_s)
+        while reading.fault == gpu_faults.FABRIC_DOWN and loop.time() < until_s:
+            await asyncio.sleep(timing.grace_s / _POLLS)
+            reading = await self._read(device)
+        # Without persistence mode the next customer only waits longer for a program to start.
+        if left := sorted(_changed(reading, wanted).keys() - {PERSISTENCE}):
+            cure = "set it with nvidia-smi, and reboot the node if that asks for it"
+            raise DeviceFailed(f"its {' and '.join(left)} cannot be put back as before the booking: {cure}")
         if (use := await self._driver.use_of(device)) is None:
             raise DeviceFailed("it does not answer after the reset: check the kernel log")
         require_unused(use)
 
-    @contextlib.asynccontextmanager
-    async def _monitors_stopped(self) -> AsyncIterator[str]:
-        self._resets += 1
-        try:
-            yield await _problem_of(self._pause())
-        finally:
-            self._resets -= 1
-            await self.resume()
-
-    async def _pause(self) -> None:
-        async with self._pausing:
-            names = self._settings().stop_for_reset
-            if names and (running := await self._ports.units.running(names)):
-                self.paused = sorted({*self.paused, *running})
-                await self._ports.records.write(PAUSED, "\n".join(self.paused).encode())
-                await self._ports.units.stop(running)
+    async def _read(self, device: messages.HostDevice) -> Reading:
+        reading = (await self._driver.examine([device.device_id])).get(device.device_id, Reading())
+        if not reading.uuid:
+            raise DeviceFailed(f"it does not answer: {reading.message or 'it is being reset'}")
+        return reading
 
 
-async def _problem_of(step: Awaitable[None]) -> str:
+def _changed(reading: Reading, wanted: Modes) -> dict[str, int]:
+    return {name: value for name, value in wanted.items() if reading.modes.get(name, value) != value}
+
+
+def _is_providers(process: Process) -> bool:
+    return is_companion(process) or ("system.slice" in process.slices and process.service not in _LOGIN_SERVICES)
+
+
+async def _problem_of(step: Awaitable[object]) -> str:
     try:
         await step
     except DeviceFailed as failure:

@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import uuid
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from bettercompute.daemon.devices.ports import DeviceFailed, Ports, Process, Timing, Use
+from bettercompute.daemon.devices.ports import DeviceFailed, Modes, Ports, Process, Reading, Timing, Use, Xid
 from bettercompute.daemon.devices.records import FileRecords
 from bettercompute.daemon.devices.slices import slice_unit
-from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol import capabilities, gpu_faults, messages
 
 __all__ = ["CAPABILITIES", "pretended_gpus", "pretended_ports", "pretended_room"]
 
-CAPABILITIES: Final = (capabilities.BINDING_KUBERNETES, capabilities.CDI, capabilities.DEVICES_LIMITS)
+CAPABILITIES: Final = (
+    capabilities.BINDING_KUBERNETES,
+    capabilities.CDI,
+    capabilities.DEVICES_INSTANCES,
+    capabilities.DEVICES_LIMITS,
+)
 
-_TIMING: Final = Timing(read_s=2.0, reset_s=2.0, turn_s=0.0, grace_s=0.25, retry_s=0.5, retry_s_max=2.0)
+_TIMING: Final = Timing(read_s=2.0, reset_s=2.0, turn_s=0.0, grace_s=0.25, retry_s=0.5, retry_s_max=2.0, health_s=2.0)
+_FAULTS: Final = (gpu_faults.GONE, gpu_faults.REMAP_FAILED, gpu_faults.UNCORRECTED, gpu_faults.FABRIC_DOWN)
 _POLL_S: Final = 0.2
 
 
@@ -51,7 +58,7 @@ def pretended_ports(folder: Path, *, count: int, node_id: str) -> Ports:
 
 
 class _Gpus:
-    """Each GPU is a folder, in which the files `process`, `stuck`, `hangs` and `refuses-reset` say what goes wrong."""
+    """Each GPU is a folder, in which files such as `process`, `hangs` and `remap-failed` say what goes wrong."""
 
     def __init__(self, folder: Path, devices: Sequence[messages.HostDevice]) -> None:
         self._folder = folder
@@ -64,8 +71,7 @@ class _Gpus:
 
     async def use_of(self, device: messages.HostDevice) -> Use | None:
         folder = self._folder / device.device_id
-        while (folder / "hangs").exists():  # noqa: ASYNC110 - a person removes the file
-            await asyncio.sleep(_POLL_S)
+        await self._hang(device.device_id)
         if (index := next((at for at, one in enumerate(self._devices) if one.device_id == folder.name), None)) is None:
             return None
         used = (folder / "process").exists() or (folder / "stuck").exists()
@@ -80,6 +86,32 @@ class _Gpus:
         if any((self._folder / device.device_id / "refuses-reset").exists() for device in devices):
             raise DeviceFailed("the reset failed: In use by another client")
 
+    async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
+        found = {}
+        for device in (device for device in self._devices if device.device_id in addresses):
+            await self._hang(device.device_id)
+            fault = next((name for name in _FAULTS if (self._folder / device.device_id / name).exists()), "")
+            found[device.device_id] = Reading(uuid=device.uuid, fault=fault, message=fault and f"it pretends {fault}")
+        return found
+
+    async def xids(self) -> Sequence[Xid]:
+        return ()
+
+    async def configure(self, device: messages.HostDevice, modes: Modes) -> None:
+        del device, modes  # a pretended GPU has no settings
+
+    async def openers(self, devices: Sequence[messages.HostDevice]) -> Mapping[str, Sequence[Process]]:
+        del devices
+        return {}
+
+    async def files_of(self, devices: Sequence[messages.HostDevice]) -> Sequence[str]:
+        wanted = {device.device_id for device in devices}
+        return [f"/dev/char/195:{minor}" for minor, one in enumerate(self._devices) if one.device_id in wanted]
+
+    async def _hang(self, address: str) -> None:
+        while (self._folder / address / "hangs").exists():  # noqa: ASYNC110 - a person removes the file
+            await asyncio.sleep(_POLL_S)
+
 
 class _Units:
     """A slice is its unit file in `slices/`, or a link to /dev/null once it is masked."""
@@ -93,8 +125,17 @@ class _Units:
         room.in_cluster = (self._folder / "in-cluster").exists()
         return room, CAPABILITIES
 
-    async def open_slice(self, name: str, limits: messages.ResourceLimits) -> None:
-        self._replaced(name).write_text(slice_unit(limits), encoding="ascii")
+    async def stale_cdi(self, uuids: Collection[str]) -> Mapping[str, str]:
+        del uuids
+        return {}
+
+    async def cluster(self) -> str:
+        with contextlib.suppress(OSError):
+            return hashlib.sha256((self._folder / "in-cluster").read_bytes()).hexdigest()
+        return ""
+
+    async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
+        self._replaced(name).write_text(slice_unit(limits, files), encoding="ascii")
 
     async def close_slice(self, name: str) -> None:
         self._replaced(name).symlink_to("/dev/null")

@@ -5,27 +5,37 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from bettercompute.daemon.blocking import BlockingCalls
 from bettercompute.daemon.commands.process_groups import start_ticks
-from bettercompute.daemon.devices.ports import DeviceFailed, DriverHangs, Process, Use
+from bettercompute.daemon.devices import readings
+from bettercompute.daemon.devices.kernel_log import KernelLog
+from bettercompute.daemon.devices.monitors import is_companion
+from bettercompute.daemon.devices.ports import DeviceFailed, DriverHangs, Modes, Process, Reading, Use, Xid
+from bettercompute.daemon.devices.setup import DRM_CURE, holds_drm
 from bettercompute.daemon.handlers import HandlerFailed, ProgramRunner
 from bettercompute.daemon.handlers._nvml import describe_processes, open_nvml, processes_of, program_name
-from bettercompute.daemon.handlers.gpu_reset import pids_with_device_open, run_reset
+from bettercompute.daemon.handlers.gpu_reset import run_reset
+from bettercompute.daemon.instances import passthrough
 from bettercompute.daemon.inventory import gpus
+from bettercompute.daemon.inventory.findings import Findings
 from bettercompute.daemon.inventory.host import NO_DRIVER, HostRoot
 from bettercompute.daemon.inventory.places import PCI
+from bettercompute.errors import Unavailable
 from bettercompute.protocol import limits, messages
 from bettercompute.text.quoting import printable
 
 __all__ = ["NvidiaGpus", "devices_of"]
 
 _PROC: Final = Path("/proc")
+_MAJOR: Final = 195
+_NUMBERS: Final = re.compile(r"[0-9]+:[0-9]+")
 _COMPUTE_PROCESSES: Final = "nvmlDeviceGetComputeRunningProcesses"
 
 _T = TypeVar("_T")
@@ -35,6 +45,7 @@ def devices_of(inventory: messages.GpusInventory) -> list[messages.HostDevice]:
     """Return the devices that can be given away. Only those that NVML sees have a UUID."""
     found = []
     for gpu in filter(lambda gpu: gpu.pci_address, inventory.gpus):
+        numa_node = gpu.numa_node if gpu.HasField("numa_node") else None
         if gpu.mig:
             found += [
                 messages.HostDevice(
@@ -43,6 +54,7 @@ def devices_of(inventory: messages.GpusInventory) -> list[messages.HostDevice]:
                     model=part.name.rpartition("MIG ")[2],  # as in `NVIDIA H100 80GB HBM3 MIG 1g.10gb`
                     parent_id=gpu.pci_address,
                     memory_bytes=part.memory_bytes,
+                    numa_node=numa_node,
                 )
                 for part in gpu.mig_devices
                 if part.uuid
@@ -54,6 +66,7 @@ def devices_of(inventory: messages.GpusInventory) -> list[messages.HostDevice]:
                     uuid=gpu.uuid if gpu.vendor == "nvidia" else "",
                     model=(gpu.name or gpu.vendor)[: limits.MAX_NAME_CHARS],
                     memory_bytes=gpu.memory_bytes,
+                    numa_node=numa_node,
                 )
             )
     return found
@@ -67,16 +80,13 @@ class NvidiaGpus:
         self._root = root
         self._run_program = run_program
         self._path = path
-        # Threads of its own, so that hung GPUs leave those of commands free. Each device has one call at most.
-        self._threads = BlockingCalls(limits.MAX_DEVICES + 1)
+        # Threads of its own, so that hung GPUs leave those of commands free. Each device has two calls at most.
+        self._threads = BlockingCalls(2 * limits.MAX_DEVICES)
+        self._log = KernelLog()
 
     async def look(self) -> Sequence[messages.HostDevice]:
         """Return the devices."""
-        inventory = await self._in_thread(lambda: gpus.collect(self._root()))
-        for gap in inventory.unreadable:
-            if gap.what == gpus.NVML and not gap.reason.startswith(NO_DRIVER):
-                raise DeviceFailed(f"NVML: {gap.reason}")
-        return devices_of(inventory)
+        return await self._in_thread(self._look)
 
     async def use_of(self, device: messages.HostDevice) -> Use | None:
         """Return who uses a device."""
@@ -99,12 +109,53 @@ class NvidiaGpus:
         if done is None:
             raise DriverHangs("the reset")
         cure = "if NVLink ties it to other GPUs, or its model has no reset, set `[devices] reset = false`"
-        if pids := await self._in_thread(partial(self._openers, devices)):
+        found = (await self.openers(devices)).values()
+        if pids := {one.pid for its in found for one in its if not is_companion(one)}:
             cure = f"pid {describe_processes(pids)} has it open: end it, or name its unit in `[devices] stop_for_reset`"
+        elif await self._in_thread(lambda: holds_drm(self._root())):
+            cure = DRM_CURE
         raise DeviceFailed(f"the reset failed; {printable(cure)}; nvidia-smi: {printable(message)}")
 
+    async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
+        """Return a reading of each of these GPUs."""
+        return await self._in_thread(lambda: readings.examine(self._root(), addresses))
+
+    async def xids(self) -> Sequence[Xid]:
+        """Return what the driver has logged since the last call."""
+        return await self._in_thread(lambda: self._log.read(self._root().folder / "dev/kmsg"))
+
+    async def configure(self, device: messages.HostDevice, modes: Modes) -> None:
+        """Change settings of a whole GPU."""
+        await self._in_thread(lambda: readings.configure(self._root(), device.device_id, modes))
+
+    async def openers(self, devices: Sequence[messages.HostDevice]) -> Mapping[str, Sequence[Process]]:
+        """Return, by device id, the processes that have its file open. Even an idle one prevents a reset."""
+        return await self._in_thread(partial(self._openers, devices))
+
+    async def files_of(self, devices: Sequence[messages.HostDevice]) -> Sequence[str]:
+        """Return the files of these devices. They are named by their numbers, because /dev is empty early in a boot."""
+        return await self._in_thread(partial(self._files_of, devices))
+
     async def _in_thread(self, work: Callable[[], _T]) -> _T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+        except Unavailable:
+            raise DriverHangs("NVML") from None
+
+    def _look(self) -> list[messages.HostDevice]:
+        root = self._root()
+        inventory = gpus.collect(root)
+        for gap in inventory.unreadable:
+            if gap.what == gpus.NVML and not gap.reason.startswith(NO_DRIVER):
+                raise DeviceFailed(f"NVML: {gap.reason}")
+        devices = devices_of(inventory)
+        bridges = _bridges(root, [gpu.pci_address for gpu in inventory.gpus if gpu.nvlinks])
+        for device in devices:
+            if not device.parent_id:
+                device.nvlink_group = bridges.get(device.device_id, "")
+                device.iommu_group, problem = passthrough.isolation_of(root, device.device_id)
+                device.no_passthrough = problem[: limits.MAX_NAME_CHARS]
+        return devices
 
     def _use_of(self, device: messages.HostDevice) -> Use | None:
         root, address = self._root(), device.parent_id or device.device_id
@@ -127,13 +178,36 @@ class NvidiaGpus:
             raise DeviceFailed("NVML cannot list its processes: upgrade NVIDIA's driver")
         return Use(processes=tuple(map(_process, sorted(listed.memory_bytes))), divided=divided)
 
-    def _openers(self, devices: Sequence[messages.HostDevice]) -> set[int]:
-        root, found = self._root(), set[int]()
+    def _openers(self, devices: Sequence[messages.HostDevice]) -> dict[str, list[Process]]:
+        root, files = self._root(), {}
         with contextlib.suppress(HandlerFailed), open_nvml(root.calls.nvml) as nvml:
             for device in devices:
-                handle = nvml.nvmlDeviceGetHandleByPciBusId(device.device_id)
-                found |= pids_with_device_open(nvml, handle, root=root.folder)
+                with contextlib.suppress(nvml.NVMLError):  # the driver does not have it
+                    minor = nvml.nvmlDeviceGetMinorNumber(nvml.nvmlDeviceGetHandleByPciBusId(device.device_id))
+                    files[str(root.folder / f"dev/nvidia{minor}")] = device.device_id
+        found: dict[str, list[Process]] = {}
+        for pid, target in sorted(set(passthrough.open_files(HostRoot.live(), files))):
+            found.setdefault(files[target], []).append(_process(pid))
         return found
+
+    def _files_of(self, devices: Sequence[messages.HostDevice]) -> list[str]:
+        root, found = self._root(), set[str]()
+        sysfs = Findings(root)
+        try:
+            with open_nvml(root.calls.nvml) as nvml:
+                for device in devices:
+                    address = device.parent_id or device.device_id
+                    handle = nvml.nvmlDeviceGetHandleByPciBusId(address)
+                    minor = nvml.nvmlDeviceGetMinorNumber(handle)
+                    found.add(f"/dev/char/{_MAJOR}:{minor}")
+                    if device.parent_id:
+                        found.update(_capabilities(sysfs, nvml, _part_of(nvml, handle, device.device_id), minor))
+                    for name in () if device.parent_id else sysfs.entries(f"{PCI}/{address}/drm", expected=False):
+                        if _NUMBERS.fullmatch(numbers := sysfs.optional(f"{PCI}/{address}/drm/{name}/dev")):
+                            found.add(f"/dev/char/{numbers}")
+        except HandlerFailed as failure:
+            raise DeviceFailed(failure.message) from None
+        return sorted(found)
 
     def _signal(self, process: Process, number: int) -> None:
         # NVML may list a pid long after its process has ended, or one of another pid namespace. The process that has
@@ -147,12 +221,34 @@ class NvidiaGpus:
 
 
 def _is_divided(nvml: Any, handle: Any) -> bool:
-    try:
-        return bool(nvml.nvmlDeviceGetMigMode(handle)[0] == nvml.NVML_DEVICE_MIG_ENABLE)
-    except nvml.NVMLError as error:
-        if error.value not in (nvml.NVML_ERROR_NOT_SUPPORTED, nvml.NVML_ERROR_FUNCTION_NOT_FOUND):
-            raise
-        return False
+    modes = readings.if_supported(nvml, nvml.nvmlDeviceGetMigMode, handle)
+    return modes is not None and bool(modes[0] == nvml.NVML_DEVICE_MIG_ENABLE)
+
+
+def _bridges(root: HostRoot, addresses: Sequence[str]) -> dict[str, str]:
+    """Return, for each GPU whose NVLinks end at other GPUs, the lowest address among them. NVSwitches join all."""
+    found: dict[str, str] = {}
+    if not addresses:
+        return found
+    with contextlib.suppress(HandlerFailed), open_nvml(root.calls.nvml) as nvml:
+        for address in addresses:
+            with contextlib.suppress(nvml.NVMLError):
+                handle = nvml.nvmlDeviceGetHandleByPciBusId(address)
+                ends = (nvml.nvmlDeviceGetNvLinkRemotePciInfo(handle, one) for one in readings.links_up(nvml, handle))
+                if peers := {gpus.kernel_address(end.busId) for end in ends if end.busId}.intersection(addresses):
+                    found[address] = min(address, *peers)
+    return found
+
+
+def _capabilities(files: Findings, nvml: Any, part: Any, minor: int) -> list[str]:
+    """Return the two files that open a MIG part. Where the driver does not name them, those of all parts."""
+    major = re.search(r"^ *([0-9]+) nvidia-caps$", files.optional("proc/devices"), re.MULTILINE)
+    minors = dict(re.findall(r"(\S+) ([0-9]+)", files.optional("proc/driver/nvidia-caps/mig-minors")))
+    if part is None or major is None or not minors:
+        return ["char-nvidia-caps"]
+    instance = f"gpu{minor}/gi{nvml.nvmlDeviceGetGpuInstanceId(part)}"
+    names = (f"{instance}/access", f"{instance}/ci{nvml.nvmlDeviceGetComputeInstanceId(part)}/access")
+    return [f"/dev/char/{major[1]}:{minors[name]}" for name in names if name in minors]
 
 
 def _part_of(nvml: Any, gpu: Any, uuid: str) -> Any:
@@ -178,6 +274,7 @@ def _process(pid: int) -> Process:
         name=printable(program_name(pid)),
         started_ticks=start_ticks(pid) or 0,
         slices=frozenset(name for name in groups if name.endswith(".slice")),
+        service=next((name for name in groups if name.endswith(".service") and "system.slice" in groups), ""),
     )
 
 

@@ -6,36 +6,40 @@ It touches the host only through its ports, so it also runs on virtual time. See
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+import contextlib
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.device_settings import DevicesSettings
-from bettercompute.daemon.devices import rules
-from bettercompute.daemon.devices.allocation import Allocation, Host
+from bettercompute.daemon.devices import health, lending, rules, trial
+from bettercompute.daemon.devices.allocation import CLUSTER_OWNER, Allocation, Host
 from bettercompute.daemon.devices.cleaning import PAUSED, Cleaner, require_unused
 from bettercompute.daemon.devices.driver import Driver
 from bettercompute.daemon.devices.ports import DeviceFailed, Ports
 from bettercompute.daemon.devices.rules import Record
+from bettercompute.daemon.devices.watch import Watch
+from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.optional import Offer
 from bettercompute.daemon.sections import SectionFailed
 from bettercompute.daemon.status.conditions import Conditions
 from bettercompute.daemon.tasks import cancel_all, run_all, wait_for_event
-from bettercompute.protocol import limits, messages
+from bettercompute.protocol import gpu_faults, limits, messages
 from bettercompute.protocol.assignments import slice_of
 from bettercompute.world import Clock
 
-__all__ = ["DEVICE_NOT_CLEAN", "DevicesPart"]
+__all__ = ["DEVICE_FAULT", "DEVICE_NOT_CLEAN", "DEVICE_SETUP", "DevicesPart"]
 
 _log = structlog.get_logger("bcd.devices")
 
 DEVICE_NOT_CLEAN: Final = "DeviceNotClean"
+DEVICE_FAULT: Final = "DeviceFault"
+DEVICE_SETUP: Final = "DeviceSetup"
 
-_LISTED: Final = "listed-devices"
 _TIDY_S: Final = 60.0
 _RETRY_S: Final = 5.0
 _DESCRIBE_S: Final = 20.0
@@ -58,10 +62,14 @@ class DevicesPart:
         clock: Clock,
         guests: Callable[[], Collection[str] | None] = tuple,
         offer_changed: Callable[[], object] = lambda: None,
+        guests_up: Callable[[], Mapping[str, bool] | None] = dict,
+        server_time_ms: Callable[[], int] | None = None,
+        boot_id: str = "",
     ) -> None:
         """`entries` returns those of a signed spec, and `refusal` why the host must not obey them.
 
         `guests` returns the allocations of the instances that are not deleted, or None if they are not known.
+        `guests_up` is that of `Host`.
         """
         self._entries = entries
         self._refusal = refusal
@@ -70,21 +78,28 @@ class DevicesPart:
         self._guests = guests
         self._offer_changed = offer_changed
         self._settings = DevicesSettings()
-        self._report_due, self._look_due, self._tidy_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._ready, self._looking = asyncio.Event(), asyncio.Lock()
-        driver = Driver(ports.gpus, ports.timing)
-        self._host = Host(
+        self._report_due, self._tidy_due = asyncio.Event(), asyncio.Event()
+        self._ready, self._trying = asyncio.Event(), asyncio.Lock()
+        driver, now_ms = Driver(ports.gpus, ports.timing), server_time_ms or clock.now_ms
+        faults = health.Health(
+            ports, driver, now_ms=now_ms, boot_id=boot_id, booked=self._booked_gpus, changed=self._faults_changed
+        )
+        host = self._host = Host(
             ports=ports,
             driver=driver,
-            cleaner=Cleaner(ports, driver, settings=lambda: self._settings),
+            cleaner=Cleaner(ports, driver, settings=lambda: self._settings, health=faults),
             clock=clock,
             look=self._look,
             changed=self._report_due.set,
+            guests_up=guests_up,
+            now_ms=now_ms,
         )
+        host.cleaner.monitors.must_rest = partial(lending.must_rest, host)
+        self._watch = Watch(host, boot_id=boot_id, cleared=lambda: self._cleared)
+        self._cleared: list[messages.ClearedFault] = []
         self._named: dict[str, int] = {}
         """`changed_at_ms` of each allocation in the spec."""
-        self._refused = self._look_failed = False
-        self._stored_list = b""
+        self._refused = False
         self._working: asyncio.Task[None] | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
@@ -93,7 +108,9 @@ class DevicesPart:
         self._settings = config.devices
         await self._describe()
         self._working = self._working or asyncio.create_task(self._run(), name="devices")
+        self._host.cleaner.forget_refusals()
         self._host.wake()
+        self._watch.look_soon()
         self.spec_changed()
 
     async def close(self) -> None:
@@ -122,14 +139,22 @@ class DevicesPart:
             if not allocation.record.guest and entry.changed_at_ms > allocation.entry.changed_at_ms:
                 allocation.want(entry)
                 self._work_on(allocation)
+        if (cleared := [] if refused else list(self._entries().cleared)) != self._cleared:
+            self._cleared = cleared
+            self._watch.check_soon()
         self._tidy_due.set()
 
     def inventory_changed(self) -> None:
         """Look at the GPUs again."""
-        self._look_due.set()
+        self._watch.look_soon()
 
     def guests_changed(self) -> None:
-        """Take back the devices of instances that are gone."""
+        """Take back the devices of instances that are gone, and go on with what has waited for a guest."""
+        for allocation in self._host.allocations.values():
+            if allocation.record.lent_to and allocation.failure is not None:
+                allocation.due.set()
+        if self._host.cleaner.monitors.paused:
+            self._tidy_due.set()
         lent = [one for one in self._host.allocations.values() if one.record.guest and not one.entry.deleted]
         if lent and self._ready.is_set() and (guests := self._guests()) is not None:
             for allocation in lent:
@@ -139,21 +164,52 @@ class DevicesPart:
                     )
 
     async def lend(self, entry: messages.InstanceSpec) -> None:
-        """Hold the GPUs of an instance until it is deleted. It precedes each start, and raises `InstanceFailed`."""
+        """Get the GPUs of an instance ready. It precedes each start, and raises `InstanceFailed`."""
         await self._ready.wait()
-        # A host that is closed later still starts the guests that it has, as after a boot.
-        if entry.allocation_id not in self._host.allocations and (refusal := self._refusal()) is not None:
-            raise InstanceFailed(refusal.reason, refusal.message)
-        allocation = self._allocation(entry.allocation_id, guest=True)
-        if not allocation.record.guest or allocation.entry.deleted:
-            raise InstanceFailed(rules.IN_USE, "this allocation has ended or is a booking's: delete the instance")
-        self._work_on(allocation)
         try:
-            await allocation.lend(entry.device_ids)
+            holder = await (self._lend_booked(entry) if entry.booking_id else self._lend_for_good(entry))
+            if holder is not None:
+                await lending.let_go(self._host, holder, entry.device_ids)
         except DeviceFailed as failure:
             raise InstanceFailed(failure.reason, failure.message) from None
         except OSError as error:
             raise InstanceFailed("host-error", f"the node cannot store its record: {error}") from None
+
+    async def check(self) -> list[messages.HostCheck]:
+        """Read every GPU, and hand a free one over and reset it. Raises `HandlerFailed`."""
+        if (refusal := self._refusal()) is not None:
+            raise HandlerFailed(refusal.reason, refusal.message)
+        await self._ready.wait()
+        async with self._trying:
+            await self._describe()
+            return await trial.try_gpus(self._host, self._watch)
+
+    async def condemn(self, problems: Mapping[str, str]) -> None:
+        """Take GPUs off sale that have failed a test. `problems` has what it said, by their addresses."""
+        await self._ready.wait()
+        for address, message in problems.items():
+            await self._host.health.condemn(address, reason=gpu_faults.DIAG_FAILED, message=message)
+        self._watch.check_soon()
+
+    @contextlib.asynccontextmanager
+    async def ready_for_reset(self, uuids: Collection[str], *, force: bool) -> AsyncIterator[None]:
+        """Let a command reset GPUs within the block. Raises `HandlerFailed`, as for one that a customer has."""
+        host = self._host
+        await self._ready.wait()
+        devices = [device for device in host.devices.values() if device.uuid in uuids and not device.parent_id]
+        for device in () if force else devices:
+            if (holder := host.holder_of(device.device_id)) is not None and not holder.entry.deleted:
+                whose = f"booking {holder.entry.booking_id}" if holder.entry.booking_id else "an instance"
+                raise HandlerFailed("gpu-in-use", f"{whose} has {device.uuid}: wait for its end, or set `force`")
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                if self._refusal() is None:
+                    await stack.enter_async_context(host.cleaner.ready_for_reset(devices))
+            except (DeviceFailed, OSError) as error:
+                raise HandlerFailed("reset-failed", str(error)) from None
+            yield
+        host.wake()
+        self._watch.look_soon()
 
     def add_to_statement(self, body: messages.AttestedReportBody) -> None:
         """Fill in the devices and the assignments. A host for instances has stated its room before."""
@@ -162,17 +218,60 @@ class DevicesPart:
             return
         if not body.HasField("room"):
             body.room.CopyFrom(host.room)
+            body.room.ClearField("lacks")
+        body.room.lacks.extend(self._watch.remarks())
+        if host.room.HasField("cluster_owner"):
+            body.room.cluster_owner = host.room.cluster_owner
         body.room.takes_assignments, body.room.in_cluster = True, host.room.in_cluster
         for key, device in host.devices.items():
             body.room.devices.append(device)
-            body.room.devices[-1].not_clean = host.not_clean.get(key, "")[: limits.MAX_NAME_CHARS]
+            stated = body.room.devices[-1]
+            stated.not_clean = host.not_clean.get(key, "")[: limits.MAX_NAME_CHARS]
+            stated.stale_cdi = self._watch.stale_cdi.get(device.uuid, "")[: limits.MAX_NAME_CHARS]
+            if (fault := host.fault_of(key)) is not None:
+                stated.fault.CopyFrom(fault)
         for key, allocation in sorted(host.allocations.items()):
-            if allocation.record.guest or (allocation.record.gone_ms and key not in self._named):
+            is_booking = allocation.entry.changed_at_ms and not allocation.record.guest
+            if not is_booking or (allocation.record.gone_ms and key not in self._named):
                 continue
             status = rules.status_of(allocation.record, allocation.entry, allocation.failure)
             if self._named.get(key, 0) < allocation.entry.changed_at_ms:
                 status.spec.CopyFrom(allocation.entry)
             body.assignments.append(status)
+
+    async def _lend_for_good(self, entry: messages.InstanceSpec) -> Allocation:
+        """Hold the GPUs of an instance until it is deleted."""
+        # A host that is closed later still starts the guests that it has, as after a boot.
+        if entry.allocation_id not in self._host.allocations and (refusal := self._refusal()) is not None:
+            raise InstanceFailed(refusal.reason, refusal.message)
+        allocation = self._allocation(entry.allocation_id, guest=True)
+        if not allocation.record.guest or allocation.entry.deleted:
+            raise InstanceFailed(rules.IN_USE, "this allocation has ended or is a booking's: delete the instance")
+        self._work_on(allocation)
+        await allocation.lend(entry.device_ids)
+        return allocation
+
+    async def _lend_booked(self, entry: messages.InstanceSpec) -> Allocation | None:
+        """Let an instance use the GPUs of its booking. None: it starts without any."""
+        booked = (one for one in self._host.bookings() if set(entry.device_ids) & set(one.held))
+        holder = next((one for one in booked if one.entry.booking_id == entry.booking_id), None)
+        for other in list(self._host.allocations.values()):
+            if other is not holder and other.record.lent_to == entry.allocation_id:
+                await other.take_back()
+        if holder is not None:
+            await holder.lend_to(entry.allocation_id, entry.device_ids)
+        elif entry.device_ids:
+            raise InstanceFailed(rules.NO_DEVICE, "its booking does not have these GPUs now")
+        return holder
+
+    def _booked_gpus(self) -> set[str]:
+        return self._host.addresses(key for one in self._host.bookings() for key in one.held)
+
+    def _faults_changed(self) -> None:
+        self._report_due.set()
+        for allocation in self._host.allocations.values():
+            if allocation.failure is not None and allocation.failure.reason == rules.FAULT:
+                allocation.due.set()
 
     def _allocation(self, allocation_id: str, *, guest: bool) -> Allocation:
         if allocation_id not in self._host.allocations:
@@ -184,12 +283,12 @@ class DevicesPart:
         key = allocation.entry.allocation_id
         if key not in self._tasks or self._tasks[key].done():
             self._tasks[key] = asyncio.create_task(allocation.run(), name=f"assignment {key}")
-            self._tasks[key].add_done_callback(lambda _: self._look_due.set())  # the holder may have divided a GPU
+            self._tasks[key].add_done_callback(lambda _: self._watch.look_soon())  # a holder may have divided a GPU
 
     async def _run(self) -> None:
         await self._load()
-        await self._host.cleaner.resume()
-        await self._look()
+        # A fault that has come with a boot is in the first report.
+        await self._watch.check()
         self._ready.set()
         self._report_due.set()
         self.spec_changed()
@@ -197,7 +296,7 @@ class DevicesPart:
         for allocation in self._host.allocations.values():
             if not allocation.record.gone_ms:
                 self._work_on(allocation)
-        await run_all(self._report_changes(), self._look_when_due(), self._tidy_regularly())
+        await run_all(self._report_changes(), self._watch.run(), self._tidy_regularly())
 
     async def _load(self) -> None:
         host, documents = self._host, None
@@ -208,49 +307,33 @@ class DevicesPart:
                 message = f"the records of assignments cannot be read: {error}"
                 self._conditions.set(DEVICE_NOT_CLEAN, holds=True, reason="host-error", message=message)
                 await asyncio.sleep(_RETRY_S)
-        host.cleaner.paused = documents.pop(PAUSED, b"").decode(errors="replace").split()
-        self._stored_list = documents.pop(_LISTED, b"")
-        try:
-            host.devices = {one.device_id: one for one in messages.HostRoom.FromString(self._stored_list).devices}
-        except DecodeError:
-            _log.warning("the stored list of devices is damaged")
+        host.cleaner.monitors.paused = documents.pop(PAUSED, b"").decode(errors="replace").split()
+        host.health.load(documents.pop(health.DOCUMENT, b""))
+        if bound := documents.pop(CLUSTER_OWNER, b"").decode(errors="replace"):
+            cluster, _, owner = bound.partition(" ")
+            host.cluster_owner = cluster, owner
+        down_since_ms = self._watch.load(documents)
         for name, document in documents.items():
             if (record := rules.decode(document)) is not None and record.entry.allocation_id == name:
                 host.allocations[name] = Allocation(host, record)
             else:
                 _log.warning("the record of an assignment is damaged: its spec counts", name=name)
+        for allocation in host.bookings() if down_since_ms else ():
+            with contextlib.suppress(OSError):
+                await allocation.count_outages(down_since_ms=max(down_since_ms, allocation.record.handed_over_ms))
+        await self._describe()
 
     async def _look(self) -> None:
-        host = self._host
-        async with self._looking:
-            try:
-                seen = await host.driver.look()
-                held = {key for allocation in host.allocations.values() for key in allocation.held}
-                devices = rules.offered(seen, before=host.devices, held=held)
-                if devices != host.devices:
-                    host.devices = devices
-                    host.changed()
-                document = messages.HostRoom(devices=devices.values()).SerializeToString(deterministic=True)
-                if document != self._stored_list:
-                    await host.ports.records.write(_LISTED, document)
-                    self._stored_list = document
-            except Exception as error:  # noqa: BLE001 - it is tried again
-                _log.warning("the list of GPUs is not up to date", why=str(error))
-                self._look_failed = True
-            else:
-                self._look_failed = False
-
-    async def _look_when_due(self) -> None:
-        retry_s = min(_TIDY_S, self._host.ports.timing.retry_s_max)
-        while True:
-            await wait_for_event(self._look_due, timeout_s=retry_s if self._look_failed else None)
-            await self._look()
+        await self._watch.look()
 
     async def _describe(self) -> None:
         host = self._host
         try:
             async with asyncio.timeout(_DESCRIBE_S):
                 room, claims = await host.ports.units.describe()
+                if (owner := await host.bound_owner()) is not None:
+                    room.cluster_owner = owner
+                await self._watch.check_cdi()
         except Exception as error:  # noqa: BLE001 - it is tried again, and must not keep operators from the node
             _log.warning("the room for bookings cannot be measured", why=repr(error))
             return
@@ -301,5 +384,19 @@ class DevicesPart:
             self._report_due.clear()
             message = "; ".join(f"{key}: {why}" for key, why in sorted(self._host.not_clean.items()))
             self._conditions.set(DEVICE_NOT_CLEAN, holds=bool(message), reason=rules.NOT_CLEAN, message=message)
+            self._state_health()
             self._report_soon()
             await asyncio.sleep(_REPORT_GAP_S)
+
+    def _state_health(self) -> None:
+        host, alike = self._host, dict[tuple[str, str], list[str]]()
+        for address in sorted(host.addresses(host.devices)):
+            if (fault := host.health.fault_of(address)) is not None:
+                alike.setdefault((fault.reason, fault.message), []).append(address)
+        faults = [(reason, f"{', '.join(addresses)}: {message}") for (reason, message), addresses in alike.items()]
+        if self._watch.look_failure and not host.devices:
+            faults.append((gpu_faults.NVML_FAILED, self._watch.look_failure))
+        remarks = [(one.reason, one.message) for one in self._watch.remarks()]
+        for name, found in ((DEVICE_FAULT, faults), (DEVICE_SETUP, remarks)):
+            message = "; ".join(text for _, text in found)
+            self._conditions.set(name, holds=bool(found), reason=found[0][0] if found else "", message=message)

@@ -2,13 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol
 
 from bettercompute.protocol import messages
 
-__all__ = ["DeviceFailed", "DriverHangs", "Gpus", "Ports", "Process", "Records", "Timing", "Units", "Use"]
+__all__ = [
+    "COMPUTE",
+    "ECC",
+    "MIG",
+    "PERSISTENCE",
+    "POWER_LIMIT",
+    "DeviceFailed",
+    "DriverHangs",
+    "Gpus",
+    "Modes",
+    "Ports",
+    "Process",
+    "Reading",
+    "Records",
+    "Timing",
+    "Units",
+    "Use",
+    "Xid",
+]
+
+PERSISTENCE: Final = "persistence mode"
+ECC: Final = "ECC mode"
+MIG: Final = "MIG mode"
+COMPUTE: Final = "compute mode"
+POWER_LIMIT: Final = "power limit"
+
+Modes = Mapping[str, int]
+"""The settings that a GPU has, by the names above, with NVML's numbers."""
 
 
 class DeviceFailed(Exception):
@@ -29,7 +56,7 @@ class DriverHangs(DeviceFailed):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Process:
-    """A process that NVML lists."""
+    """A process that NVML lists, or that has a GPU open."""
 
     pid: int
     name: str = ""
@@ -37,6 +64,8 @@ class Process:
     """With the pid, it tells the process from a later one."""
     slices: frozenset[str] = frozenset()
     """The slices that it runs in."""
+    service: str = ""
+    """The system service that it belongs to. Empty: it is a login's, or a container's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,6 +75,30 @@ class Use:
     processes: tuple[Process, ...] = ()
     divided: bool = False
     """MIG is enabled on this GPU."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reading:
+    """What the bus and the driver say about a whole GPU."""
+
+    uuid: str = ""
+    fault: str = ""
+    """One of `gpu_faults`. Empty: none shows."""
+    message: str = ""
+    links: int | None = None
+    """The NVLinks that are up. None: their number says nothing, as with MIG."""
+    modes: Modes = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Xid:
+    """An error that the driver has logged."""
+
+    address: str
+    number: int
+    text: str
+    sequence: int
+    """It rises within one boot."""
 
 
 class Gpus(Protocol):
@@ -67,16 +120,44 @@ class Gpus(Protocol):
         """Reset whole GPUs in one call."""
         ...
 
+    async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
+        """Return a reading of each of these GPUs. Only a hang is raised; all else is a fault."""
+        ...
+
+    async def xids(self) -> Sequence[Xid]:
+        """Return what was logged since the last call. The first call returns all that the kernel has kept."""
+        ...
+
+    async def configure(self, device: messages.HostDevice, modes: Modes) -> None:
+        """Change settings of a whole GPU. ECC and MIG may take effect only with a reset."""
+        ...
+
+    async def openers(self, devices: Sequence[messages.HostDevice]) -> Mapping[str, Sequence[Process]]:
+        """Return, by device id, the processes that have its file open."""
+        ...
+
+    async def files_of(self, devices: Sequence[messages.HostDevice]) -> Sequence[str]:
+        """Return the files that belong to these devices alone, as systemd's `DeviceAllow` takes them."""
+        ...
+
 
 class Units(Protocol):
     """The host's service manager, and what else the node says about the host."""
 
     async def describe(self) -> tuple[messages.HostRoom, Sequence[str]]:
-        """Return processors, memory and `in_cluster`, and the capabilities that this host enforces."""
+        """Return processors, memory, `in_cluster` and remarks, and the capabilities that this host enforces."""
         ...
 
-    async def open_slice(self, name: str, limits: messages.ResourceLimits) -> None:
-        """Start a slice with these limits. They outlive a boot."""
+    async def stale_cdi(self, uuids: Collection[str]) -> Mapping[str, str]:
+        """Return those devices that the CDI specification would give no container, each with the reason."""
+        ...
+
+    async def cluster(self) -> str:
+        """Return a text that changes when the node joins another Kubernetes cluster."""
+        ...
+
+    async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
+        """Start a slice with these limits. With `files`, it admits no other GPU's. Both outlive a boot."""
         ...
 
     async def close_slice(self, name: str) -> None:
@@ -132,6 +213,10 @@ class Timing:
     """After SIGTERM, and again after SIGKILL."""
     retry_s: float = 2.0
     retry_s_max: float = 120.0
+    health_s: float = 20.0
+    """Between two health checks. A hang takes two calls to pin on its GPU, and all three fit into a minute."""
+    fabric_s: float = 60.0
+    """For a GPU to join the fabric again after a reset, or after a guest had it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,26 +6,30 @@ import base64
 import json
 import re
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from bettercompute.daemon.devices.ports import DeviceFailed
+from bettercompute.daemon.devices.ports import DeviceFailed, Modes
 from bettercompute.daemon.instances.checks import is_id
 from bettercompute.protocol import capabilities, limits, messages
 from bettercompute.protocol.assignments import BINDINGS, KUBERNETES
 
 __all__ = [
+    "FAULT",
     "IN_USE",
     "NOT_CLEAN",
     "NO_DEVICE",
+    "Outage",
     "Record",
     "check_entry",
     "decode",
     "encode",
     "is_obeyed",
     "offered",
+    "outages_now",
     "overlap",
     "status_of",
     "to_forget",
@@ -34,10 +38,20 @@ __all__ = [
 NOT_CLEAN: Final = "device-not-clean"
 IN_USE: Final = "device-in-use"
 NO_DEVICE: Final = "no-device"
+FAULT: Final = "device-fault"
 
 _DEVICE_ID: Final = re.compile(r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]|MIG-[A-Za-z0-9/-]{1,96}")
 _REMEMBER_MS: Final = 90 * 86_400_000
 _REMEMBERED_MAX: Final = 1_000
+
+
+class Outage(NamedTuple):
+    """A time in which a device was of no use to its customer."""
+
+    device_id: str
+    from_ms: int
+    until_ms: int = 0
+    """0: it lasts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +70,19 @@ class Record:
     """Nothing runs in its slice, and nothing can start there."""
     gone_ms: int = 0
     """When nothing of it was left."""
+    modes: Mapping[str, Modes] = field(default_factory=dict)
+    """The settings that its GPUs had before it got them."""
+    files: tuple[str, ...] = ()
+    """The files of its devices. Empty: its slice admits all."""
+    handed_over_ms: int = 0
+    outages: tuple[Outage, ...] = ()
+    lent_to: str = ""
+    """The allocation of the instance whose guest was last started with the booking's GPUs."""
+
+    @property
+    def guest_id(self) -> str:
+        """The allocation whose guest may have the devices. Empty: none."""
+        return self.entry.allocation_id if self.guest else self.lent_to
 
 
 def is_obeyed(entry: messages.DeviceAssignment) -> bool:
@@ -88,20 +115,48 @@ def overlap(one: messages.HostDevice, other: messages.HostDevice) -> bool:
 
 
 def offered(
-    seen: Iterable[messages.HostDevice], *, before: Mapping[str, messages.HostDevice], held: Collection[str]
+    seen: Iterable[messages.HostDevice],
+    *,
+    before: Mapping[str, messages.HostDevice],
+    held: Collection[str],
+    remembered: Collection[str] = (),
 ) -> dict[str, messages.HostDevice]:
-    """Return the devices to list. One that is held stays, and hides what its holder has divided it into."""
+    """Return the devices to list. One that is held stays, and hides what its holder has divided it into.
+
+    One that is `remembered` stays as it was while NVIDIA's driver does not see it.
+    """
     now = {device.device_id: device for device in seen}
-    kept = [before[key] for key in held if key in before and key not in now]
+    hidden = {key for key in remembered if key in before and not (key in now and now[key].uuid)}
+    named = [device for device in now.values() if device.uuid]
+    hidden = {key for key in hidden if not any(overlap(before[key], device) for device in named)}
+    kept = [before[key] for key in sorted({key for key in held if key in before and key not in now} | hidden)]
     listed = {key: device for key, device in now.items() if not any(overlap(device, other) for other in kept)}
     for key, device in listed.items():
         if not device.uuid and key in before:
             # Without the driver, as while it is passed through, a GPU has another name or none.
-            listed[key] = messages.HostDevice(
-                device_id=key, model=before[key].model, memory_bytes=before[key].memory_bytes
-            )
+            listed[key] = messages.HostDevice.FromString(device.SerializeToString())
+            listed[key].model, listed[key].memory_bytes = before[key].model, before[key].memory_bytes
     listed |= {device.device_id: device for device in kept}
     return dict(sorted(listed.items())[: limits.MAX_DEVICES])
+
+
+def outages_now(outages: Iterable[Outage], faults_ms: Mapping[str, int], *, now_ms: int) -> tuple[Outage, ...]:
+    """Return a booking's outages. `faults_ms` says since when each of its devices that has a fault has had it."""
+    found = [
+        one if one.until_ms or one.device_id in faults_ms else one._replace(until_ms=max(now_ms, one.from_ms + 1))
+        for one in outages
+    ]
+    lasting = {one.device_id for one in found if not one.until_ms}
+    found += [Outage(key, since_ms) for key, since_ms in faults_ms.items() if key not in lasting]
+    found.sort()
+    while len(found) > limits.MAX_OUTAGES:
+        # The two that are closest become one, in the customer's favour.
+        pairs = (pair for pair in pairwise(found) if pair[0].device_id == pair[1].device_id)
+        first, second = min(pairs, key=lambda pair: pair[1].from_ms - pair[0].until_ms if pair[0].until_ms else 0)
+        found.remove(second)
+        until_ms = first.until_ms and second.until_ms and max(first.until_ms, second.until_ms)
+        found[found.index(first)] = first._replace(until_ms=until_ms)
+    return tuple(found)
 
 
 def status_of(
@@ -109,6 +164,8 @@ def status_of(
 ) -> messages.AssignmentStatus:
     """Return the status for the newest entry. It says that a device is free only once the stored record does."""
     status = messages.AssignmentStatus(allocation_id=entry.allocation_id, changed_at_ms=entry.changed_at_ms)
+    status.handed_over_at_ms = record.handed_over_ms
+    status.outages.extend(messages.DeviceOutage(**one._asdict()) for one in record.outages)
     if not entry.deleted:
         status.state = messages.ASSIGNMENT_STATE_ACTIVE if record.active else messages.ASSIGNMENT_STATE_WAITING
     elif record.gone_ms:
@@ -134,7 +191,7 @@ def to_forget(records: Iterable[Record], *, now_ms: int) -> list[Record]:
 
 def encode(record: Record) -> bytes:
     """Return a record as it is stored. As bytes, the entry keeps the fields of a newer control plane."""
-    values = {name: getattr(record, name) for name in ("guest", "held", "kubelet", "active", "stopped", "gone_ms")}
+    values = {name: getattr(record, name) for name in Record.__dataclass_fields__}
     return json.dumps(values | {"entry": base64.b64encode(record.entry.SerializeToString()).decode()}).encode() + b"\n"
 
 
@@ -146,8 +203,17 @@ def decode(document: bytes) -> Record | None:
             entry=messages.DeviceAssignment.FromString(base64.b64decode(values["entry"], validate=True)),
             held=tuple(map(str, values["held"])),
             gone_ms=int(values["gone_ms"]),
+            # A record of 0.2.0 lacks these.
+            modes={
+                str(key): {str(name): int(value) for name, value in modes.items()}
+                for key, modes in values.get("modes", {}).items()
+            },
+            files=tuple(map(str, values.get("files", ()))),
+            handed_over_ms=int(values.get("handed_over_ms", 0)),
+            outages=tuple(Outage(str(key), int(start), int(end)) for key, start, end in values.get("outages", ())),
+            lent_to=str(values.get("lent_to", "")),
             **{name: bool(values[name]) for name in ("guest", "kubelet", "active", "stopped")},
         )
-    except (ValueError, TypeError, KeyError, OverflowError, DecodeError):
+    except (ValueError, TypeError, KeyError, AttributeError, OverflowError, DecodeError):
         return None
     return record if is_id(record.entry.allocation_id) else None

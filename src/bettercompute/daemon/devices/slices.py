@@ -2,18 +2,43 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Final
+
 from bettercompute.protocol import messages
 
 __all__ = ["slice_unit"]
 
+# systemd cannot deny single devices, so all else is listed that CUDA, NCCL and container runtimes open.
+_SHARED: Final = (
+    "/dev/char/195:255",  # nvidiactl
+    "/dev/char/195:254",  # nvidia-modeset
+    "char-nvidia-uvm",
+    "char-nvidia-caps-imex-channels",
+    "char-gdrdrv",
+    "char-infiniband_verbs",
+    "/dev/infiniband/rdma_cm",
+    "/dev/char/10:229",  # fuse
+    "/dev/char/10:200",  # net/tun
+    "/dev/char/5:2",  # ptmx
+    "char-pts",
+)
+# The number of nvidia-uvm is known only once its module is loaded.
+_UVM: Final = "modprobe@nvidia_uvm.service"
 
-def slice_unit(limits: messages.ResourceLimits) -> str:
-    """Return the unit file of a slice with these limits."""
-    lines = ["[Unit]", "Description=GPU booking of better-compute", "", "[Slice]"]
+
+def slice_unit(limits: messages.ResourceLimits, files: Sequence[str] = ()) -> str:
+    """Return the unit file of a slice with these limits. With `files`, it admits those of no other GPU."""
+    lines = ["[Unit]", "Description=GPU booking of better-compute"]
+    lines += [*([f"Wants={_UVM}", f"After={_UVM}"] if files else []), "", "[Slice]"]
     if limits.cpu_millis:
         lines.append(f"CPUQuota={limits.cpu_millis // 10}.{limits.cpu_millis % 10}%")
     if limits.memory_bytes:
         lines += [f"MemoryMax={limits.memory_bytes}", "MemorySwapMax=0"]
     if limits.tasks_max:
         lines.append(f"TasksMax={limits.tasks_max}")
+    if files:
+        # A runtime makes the files of a container's devices. That opens none.
+        lines += ["DevicePolicy=closed", "DeviceAllow=char-* m", "DeviceAllow=block-* m"]
+        lines += [f"DeviceAllow={name} rw" for name in (*files, *_SHARED)]
     return "\n".join(lines) + "\n"

@@ -1,18 +1,22 @@
 """The slices, the kubelet and the monitors of this machine, through systemd.
 
 Limits and masks are files in /etc/systemd/system, so they are in force at a boot before Docker starts any container.
+A reload of systemd takes the GPUs from containers that were started with `--gpus`, so there is one only if a unit that
+systemd has loaded must change.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from bettercompute.daemon.devices import setup
 from bettercompute.daemon.devices.ports import DeviceFailed
 from bettercompute.daemon.devices.slices import slice_unit
 from bettercompute.daemon.handlers import ProgramRunner
@@ -37,8 +41,6 @@ _HOLD_UNIT: Final = (
 )
 # Where systemd tracks processes: with cgroup v2, in the hybrid layout, and with cgroup v1.
 _HIERARCHIES: Final = ("sys/fs/cgroup", "sys/fs/cgroup/unified", "sys/fs/cgroup/systemd")
-_CDI_FOLDERS: Final = ("etc/cdi", "run/cdi")
-_CDI_HEAD_BYTES: Final = 1 << 20
 _SYSTEMCTL_MS: Final = 120_000
 _GRACE_S: Final = 10.0
 _POLL_S: Final = 0.1
@@ -66,20 +68,42 @@ class SystemdUnits:
         self._files = LocalFiles()
 
     async def describe(self) -> tuple[messages.HostRoom, Sequence[str]]:
-        """Return processors, memory and `in_cluster`, and the capabilities that this host enforces."""
+        """Return processors, memory, `in_cluster` and remarks, and the capabilities that this host enforces."""
         return await asyncio.to_thread(self._describe, joins_cluster=self._joins_cluster())
 
-    async def open_slice(self, name: str, limits: messages.ResourceLimits) -> None:
+    async def stale_cdi(self, uuids: Collection[str]) -> Mapping[str, str]:
+        """Return those devices that the CDI specification would give no container, each with the reason."""
+        return await asyncio.to_thread(setup.stale_cdi, self._folder, uuids)
+
+    async def cluster(self) -> str:
+        """Return the hash of the kubelet's configuration, which names its cluster and that one's authority."""
+        return hashlib.sha256(await asyncio.to_thread(self._read, self._folder / _KUBELET_CONFIG)).hexdigest()
+
+    async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
         """Write the slice's unit, and start it."""
-        if self._usable():
-            await self._change(lambda: self._write(name, slice_unit(limits)))
-            await self._systemctl("start", name)
+        if not self._usable():
+            return
+        text = slice_unit(limits, files)
+        if await asyncio.to_thread(self._read, self._units / name) != text.encode():
+            await self._change(lambda: self._write(name, text))
+        # It is loaded already if somebody has used it early. Asked so, systemd also sees a change before a kill of bcd.
+        state = await self._show(name, "ActiveState", "FragmentPath", "NeedDaemonReload")
+        if state.get("NeedDaemonReload") == "yes" or (
+            state.get("ActiveState") == "active" and not state["FragmentPath"]
+        ):
+            await self._systemctl("daemon-reload")
+        await self._systemctl("start", name)
 
     async def close_slice(self, name: str) -> None:
-        """Mask the slice first, so that nothing restarts in it while it is being emptied."""
-        if self._usable():
-            await self._change(lambda: replace_link(self._files, self._units / name, _MASK))
+        """Mask the slice and empty it. systemd sees the mask by itself, unless something keeps restarting in it."""
+        if not self._usable():
+            return
+        await self._change(lambda: replace_link(self._files, self._units / name, _MASK))
+        with contextlib.suppress(DeviceFailed):
             await self._empty(name)
+        if (await self._show(name, "LoadState")).get("LoadState") == "loaded":
+            await self._systemctl("daemon-reload")
+        await self._empty(name)
 
     async def forget_slice(self, name: str) -> None:
         """Remove a mask. systemd forgets it at its next reload."""
@@ -92,12 +116,16 @@ class SystemdUnits:
             self._unmask(_PODS)
             self._files.remove(self._units / _KUBELET_HOLD)
 
-        await self._change(release)
+        hold = await asyncio.to_thread(self._read, self._units / _KUBELET_HOLD)
+        if hold or not await self.running([_KUBELET]):
+            await self._change(release)
+            await self._systemctl("daemon-reload")
         await self._systemctl("start", _KUBELET)
 
     async def stop_kubelet(self) -> None:
         """Stop the kubelet, and then its pods, which would run on without it."""
         await self._change(lambda: self._write(_KUBELET_HOLD, _HOLD_UNIT))
+        await self._systemctl("daemon-reload")
         await self._stop_known(_KUBELET)
         await self.close_slice(_PODS)
         # The kubelet has made the slice a transient unit, whose file hides the mask until it has stopped.
@@ -128,10 +156,20 @@ class SystemdUnits:
         room = host_room(self._root())
         room.in_cluster = joins_cluster and os.access(self._folder / _KUBELET_CONFIG, os.F_OK)
         claims = [capabilities.BINDING_KUBERNETES, capabilities.DEVICES_LIMITS] if self._usable() else []
-        specifications = (file for folder in _CDI_FOLDERS for file in (self._folder / folder).glob("*"))
-        if any(map(_names_nvidia_gpus, specifications)):
+        if setup.cdi_specification(self._folder):
             claims.append(capabilities.CDI)
-        return room, sorted(claims)
+        room.lacks.extend(setup.remarks(self._root()))
+        return room, sorted([*claims, capabilities.DEVICES_INSTANCES])
+
+    def _read(self, path: Path) -> bytes:
+        try:
+            return path.read_bytes()
+        except OSError:
+            return b""
+
+    async def _show(self, name: str, *properties: str) -> dict[str, str]:
+        lines = (await self._systemctl("show", f"--property={','.join(properties)}", name)).splitlines()
+        return {key: value for key, _, value in (line.partition("=") for line in lines)}
 
     def _write(self, name: str, text: str) -> None:
         path = self._units / name
@@ -154,7 +192,6 @@ class SystemdUnits:
             await asyncio.to_thread(write)
         except OSError as error:
             raise DeviceFailed(f"bcd cannot change {self._units}: {error.strerror}") from None
-        await self._systemctl("daemon-reload")
 
     async def _stop_known(self, name: str, *options: str) -> None:
         # systemctl refuses to stop a unit that it has not loaded.
@@ -202,11 +239,3 @@ class SystemdUnits:
             said = "it took too long" if outcome.timed_out else printable(outcome.stderr.decode(errors="replace"))
             raise DeviceFailed(f"`systemctl {' '.join(words)}` failed: {said}")
         return outcome.stdout.decode(errors="replace")
-
-
-def _names_nvidia_gpus(specification: Path) -> bool:
-    try:
-        with specification.open("rb") as file:
-            return b"nvidia.com/gpu" in file.read(_CDI_HEAD_BYTES)
-    except OSError:
-        return False

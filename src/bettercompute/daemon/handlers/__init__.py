@@ -11,7 +11,8 @@ from __future__ import annotations
 import importlib
 import pkgutil
 import re
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -266,6 +267,22 @@ class CheckedHost(Protocol):
         ...
 
 
+class GpuHost(Protocol):
+    """The daemon's part for GPUs: `devices.part.DevicesPart`. Its methods raise `HandlerFailed`."""
+
+    async def check(self) -> list[messages.HostCheck]:
+        """Read every GPU, and hand a free one over and reset it."""
+        ...
+
+    async def condemn(self, problems: Mapping[str, str]) -> None:
+        """Take GPUs off sale that have failed a test. `problems` has what it said, by their addresses."""
+        ...
+
+    def ready_for_reset(self, uuids: Collection[str], *, force: bool) -> AbstractAsyncContextManager[None]:
+        """Let a command reset GPUs within the block."""
+        ...
+
+
 class Ramdisk(Protocol):
     """The machine of `bcd ramdisk`: `ramdisk.work.RamdiskWork`. Its methods raise what handlers raise."""
 
@@ -372,6 +389,8 @@ class HandlerDependencies:
     """Returns None unless this is a site agent with `[boot]`."""
     ramdisk: Ramdisk | None = None
     """None: this daemon is no ramdisk."""
+    devices: Callable[[], GpuHost | None] = lambda: None
+    """Returns None on a node without GPUs."""
 
 
 def load_handlers(dependencies: HandlerDependencies) -> Mapping[str, Handler]:

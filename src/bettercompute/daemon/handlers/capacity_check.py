@@ -1,4 +1,4 @@
-"""`capacity.check`: try out whether the host can run guests. It fails, with its result, if any check has failed."""
+"""`capacity.check`: try out whether the host can run guests and hand GPUs over. If not, it fails with its result."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from bettercompute.daemon.handlers import (
     CheckedHost,
+    GpuHost,
     Handler,
     HandlerCancelled,
     HandlerContext,
@@ -22,19 +23,30 @@ __all__ = ["create_handler"]
 class _CapacityCheck:
     kind = CHECK_KIND
 
-    def __init__(self, instances: Callable[[], object]) -> None:
+    def __init__(self, instances: Callable[[], object], devices: Callable[[], GpuHost | None]) -> None:
         self._instances = instances
+        self._devices = devices
 
     async def run(self, context: HandlerContext) -> bytes:
         async def until_cancelled() -> None:
             await context.cancelled.wait()
             raise HandlerCancelled
 
-        host = self._instances()
-        if not isinstance(host, CheckedHost) or not host.hosts:
+        host, gpus, checks = self._instances(), self._devices(), list[messages.HostCheck]()
+        if isinstance(host, CheckedHost) and host.hosts:
+            checks += await run_with_background(host.check(), until_cancelled())
+        elif gpus is None:
             cure = "install libvirt and restart bcd, or check `[instances] runtime`"
             raise HandlerFailed("no-runtime", f"this node has no runtime: {cure}")
-        checks = await run_with_background(host.check(), until_cancelled())
+        try:
+            # A cancel does not interrupt it, or the GPU would be left without its settings.
+            checks += [] if gpus is None else await gpus.check()
+        except HandlerFailed as refusal:
+            if not checks:
+                raise
+            checks.append(
+                messages.HostCheck(name="gpus", outcome="skipped", reason=refusal.reason, message=refusal.message)
+            )
         result = encode_result(KINDS[self.kind], messages.CapacityCheckResult(checks=checks))
         if failed := [check for check in checks if check.outcome == "failed"]:
             raise HandlerFailed(failed[0].reason, failed[0].message, result=result)
@@ -43,4 +55,4 @@ class _CapacityCheck:
 
 def create_handler(dependencies: HandlerDependencies) -> Handler:
     """Return the handler of this module's kind."""
-    return _CapacityCheck(dependencies.instances)
+    return _CapacityCheck(dependencies.instances, dependencies.devices)

@@ -100,6 +100,7 @@ class _GpuReader:
         remapped = self._query("remapped_rows", nvml.nvmlDeviceGetRemappedRows, handle)
         if remapped is not None:
             gpu.remapped_rows, gpu.remap_pending = remapped[0] + remapped[1], bool(remapped[2])
+            gpu.remap_failed = bool(remapped[3])
         self._read_throttle_reasons(handle)
         if processes:
             self._processes(handle)

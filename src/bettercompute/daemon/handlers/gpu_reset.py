@@ -1,20 +1,28 @@
 """`gpu.reset`: reset GPUs with nvidia-smi, and check with NVML that they respond again.
 
-Nothing is reset unless every named GPU exists and, without `force`, is unused. NVLink-connected GPUs are reset in one
-call, because many machines refuse to reset only one of them. NVML is closed before each reset, because the daemon
-itself would otherwise keep the GPU in use. A cancel takes effect between two calls.
+Nothing is reset unless every named GPU exists and, without `force`, is unused and not sold. NVLink-connected GPUs are
+reset in one call, because many machines refuse to reset only one of them. NVML is closed before each reset, because the
+daemon itself would otherwise keep the GPU in use. A cancel takes effect between two calls.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from bettercompute.daemon.handlers import Handler, HandlerCancelled, HandlerContext, HandlerFailed, ProgramRunner
+from bettercompute.daemon.handlers import (
+    GpuHost,
+    Handler,
+    HandlerCancelled,
+    HandlerContext,
+    HandlerDependencies,
+    HandlerFailed,
+    ProgramRunner,
+)
 from bettercompute.daemon.handlers._nvml import (
     LoadNvml,
     describe_processes,
@@ -25,6 +33,7 @@ from bettercompute.daemon.handlers._nvml import (
     run_nvml,
 )
 from bettercompute.daemon.inventory.gpus import MAX_GPUS, MAX_NVLINKS
+from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
 
@@ -50,8 +59,9 @@ class GpuReset:
 
     kind = "gpu.reset"
 
-    def __init__(self, load: LoadNvml = load_live) -> None:
+    def __init__(self, load: LoadNvml = load_live, devices: Callable[[], GpuHost | None] = lambda: None) -> None:
         self._load = load
+        self._devices = devices
 
     async def run(self, context: HandlerContext) -> bytes:
         """Reset the GPUs. Return the serialized `GpuResetResult` if every one was reset and responds again."""
@@ -61,14 +71,16 @@ class GpuReset:
         if not 0 < len(uuids) <= MAX_GPUS:
             raise HandlerFailed("invalid-payload", f"name from 1 to {MAX_GPUS} GPUs in gpu_uuids")
         result = messages.GpuResetResult()
-        for group in await run_nvml(partial(self._plan_resets, uuids, force=payload.force)):
-            if context.cancelled.is_set():
-                raise HandlerCancelled
-            await context.progress(f"resetting {', '.join(group.named)}", 100 * len(result.gpus) // len(uuids))
-            was_reset, message = await self._reset(context, group)
-            result.gpus.extend(
-                messages.GpuResetOutcome(uuid=uuid, reset=was_reset, message=message) for uuid in group.named
-            )
+        groups, host = await run_nvml(partial(self._plan_resets, uuids, force=payload.force)), self._devices()
+        async with contextlib.nullcontext() if host is None else host.ready_for_reset(uuids, force=payload.force):
+            for group in groups:
+                if context.cancelled.is_set():
+                    raise HandlerCancelled
+                await context.progress(f"resetting {', '.join(group.named)}", 100 * len(result.gpus) // len(uuids))
+                was_reset, message = await self._reset(context, group)
+                result.gpus.extend(
+                    messages.GpuResetOutcome(uuid=uuid, reset=was_reset, message=message) for uuid in group.named
+                )
         failed = {
             gpu.message: [other.uuid for other in result.gpus if other.message == gpu.message]
             for gpu in result.gpus
@@ -121,6 +133,11 @@ class GpuReset:
 
 
 HANDLER: Handler = GpuReset()
+
+
+def create_handler(dependencies: HandlerDependencies) -> Handler:
+    """Return the handler that knows of the node's bookings and monitors."""
+    return GpuReset(devices=dependencies.devices)
 
 
 async def run_reset(
@@ -180,15 +197,10 @@ def _nvlink_addresses(nvml: Any) -> dict[str, frozenset[str]]:
 
 def pids_with_device_open(nvml: Any, handle: Any, *, root: Path = Path("/")) -> set[int]:
     """Return the processes that have the GPU's device file open. Even an idle one prevents a reset."""
+    from bettercompute.daemon.instances.passthrough import open_files  # an idle bcd does not load it
+
     try:
         device = str(root / f"dev/nvidia{nvml.nvmlDeviceGetMinorNumber(handle)}")
     except nvml.NVMLError:
         return set()
-    found = set()
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            if any(str(file.readlink()) == device for file in (process / "fd").iterdir()):
-                found.add(int(process.name))
-        except OSError:
-            continue  # it has ended, or is another user's
-    return found - {os.getpid()}
+    return {pid for pid, _ in open_files(HostRoot.live(), [device])}

@@ -31,12 +31,14 @@ def cidata_files(entry: messages.InstanceSpec, seed: Seed) -> dict[str, bytes]:
         "local-hostname": entry.name or entry.instance_id,
         "public-keys": list(entry.ssh_authorized_keys),
     }
+    hooks = _password_hook(entry.password_ref, seed.password_hash) + (_nvlink_hook(seed) if entry.device_ids else "")
     return {
         "meta-data": document(meta_data),
         "network-config": document(_network_config(entry, seed)),
         # User data may format the very disks that a rescue is to save.
         "user-data": b"" if entry.HasField("rescue_image") else without_editor_marks(seed.user_data),
-        "vendor-data": _password_hook(entry.password_ref, seed.password_hash),
+        # A boot hook runs at every boot, and no cloud-config in the user data is merged with it.
+        "vendor-data": f"#cloud-boothook\n#!/bin/sh\n{hooks}".encode() if hooks else b"",
     }
 
 
@@ -77,24 +79,32 @@ def _network_config(entry: messages.InstanceSpec, seed: Seed) -> dict[str, objec
     return {"version": 1, "config": [card]}
 
 
-def _password_hook(reference: str, password_hash: str) -> bytes:
-    """Set each password once, so that one which the customer has chosen since then outlives a boot.
+def _nvlink_hook(seed: Seed) -> str:
+    """Without the NVSwitches, NVIDIA's driver would wait for a fabric, and CUDA would fail with error 802."""
+    file = "/etc/modprobe.d/better-compute-nvlink.conf"
+    change = f"echo 'options nvidia NVreg_NvLinkDisable=1' >{file}" if seed.lacks_nvswitches else f"rm {file}"
+    return (
+        f"if [ -d /etc/modprobe.d ] && [ {'! ' if seed.lacks_nvswitches else ''}-e {file} ]; then\n"
+        f"  {change}\n"
+        "  modprobe -r nvidia_uvm nvidia_drm nvidia_modeset nvidia 2>/dev/null && modprobe nvidia || true\n"
+        "fi\n"
+    )
 
-    A boot hook runs at every boot, and no cloud-config in the user data is merged with it.
-    """
+
+def _password_hook(reference: str, password_hash: str) -> str:
+    """Set each password once, so that one which the customer has chosen since then outlives a boot."""
     if not password_hash:
-        return b""
+        return ""
     if _PASSWORD_HASH.fullmatch(password_hash) is None:
         raise InstanceFailed("bad-entry", "the hash of root's password is damaged: run `instances password` again")
     once = f"cloud-init-per once password_{_digest(reference, password_hash)}"
     return (
-        "#cloud-boothook\n#!/bin/sh\n"
         "if command -v chpasswd >/dev/null; then\n"
         f"  echo 'root:{password_hash}' | {once} chpasswd -e\n"
         "else  # FreeBSD\n"
         f"  echo '{password_hash}' | {once} pw usermod root -H 0\n"
         "fi\n"
-    ).encode()
+    )
 
 
 def without_editor_marks(user_data: bytes) -> bytes:

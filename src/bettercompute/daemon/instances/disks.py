@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import errno
 import hashlib
 import json
@@ -35,11 +36,13 @@ from bettercompute.daemon.instances.folders import (
     partial_file,
 )
 from bettercompute.daemon.instances.images import ImageCache
+from bettercompute.daemon.instances.passthrough import lacks_nvswitches
 from bettercompute.daemon.instances.ports import Copy, Secret, Seed
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import Disk, InstanceFailed, no_such_disk
 from bettercompute.daemon.instances.space import Space, size_of
 from bettercompute.daemon.instances.trash import Trash
+from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.errors import Refused
 from bettercompute.pki.durable_files import LocalFiles, remove_folder_with_files, replace_file
@@ -144,7 +147,7 @@ class FileDisks:
                     await self._grow(_volume(folder, volume), volume.size_bytes)
             # Each start prepares anew, and a stop must need no space.
             if entry.state != messages.INSTANCE_STATE_STOPPED:
-                await asyncio.to_thread(lambda: replace_file(LocalFiles(), folder / _CIDATA, cidata_disk(entry, seed)))
+                await asyncio.to_thread(_write_seed, folder, entry, seed)
         return self.attached(entry)
 
     async def snapshot(
@@ -414,3 +417,9 @@ async def _qemu_img(*arguments: str | Path, launcher: tuple[str, ...] = ()) -> s
         if "No space left on device" in failure.problem:
             raise disk_full() from None
         raise
+
+
+def _write_seed(folder: Path, entry: messages.InstanceSpec, seed: Seed) -> None:
+    if entry.device_ids and lacks_nvswitches(HostRoot.live(), entry.device_ids):
+        seed = dataclasses.replace(seed, lacks_nvswitches=True)
+    replace_file(LocalFiles(), folder / _CIDATA, cidata_disk(entry, seed))

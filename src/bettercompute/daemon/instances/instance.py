@@ -308,7 +308,8 @@ class Instance:
             self.situation.prepared = self.situation.cleared = False
             await self._store(phase=Phase.STARTING)
             tap = await self._attach()
-            if self._record.entry.device_ids and self._around.lend_devices is not None:
+            has_gpus = self._record.entry.device_ids or self._record.entry.booking_id
+            if has_gpus and self._around.lend_devices is not None:
                 await self._around.lend_devices(self._record.entry)
             entry = rules.changed(
                 self._record.entry, machine_type=self._machine_type or self._record.entry.machine_type

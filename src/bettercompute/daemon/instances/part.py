@@ -166,6 +166,12 @@ class InstancesPart:
         # A lost instance is reported as deleted with a reason. It returns if its folder is mounted again.
         return {one.allocation_id for one in statuses if one.state != messages.INSTANCE_STATE_DELETED or one.reason}
 
+    def guests_up(self) -> dict[str, bool] | None:
+        """Return the allocations whose guests may have a process, each with whether it is starting. None: not known."""
+        if self._worker is not None:
+            return self._worker.guests_up()
+        return None if self._hosting is not None and self._room is None else {}
+
     async def snapshot(
         self,
         payload: messages.InstanceSnapshotPayload,

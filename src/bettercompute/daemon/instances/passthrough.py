@@ -5,22 +5,23 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.inventory.findings import Findings
-from bettercompute.daemon.inventory.gpus import is_gpu
+from bettercompute.daemon.inventory.gpus import NVIDIA, is_gpu
 from bettercompute.daemon.inventory.host import HostRoot, Unreadable
 from bettercompute.daemon.inventory.places import PCI, pci_address
 from bettercompute.text.quoting import printable
 
-__all__ = ["Card", "cards_of", "why_no_passthrough"]
+__all__ = ["Card", "cards_of", "isolation_of", "lacks_nvswitches", "nvswitches", "open_files", "why_no_passthrough"]
 
 # Audio, and the USB controller of a USB-C port with its UCSI. Any other function in a GPU's slot stays with the host.
 _COMPANION_CLASSES = (0x0403, 0x0C03, 0x0C80)
 # Host bridges and PCI bridges. An NVSwitch calls itself "other bridge", and is a device like any other to VFIO.
 _BRIDGE_CLASSES = (0x0600, 0x0604)
+_NVSWITCH_CLASS = 0x0680
 # The flags of a line in the file `resource`: IORESOURCE_MEM_64.
 _MEMORY_64 = 0x100000
 _BARS = 6
@@ -28,7 +29,7 @@ _BARS = 6
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Card:
-    """A GPU as a guest gets it."""
+    """A GPU or an NVSwitch as a guest gets it."""
 
     functions: tuple[str, ...]
     """PCI addresses, the GPU's first."""
@@ -39,16 +40,69 @@ class Card:
 
 
 def cards_of(root: HostRoot, device_ids: Sequence[str]) -> tuple[Card, ...]:
-    """Return the cards of these GPUs, or raise `InstanceFailed` if one cannot be passed through now. It blocks."""
+    """Return the cards of these GPUs, and the NVSwitches if they are all that the host has. It blocks.
+
+    Raises `InstanceFailed` if one cannot be passed through now.
+    """
     if not device_ids:
         return ()
     sysfs = Findings(root)
-    cards = tuple(_card(sysfs, address) for address in dict.fromkeys(device_ids))
+    for address in device_ids:
+        if pci_address(address) != address or not _is_gpu(sysfs, address):
+            raise InstanceFailed(
+                "no-gpu", f"the host has no GPU at {address[:40]!r}: look for it with `lspci`, or move the instance"
+            )
+    switches = () if lacks_nvswitches(root, device_ids) else nvswitches(root)
+    cards = tuple(_card(sysfs, address) for address in (*dict.fromkeys(device_ids), *switches))
     passed = {function for card in cards for function in card.functions}
     for card in cards:
         _check_groups(sysfs, card, passed)
-    _check_unused(sysfs, device_ids)
+    _check_unused(sysfs, device_ids, with_switches=bool(switches))
     return cards
+
+
+def nvswitches(root: HostRoot) -> list[str]:
+    """Return the addresses of the host's NVSwitches. It blocks."""
+    return _of_nvidia(Findings(root), lambda sysfs, address: _class(sysfs, address) == _NVSWITCH_CLASS)
+
+
+def lacks_nvswitches(root: HostRoot, device_ids: Collection[str]) -> bool:
+    """Return whether these GPUs have NVSwitches that stay with the host, because they serve its other GPUs too."""
+    return bool(nvswitches(root)) and not set(device_ids).issuperset(_of_nvidia(Findings(root), _is_gpu))
+
+
+def isolation_of(root: HostRoot, address: str) -> tuple[str, str]:
+    """Return the IOMMU group that a GPU shares with other GPUs, and why no guest can have it. Each may be empty."""
+    sysfs = Findings(root)
+    members = sysfs.entries(f"{PCI}/{address}/iommu_group/devices", expected=False)
+    gpus = [member for member in members if _is_gpu(sysfs, member)]
+    try:
+        cards = [_card(sysfs, member) for member in gpus]
+        for card in cards:
+            _check_groups(sysfs, card, {function for each in cards for function in each.functions})
+    except InstanceFailed as failure:
+        return "", failure.message
+    return _group(sysfs, address) if gpus[1:] else "", ""
+
+
+def open_files(root: HostRoot, files: Collection[str]) -> Iterator[tuple[int, str]]:
+    """Yield the processes that have one of these files open. bcd and its reader of NVML do only for a moment."""
+    for pid in map(int, filter(str.isdecimal, root.entries("proc"))) if files else ():
+        with contextlib.suppress(Unreadable):
+            targets = {root.link_target(f"proc/{pid}/fd/{name}") for name in root.entries(f"proc/{pid}/fd")}
+            if (found := targets.intersection(files)) and not _is_ours(root, pid):
+                yield from ((pid, target) for target in sorted(found))
+
+
+def _is_ours(root: HostRoot, pid: int) -> bool:
+    sysfs = Findings(root)
+    is_child = f"\nPPid:\t{os.getpid()}\n" in sysfs.optional(f"proc/{pid}/status")
+    return pid == os.getpid() or (is_child and sysfs.optional(f"proc/{pid}/cmdline").endswith("nvml_child.py"))
+
+
+def _of_nvidia(sysfs: Findings, is_wanted: Callable[[Findings, str], bool]) -> list[str]:
+    addresses = sysfs.entries(PCI, expected=False)
+    return [address for address in addresses if _vendor(sysfs, address) == NVIDIA and is_wanted(sysfs, address)]
 
 
 def why_no_passthrough(root: HostRoot) -> str | None:
@@ -68,11 +122,6 @@ def _is_gpu(sysfs: Findings, address: str) -> bool:
 
 
 def _card(sysfs: Findings, address: str) -> Card:
-    is_address = pci_address(address) == address
-    if not (is_address and _is_gpu(sysfs, address)):
-        raise InstanceFailed(
-            "no-gpu", f"the host has no GPU at {address[:40]!r}: look for it with `lspci`, or move the instance"
-        )
     functions = (address, *_companions(sysfs, address))
     bar_bytes = sum(size for function in functions for size in _bar_sizes(sysfs, function))
     return Card(
@@ -115,32 +164,22 @@ def _check_groups(sysfs: Findings, card: Card, passed: set[str]) -> None:
                 )
 
 
-def _check_unused(sysfs: Findings, device_ids: Sequence[str]) -> None:
+def _check_unused(sysfs: Findings, device_ids: Sequence[str], *, with_switches: bool) -> None:
     """NVIDIA's driver never lets go of a GPU that is open, and whoever unbinds it hangs in the kernel until then.
 
     NVML does not list those that merely keep it open, such as nvidia-persistenced and monitors.
     """
-    nodes = {}
+    nodes = {"/dev/nvidia-nvswitchctl": "the NVSwitches"} if with_switches else {}
     for address in device_ids:
         information = sysfs.optional(f"proc/driver/nvidia/gpus/{address}/information")
         if minor := re.search(r"^Device Minor:\s*([0-9]+)", information, re.MULTILINE):
-            nodes[f"/dev/nvidia{minor[1]}"] = address
-    for pid, target in _open_files(sysfs.root) if nodes else ():
-        if target in nodes:
-            name = printable(sysfs.optional(f"proc/{pid}/comm"))
-            raise InstanceFailed(
-                "device-busy",
-                f"pid {pid} ({name}) has the GPU {nodes[target]} open: "
-                "stop it on the host, or bind the GPU to vfio-pci at boot",
-            )
-
-
-def _open_files(root: HostRoot) -> Iterator[tuple[str, str]]:
-    """Yield the open files of all processes but bcd, which closes a GPU after each look at it."""
-    for pid in filter(str.isdecimal, root.entries("proc")):
-        with contextlib.suppress(Unreadable):
-            for descriptor in root.entries(f"proc/{pid}/fd") if int(pid) != os.getpid() else ():
-                yield pid, root.link_target(f"proc/{pid}/fd/{descriptor}")
+            nodes[f"/dev/nvidia{minor[1]}"] = f"the GPU {address}"
+    for pid, target in open_files(sysfs.root, nodes):
+        name = printable(sysfs.optional(f"proc/{pid}/comm"))
+        raise InstanceFailed(
+            "device-busy",
+            f"pid {pid} ({name}) has {nodes[target]} open: stop it on the host, or bind the GPU to vfio-pci at boot",
+        )
 
 
 def _bar_sizes(sysfs: Findings, function: str) -> Iterator[int]:

@@ -41,6 +41,8 @@ class Seed:
     user_data: bytes = field(default=b"", repr=False)
     password_hash: str = field(default="", repr=False)
     nameservers: tuple[str, ...] = ()
+    lacks_nvswitches: bool = False
+    """Its GPUs are wired to NVSwitches that it does not get."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

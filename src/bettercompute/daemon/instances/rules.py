@@ -178,7 +178,7 @@ def accept(record: Record, entry: messages.InstanceSpec) -> Record:
         # A delete needs only its ids, and the tap is removed by the values with which it was made.
         entry = changed(before, state=_DELETED, changed_at_ms=entry.changed_at_ms)
     ends = entry.state != _RUNNING or entry.boots > before.boots or entry.rebuilds > before.rebuilds
-    ends = ends or leaves_network(record, entry)
+    ends = ends or entry.device_ids != before.device_ids or leaves_network(record, entry)
     return replace(
         record,
         entry=entry,

@@ -128,6 +128,13 @@ class Worker:
         rules.fit(statuses)
         return statuses
 
+    def guests_up(self) -> dict[str, bool] | None:
+        """Return the allocations whose guests may have a process, each with whether it is starting."""
+        if not self._looked:
+            return None
+        phases = {key: one.situation.record.phase for key, one in self._instances.items() if one.situation.record}
+        return {key: phase is rules.Phase.STARTING for key, phase in phases.items() if phase is not rules.Phase.DOWN}
+
     def hosts(self, entry: messages.InstanceSpec) -> bool:
         """Return whether this entry is of a living allocation here, and has passed its checks."""
         instance = self._instances.get(entry.allocation_id)

@@ -95,9 +95,9 @@ def _load_nvml() -> Any:
         ctypes.CDLL("libnvidia-ml.so.1")
     except OSError as error:
         raise ImportError(str(error)) from None
-    import pynvml
+    from bettercompute.daemon.inventory.nvml_process import NvmlProcess
 
-    return pynvml
+    return NvmlProcess()
 
 
 def _libc_version() -> str:
@@ -114,7 +114,7 @@ def _file_system_bytes(mount_point: str) -> int:
 
 @dataclass(frozen=True, slots=True)
 class SystemCalls:
-    """Sources of data other than files. `nvml` returns the module `pynvml` or a stand-in for it."""
+    """Sources of data other than files. `nvml` returns something with the names of the module `pynvml`."""
 
     nvml: Callable[[], Any]
     ipv4_addresses: Callable[[], Sequence[InterfaceAddress]]

@@ -35,18 +35,21 @@ class Daemon:
         self.ports, self.clock = ports, clock
         self.spec, self.reports, self.guests = {}, [], set()
         self.refusal = self.part = None
+        self.cleared, self.guests_up, self.boots = [], {}, 0
         self.reported = asyncio.Event()
 
     async def start(self, **settings):
         self.conditions = Conditions(self.clock.now_ms)
         self.part = DevicesPart(
             self.ports,
-            entries=lambda: messages.DevicesSection(assignments=self.spec.values()),
+            entries=lambda: messages.DevicesSection(assignments=self.spec.values(), cleared=self.cleared),
             refusal=lambda: self.refusal,
             report_soon=self._report,
             conditions=self.conditions,
             clock=self.clock,
             guests=lambda: self.guests,
+            guests_up=lambda: self.guests_up,
+            boot_id=f"boot-{self.boots}",
         )
         await self.configure(**settings)
 
@@ -76,6 +79,18 @@ class Daemon:
 
     def not_clean(self):
         return {one.device_id: one.not_clean for one in self.reports[-1].room.devices if one.not_clean}
+
+    def faults(self):
+        return {one.device_id: one.fault.reason for one in self.reports[-1].room.devices if one.HasField("fault")}
+
+    def clear(self, device_id):
+        [fault] = (one.fault for one in self.reports[-1].room.devices if one.device_id == device_id)
+        self.cleared = [messages.ClearedFault(device_id=device_id, since_ms=fault.since_ms)]
+        self.publish()
+
+    def holding(self):
+        """Return the messages of the conditions, by type."""
+        return {one.type: one.message for one in self.conditions.reported()}
 
     def listed(self):
         return [one.device_id for one in self.reports[-1].room.devices]
@@ -113,6 +128,15 @@ class Bench(Daemon):
         await self.kill()
         await self.start(**settings)
         await self.wait(wait_s)
+
+    async def reboot(self, *, down_s=0):
+        await self.kill()
+        self.node.reboot()
+        self.boots += 1
+        await self.wait(down_s)
+        self.reports.clear()
+        await self.start()
+        await self.until(self.listed)
 
     async def wait(self, wait_s):
         await asyncio.sleep(wait_s)

@@ -157,7 +157,7 @@ async def test_parts_are_not_reset_and_a_neighbours_processes_live_on(bench):
 
 
 @on_bench
-async def test_a_gpu_that_its_holder_divides_is_offered_as_its_parts_only_afterwards(bench):
+async def test_a_gpu_that_its_holder_divides_is_whole_again_afterwards(bench):
     await bench.put(entry(1, G0))
     parts = bench.node.divide(G0, 2)
     bench.node.run(parts[0])
@@ -165,7 +165,7 @@ async def test_a_gpu_that_its_holder_divides_is_offered_as_its_parts_only_afterw
     await bench.put(entry(2, parts[0]))
     assert (bench.listed(), bench.state(2)[0]) == (GPUS, WAITING)
     await bench.end(1)
-    assert (bench.listed(), bench.state(2), bench.node.processes) == ([G1, G2, G3, *parts], (ACTIVE, ""), {})
+    assert (bench.listed(), bench.state(1), bench.node.processes) == (GPUS, (DELETED, ""), {})
 
 
 @on_bench

@@ -1,13 +1,16 @@
 """Which PCI functions a guest gets with a GPU, and when the host refuses. tests/hosts shows it to the real libvirt."""
 
 import os
+import subprocess
 from pathlib import Path
 from xml.etree.ElementTree import fromstring
 
 import pytest
 
+from bettercompute.daemon.instances.cloud_init import cidata_files
 from bettercompute.daemon.instances.domain import domain_xml
-from bettercompute.daemon.instances.passthrough import cards_of
+from bettercompute.daemon.instances.passthrough import cards_of, lacks_nvswitches
+from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import Disk, InstanceFailed, Plan
 from tests.unit.daemon.instances import pci_bus as pci
 from tests.unit.daemon.instances.pci_bus import GPU, ITS_AUDIO, PciBus
@@ -59,9 +62,26 @@ def test_what_names_no_gpu_is_refused(bus, device_id):
 @pytest.mark.parametrize("kind", [pci.COMPUTE, pci.NVME, pci.NVSWITCH])
 def test_a_group_is_not_shared_with_another_card(bus, kind):
     bus.add("0000:40:01.0", pci.HOST_BRIDGE, group=7, vendor=pci.AMD)
+    bus.add("0000:50:00.0", pci.COMPUTE, group=30)
     assert functions(bus, GPU) == [(GPU, ITS_AUDIO)]
     bus.add(OTHER, kind, group=7, driver="theirs")
     assert refusal(bus, GPU).startswith(f"iommu-group: {GPU} shares IOMMU group 7 with {OTHER} (theirs): turn on ACS")
+
+
+def test_the_nvswitches_go_with_all_gpus_and_a_guest_with_fewer_turns_nvlink_off(bus, tmp_path):
+    def boot(*device_ids):
+        """Run the guest's boot hook, and return what it leaves in modprobe.d."""
+        seed = Seed(lacks_nvswitches=lacks_nvswitches(bus.root, device_ids))
+        hook = cidata_files(entry(device_ids=device_ids), seed)["vendor-data"].decode()
+        subprocess.run(["/bin/sh", "-c", "modprobe() { :; }\n" + hook.replace("/etc/", f"{tmp_path}/")], check=True)
+        return [file.read_text() for file in options.iterdir()]
+
+    (options := tmp_path / "modprobe.d").mkdir()
+    bus.add(OTHER, pci.COMPUTE, group=20)
+    assert boot(OTHER) == []
+    bus.add("0000:07:00.0", pci.NVSWITCH, group=21)
+    assert (functions(bus, OTHER), boot(OTHER)) == ([(OTHER,)], ["options nvidia NVreg_NvLinkDisable=1\n"])
+    assert (functions(bus, GPU, OTHER), boot(GPU, OTHER)) == ([(GPU, ITS_AUDIO), (OTHER,), ("0000:07:00.0",)], [])
 
 
 def test_two_gpus_of_one_group_go_to_one_guest(bus):

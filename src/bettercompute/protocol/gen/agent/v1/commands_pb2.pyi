@@ -493,6 +493,7 @@ class GpuDiagnosis(_message.Message):
     THROTTLE_REASONS_FIELD_NUMBER: _builtins.int
     PROCESSES_FIELD_NUMBER: _builtins.int
     UNREADABLE_FIELD_NUMBER: _builtins.int
+    REMAP_FAILED_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """NVML's index."""
     uuid: _builtins.str
@@ -521,6 +522,8 @@ class GpuDiagnosis(_message.Message):
     """Rows remapped for good after errors."""
     remap_pending: _builtins.bool
     """True when a row waits for a reset to be remapped."""
+    remap_failed: _builtins.bool
+    """True when a row could not be remapped. NVIDIA replaces such a card."""
     @_builtins.property
     def throttle_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why clocks are held down, in NVML's words."""
@@ -553,10 +556,11 @@ class GpuDiagnosis(_message.Message):
         throttle_reasons: _abc.Iterable[_builtins.str] | None = ...,
         processes: _abc.Iterable[Global___GpuProcess] | None = ...,
         unreadable: _abc.Iterable[_inventory_pb2.Unreadable] | None = ...,
+        remap_failed: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_ecc_corrected", b"_ecc_corrected", "_ecc_uncorrected", b"_ecc_uncorrected", "_memory_total_bytes", b"_memory_total_bytes", "_memory_used_bytes", b"_memory_used_bytes", "_power_limit_milliwatts", b"_power_limit_milliwatts", "_power_milliwatts", b"_power_milliwatts", "_remap_pending", b"_remap_pending", "_remapped_rows", b"_remapped_rows", "_temperature_celsius", b"_temperature_celsius", "_utilization_percent", b"_utilization_percent", "ecc_corrected", b"ecc_corrected", "ecc_uncorrected", b"ecc_uncorrected", "memory_total_bytes", b"memory_total_bytes", "memory_used_bytes", b"memory_used_bytes", "power_limit_milliwatts", b"power_limit_milliwatts", "power_milliwatts", b"power_milliwatts", "remap_pending", b"remap_pending", "remapped_rows", b"remapped_rows", "temperature_celsius", b"temperature_celsius", "utilization_percent", b"utilization_percent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ecc_corrected", b"_ecc_corrected", "_ecc_uncorrected", b"_ecc_uncorrected", "_memory_total_bytes", b"_memory_total_bytes", "_memory_used_bytes", b"_memory_used_bytes", "_power_limit_milliwatts", b"_power_limit_milliwatts", "_power_milliwatts", b"_power_milliwatts", "_remap_failed", b"_remap_failed", "_remap_pending", b"_remap_pending", "_remapped_rows", b"_remapped_rows", "_temperature_celsius", b"_temperature_celsius", "_utilization_percent", b"_utilization_percent", "ecc_corrected", b"ecc_corrected", "ecc_uncorrected", b"ecc_uncorrected", "memory_total_bytes", b"memory_total_bytes", "memory_used_bytes", b"memory_used_bytes", "power_limit_milliwatts", b"power_limit_milliwatts", "power_milliwatts", b"power_milliwatts", "remap_failed", b"remap_failed", "remap_pending", b"remap_pending", "remapped_rows", b"remapped_rows", "temperature_celsius", b"temperature_celsius", "utilization_percent", b"utilization_percent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ecc_corrected", b"_ecc_corrected", "_ecc_uncorrected", b"_ecc_uncorrected", "_memory_total_bytes", b"_memory_total_bytes", "_memory_used_bytes", b"_memory_used_bytes", "_power_limit_milliwatts", b"_power_limit_milliwatts", "_power_milliwatts", b"_power_milliwatts", "_remap_pending", b"_remap_pending", "_remapped_rows", b"_remapped_rows", "_temperature_celsius", b"_temperature_celsius", "_utilization_percent", b"_utilization_percent", "ecc_corrected", b"ecc_corrected", "ecc_uncorrected", b"ecc_uncorrected", "index", b"index", "memory_total_bytes", b"memory_total_bytes", "memory_used_bytes", b"memory_used_bytes", "name", b"name", "pci_address", b"pci_address", "power_limit_milliwatts", b"power_limit_milliwatts", "power_milliwatts", b"power_milliwatts", "processes", b"processes", "remap_pending", b"remap_pending", "remapped_rows", b"remapped_rows", "temperature_celsius", b"temperature_celsius", "throttle_reasons", b"throttle_reasons", "unreadable", b"unreadable", "utilization_percent", b"utilization_percent", "uuid", b"uuid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ecc_corrected", b"_ecc_corrected", "_ecc_uncorrected", b"_ecc_uncorrected", "_memory_total_bytes", b"_memory_total_bytes", "_memory_used_bytes", b"_memory_used_bytes", "_power_limit_milliwatts", b"_power_limit_milliwatts", "_power_milliwatts", b"_power_milliwatts", "_remap_failed", b"_remap_failed", "_remap_pending", b"_remap_pending", "_remapped_rows", b"_remapped_rows", "_temperature_celsius", b"_temperature_celsius", "_utilization_percent", b"_utilization_percent", "ecc_corrected", b"ecc_corrected", "ecc_uncorrected", b"ecc_uncorrected", "index", b"index", "memory_total_bytes", b"memory_total_bytes", "memory_used_bytes", b"memory_used_bytes", "name", b"name", "pci_address", b"pci_address", "power_limit_milliwatts", b"power_limit_milliwatts", "power_milliwatts", b"power_milliwatts", "processes", b"processes", "remap_failed", b"remap_failed", "remap_pending", b"remap_pending", "remapped_rows", b"remapped_rows", "temperature_celsius", b"temperature_celsius", "throttle_reasons", b"throttle_reasons", "unreadable", b"unreadable", "utilization_percent", b"utilization_percent", "uuid", b"uuid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ecc_corrected: _TypeAlias = _typing.Literal["ecc_corrected"]  # noqa: Y015
     _WhichOneofArgType__ecc_corrected: _TypeAlias = _typing.Literal["_ecc_corrected", b"_ecc_corrected"]  # noqa: Y015
@@ -570,6 +574,8 @@ class GpuDiagnosis(_message.Message):
     _WhichOneofArgType__power_limit_milliwatts: _TypeAlias = _typing.Literal["_power_limit_milliwatts", b"_power_limit_milliwatts"]  # noqa: Y015
     _WhichOneofReturnType__power_milliwatts: _TypeAlias = _typing.Literal["power_milliwatts"]  # noqa: Y015
     _WhichOneofArgType__power_milliwatts: _TypeAlias = _typing.Literal["_power_milliwatts", b"_power_milliwatts"]  # noqa: Y015
+    _WhichOneofReturnType__remap_failed: _TypeAlias = _typing.Literal["remap_failed"]  # noqa: Y015
+    _WhichOneofArgType__remap_failed: _TypeAlias = _typing.Literal["_remap_failed", b"_remap_failed"]  # noqa: Y015
     _WhichOneofReturnType__remap_pending: _TypeAlias = _typing.Literal["remap_pending"]  # noqa: Y015
     _WhichOneofArgType__remap_pending: _TypeAlias = _typing.Literal["_remap_pending", b"_remap_pending"]  # noqa: Y015
     _WhichOneofReturnType__remapped_rows: _TypeAlias = _typing.Literal["remapped_rows"]  # noqa: Y015
@@ -590,6 +596,8 @@ class GpuDiagnosis(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__power_limit_milliwatts) -> _WhichOneofReturnType__power_limit_milliwatts | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__power_milliwatts) -> _WhichOneofReturnType__power_milliwatts | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__remap_failed) -> _WhichOneofReturnType__remap_failed | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__remap_pending) -> _WhichOneofReturnType__remap_pending | None: ...
     @_typing.overload

@@ -1482,22 +1482,54 @@ class DevicesSection(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ASSIGNMENTS_FIELD_NUMBER: _builtins.int
+    CLEARED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def assignments(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceAssignment]:
         """By allocation id."""
+
+    @_builtins.property
+    def cleared(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClearedFault]:
+        """The faults that an admin has cleared, by device id."""
 
     def __init__(
         self,
         *,
         assignments: _abc.Iterable[Global___DeviceAssignment] | None = ...,
+        cleared: _abc.Iterable[Global___ClearedFault] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "cleared", b"cleared"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DevicesSection: _TypeAlias = DevicesSection  # noqa: Y015
+
+@_typing.final
+class ClearedFault(_message.Message):
+    """Names one fault, so that an old spec clears no later one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEVICE_ID_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    device_id: _builtins.str
+    """The PCI address of the GPU."""
+    since_ms: _builtins.int
+    """`since_ms` of the fault."""
+    def __init__(
+        self,
+        *,
+        device_id: _builtins.str = ...,
+        since_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device_id", b"device_id", "since_ms", b"since_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClearedFault: _TypeAlias = ClearedFault  # noqa: Y015
 
 @_typing.final
 class DeviceAssignment(_message.Message):
@@ -1525,7 +1557,7 @@ class DeviceAssignment(_message.Message):
     changed_at_ms: _builtins.int
     """When this entry last changed. Of two entries, the later one counts. A node does not act on one without it."""
     booking_id: _builtins.str
-    """The booking. The node only keeps this and the next three fields, for a database that was restored."""
+    """The booking. With the next three fields it is kept for a database that was restored."""
     owner: _builtins.str
     """The customer; empty: none."""
     starts_at_ms: _builtins.int
@@ -1580,6 +1612,8 @@ class AssignmentStatus(_message.Message):
     CHANGED_AT_MS_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     RELEASED_DEVICE_IDS_FIELD_NUMBER: _builtins.int
+    HANDED_OVER_AT_MS_FIELD_NUMBER: _builtins.int
+    OUTAGES_FIELD_NUMBER: _builtins.int
     allocation_id: _builtins.str
     """Which."""
     state: Global___AssignmentState.ValueType
@@ -1590,6 +1624,8 @@ class AssignmentStatus(_message.Message):
     """A sentence for people."""
     changed_at_ms: _builtins.int
     """`changed_at_ms` of the entry that this is about."""
+    handed_over_at_ms: _builtins.int
+    """When the customer got the devices; 0: not yet, or the daemon does not keep that."""
     @_builtins.property
     def spec(self) -> Global___DeviceAssignment:
         """The node's entry, where its spec has none or an older one."""
@@ -1597,6 +1633,10 @@ class AssignmentStatus(_message.Message):
     @_builtins.property
     def released_device_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """While it is ending: those of its devices that are clean, and that the next customer may have."""
+
+    @_builtins.property
+    def outages(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceOutage]:
+        """When its devices were of no use after that."""
 
     def __init__(
         self,
@@ -1608,14 +1648,46 @@ class AssignmentStatus(_message.Message):
         changed_at_ms: _builtins.int = ...,
         spec: Global___DeviceAssignment | None = ...,
         released_device_ids: _abc.Iterable[_builtins.str] | None = ...,
+        handed_over_at_ms: _builtins.int = ...,
+        outages: _abc.Iterable[Global___DeviceOutage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "changed_at_ms", b"changed_at_ms", "message", b"message", "reason", b"reason", "released_device_ids", b"released_device_ids", "spec", b"spec", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "changed_at_ms", b"changed_at_ms", "handed_over_at_ms", b"handed_over_at_ms", "message", b"message", "outages", b"outages", "reason", b"reason", "released_device_ids", b"released_device_ids", "spec", b"spec", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AssignmentStatus: _TypeAlias = AssignmentStatus  # noqa: Y015
+
+@_typing.final
+class DeviceOutage(_message.Message):
+    """A time in which a device of a booking had a fault, or its machine was down."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEVICE_ID_FIELD_NUMBER: _builtins.int
+    FROM_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_MS_FIELD_NUMBER: _builtins.int
+    device_id: _builtins.str
+    """Which."""
+    from_ms: _builtins.int
+    """When it began."""
+    until_ms: _builtins.int
+    """When it ended; 0: it lasts."""
+    def __init__(
+        self,
+        *,
+        device_id: _builtins.str = ...,
+        from_ms: _builtins.int = ...,
+        until_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device_id", b"device_id", "from_ms", b"from_ms", "until_ms", b"until_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeviceOutage: _TypeAlias = DeviceOutage  # noqa: Y015
 
 @_typing.final
 class HostDevice(_message.Message):
@@ -1629,6 +1701,12 @@ class HostDevice(_message.Message):
     PARENT_ID_FIELD_NUMBER: _builtins.int
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     NOT_CLEAN_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
+    NUMA_NODE_FIELD_NUMBER: _builtins.int
+    NVLINK_GROUP_FIELD_NUMBER: _builtins.int
+    IOMMU_GROUP_FIELD_NUMBER: _builtins.int
+    NO_PASSTHROUGH_FIELD_NUMBER: _builtins.int
+    STALE_CDI_FIELD_NUMBER: _builtins.int
     device_id: _builtins.str
     """The PCI address of a GPU, or the UUID of a MIG part. A GPU that is divided is listed only as its parts."""
     model: _builtins.str
@@ -1641,6 +1719,20 @@ class HostDevice(_message.Message):
     """Memory."""
     not_clean: _builtins.str
     """Why it is not handed over, for example `pid 4711 (python) still uses it`; empty: it is clean, or its holder's."""
+    numa_node: _builtins.int
+    """The NUMA node; absent: not known."""
+    nvlink_group: _builtins.str
+    """The same text for the GPUs that an NVLink bridge joins; empty: it has no bridge."""
+    iommu_group: _builtins.str
+    """The same text for the GPUs that can only be passed through together; empty: it can be alone."""
+    no_passthrough: _builtins.str
+    """Why it cannot be passed through; empty: nothing is known against it."""
+    stale_cdi: _builtins.str
+    """Why the host's CDI specification gives no container this device; empty: it does, or the host has none."""
+    @_builtins.property
+    def fault(self) -> Global___DeviceFault:
+        """Why it is off sale; absent: it is sound. A MIG part has the fault of its GPU."""
+
     def __init__(
         self,
         *,
@@ -1650,14 +1742,52 @@ class HostDevice(_message.Message):
         parent_id: _builtins.str = ...,
         memory_bytes: _builtins.int = ...,
         not_clean: _builtins.str = ...,
+        fault: Global___DeviceFault | None = ...,
+        numa_node: _builtins.int | None = ...,
+        nvlink_group: _builtins.str = ...,
+        iommu_group: _builtins.str = ...,
+        no_passthrough: _builtins.str = ...,
+        stale_cdi: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_numa_node", b"_numa_node", "fault", b"fault", "numa_node", b"numa_node"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_numa_node", b"_numa_node", "device_id", b"device_id", "fault", b"fault", "iommu_group", b"iommu_group", "memory_bytes", b"memory_bytes", "model", b"model", "no_passthrough", b"no_passthrough", "not_clean", b"not_clean", "numa_node", b"numa_node", "nvlink_group", b"nvlink_group", "parent_id", b"parent_id", "stale_cdi", b"stale_cdi", "uuid", b"uuid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__numa_node: _TypeAlias = _typing.Literal["numa_node"]  # noqa: Y015
+    _WhichOneofArgType__numa_node: _TypeAlias = _typing.Literal["_numa_node", b"_numa_node"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__numa_node) -> _WhichOneofReturnType__numa_node | None: ...
+
+Global___HostDevice: _TypeAlias = HostDevice  # noqa: Y015
+
+@_typing.final
+class DeviceFault(_message.Message):
+    """What is wrong with a GPU."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """Short and stable, for example `remap-failed`."""
+    message: _builtins.str
+    """What was seen, with the cure."""
+    since_ms: _builtins.int
+    """When it was found."""
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+        since_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["device_id", b"device_id", "memory_bytes", b"memory_bytes", "model", b"model", "not_clean", b"not_clean", "parent_id", b"parent_id", "uuid", b"uuid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "reason", b"reason", "since_ms", b"since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HostDevice: _TypeAlias = HostDevice  # noqa: Y015
+Global___DeviceFault: _TypeAlias = DeviceFault  # noqa: Y015
 
 @_typing.final
 class ResourceLimits(_message.Message):
@@ -1750,6 +1880,7 @@ class InstanceSpec(_message.Message):
     MACHINE_TYPE_FIELD_NUMBER: _builtins.int
     SHUTDOWN_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORCED_AT_MS_FIELD_NUMBER: _builtins.int
+    BOOKING_ID_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Names the instance."""
     allocation_id: _builtins.str
@@ -1796,6 +1927,8 @@ class InstanceSpec(_message.Message):
     """How long the guest may take to shut down before its power is cut; 0: a minute. Needs `instance.shutdown`."""
     forced_at_ms: _builtins.int
     """`changed_at_ms` of the last stop or restart that cuts the power at once; 0: none. Needs `instance.shutdown`."""
+    booking_id: _builtins.str
+    """The booking that it was made in; empty: none. Its `device_ids` are that booking's. Needs `devices.instances`."""
     @_builtins.property
     def image(self) -> Global___InstanceImage:
         """The image."""
@@ -1866,10 +1999,11 @@ class InstanceSpec(_message.Message):
         machine_type: _builtins.str = ...,
         shutdown_timeout_ms: _builtins.int = ...,
         forced_at_ms: _builtins.int = ...,
+        booking_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "limits", b"limits", "network_policy", b"network_policy", "placement", b"placement", "rescue_image", b"rescue_image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "forced_at_ms", b"forced_at_ms", "image", b"image", "instance_id", b"instance_id", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "protected", b"protected", "rebuilds", b"rebuilds", "rescue_image", b"rescue_image", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "state", b"state", "suspended", b"suspended", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "forced_at_ms", b"forced_at_ms", "image", b"image", "instance_id", b"instance_id", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "protected", b"protected", "rebuilds", b"rebuilds", "rescue_image", b"rescue_image", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "state", b"state", "suspended", b"suspended", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2526,6 +2660,7 @@ class HostRoom(_message.Message):
     IN_CLUSTER_FIELD_NUMBER: _builtins.int
     TAKES_ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     LACKS_FIELD_NUMBER: _builtins.int
+    CLUSTER_OWNER_FIELD_NUMBER: _builtins.int
     memory_bytes: _builtins.int
     """Memory, reserved huge pages included."""
     disk_bytes: _builtins.int
@@ -2534,6 +2669,8 @@ class HostRoom(_message.Message):
     """`host.k8s_join` has joined it to a cluster."""
     takes_assignments: _builtins.bool
     """It carries out the section `devices`. Without it, `assignments` says nothing."""
+    cluster_owner: _builtins.str
+    """The only customer whose bookings with the binding `kubernetes` it takes, as its cluster has their pods; absent: any."""
     @_builtins.property
     def runtimes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The runtimes that it offers, the default first."""
@@ -2566,12 +2703,15 @@ class HostRoom(_message.Message):
         in_cluster: _builtins.bool = ...,
         takes_assignments: _builtins.bool = ...,
         lacks: _abc.Iterable[Global___HostLack] | None = ...,
+        cluster_owner: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_owner", b"_cluster_owner", "cluster_owner", b"cluster_owner"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "disk_bytes", b"disk_bytes", "huge_pages", b"huge_pages", "in_cluster", b"in_cluster", "lacks", b"lacks", "memory_bytes", b"memory_bytes", "processors", b"processors", "runtimes", b"runtimes", "takes_assignments", b"takes_assignments"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_owner", b"_cluster_owner", "cluster_owner", b"cluster_owner", "devices", b"devices", "disk_bytes", b"disk_bytes", "huge_pages", b"huge_pages", "in_cluster", b"in_cluster", "lacks", b"lacks", "memory_bytes", b"memory_bytes", "processors", b"processors", "runtimes", b"runtimes", "takes_assignments", b"takes_assignments"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cluster_owner: _TypeAlias = _typing.Literal["cluster_owner"]  # noqa: Y015
+    _WhichOneofArgType__cluster_owner: _TypeAlias = _typing.Literal["_cluster_owner", b"_cluster_owner"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cluster_owner) -> _WhichOneofReturnType__cluster_owner | None: ...
 
 Global___HostRoom: _TypeAlias = HostRoom  # noqa: Y015
 

@@ -1,0 +1,63 @@
+"""The errors that NVIDIA's driver writes to the kernel's log."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Final
+
+from bettercompute.daemon.devices.ports import Xid
+from bettercompute.text.quoting import printable
+
+__all__ = ["KernelLog", "xid_of"]
+
+# The priorities 0 to 7 are the kernel's own. What a program writes to /dev/kmsg gets a higher number.
+_RECORD: Final = re.compile(
+    rb"[0-7],([0-9]{1,19}),[^;]*;NVRM: Xid \((?:PCI:)?([0-9a-fA-F]{4,8}):([0-9a-fA-F]{2}:[0-9a-fA-F]{2})[^)]*\): "
+    rb"([0-9]{1,4}),? ?(.*)"
+)
+_RECORD_BYTES: Final = 8 << 10
+# A kernel that logs without pause must not keep the health check from its other work.
+_RECORDS_MAX: Final = 200_000
+
+
+def xid_of(record: bytes) -> Xid | None:
+    """Return the error in a line of /dev/kmsg, if it is one."""
+    found = _RECORD.match(record)
+    if found is None:
+        return None
+    return Xid(
+        address=f"{int(found[2], 16):04x}:{found[3].decode().lower()}.0",
+        number=int(found[4]),
+        text=printable(found[5].decode(errors="replace"))[:200],
+        sequence=int(found[1]),
+    )
+
+
+class KernelLog:
+    """Reads on from where it has stopped. Where the log cannot be read, as in a container, it finds nothing."""
+
+    def __init__(self) -> None:
+        self._descriptor: int | None = None
+
+    def read(self, path: Path) -> list[Xid]:
+        """Return the errors since the last call."""
+        found: list[Xid] = []
+        for _ in range(_RECORDS_MAX):
+            try:
+                if self._descriptor is None:
+                    self._descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+                records = os.read(self._descriptor, _RECORD_BYTES)
+            except BrokenPipeError:  # the kernel has overwritten records, and goes on with the oldest
+                continue
+            except OSError:
+                break
+            if not records:
+                break
+            found += filter(None, map(xid_of, records.split(b"\n")))
+        return found
+
+    def __del__(self) -> None:
+        if self._descriptor is not None:
+            os.close(self._descriptor)

@@ -1,0 +1,37 @@
+"""What the host's own programs must do before a guest can take GPUs from NVIDIA's driver, and while it has them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from bettercompute.daemon.devices.allocation import Allocation, Host
+from bettercompute.daemon.devices.monitors import FABRIC_MANAGER
+
+__all__ = ["let_go", "must_rest", "with_guests"]
+
+
+async def let_go(host: Host, holder: Allocation, device_ids: Sequence[str]) -> None:
+    """Stop what keeps these GPUs open. The driver would never give them up."""
+    host.health.spare(host.addresses(host.devices), for_s=host.ports.timing.fabric_s)
+    readings = await host.driver.examine(device_ids)
+    if not any(reading.uuid for reading in readings.values()):
+        return
+    # On boards before Hopper, the end of Fabric Manager also ends the CUDA jobs of all other customers.
+    is_alone = all(one is holder or one.record.lent_to for one in host.bookings())
+    await host.cleaner.monitors.stop(*([FABRIC_MANAGER] if is_alone else []))
+    for key, reading in readings.items():
+        await host.cleaner.set_persistence(host.device(key), reading.modes, on=False)
+
+
+def with_guests(host: Host) -> dict[Allocation, bool]:
+    """Return the allocations whose GPUs a guest may have, each with whether that is starting."""
+    up = host.guests_up()
+    lent = (one for one in host.allocations.values() if one.record.guest_id and one.record.held)
+    return {one: bool(up and up[one.record.guest_id]) for one in lent if up is None or one.record.guest_id in up}
+
+
+def must_rest(host: Host, unit: str) -> bool:
+    """Return whether a unit would get in a guest's way. One that has all GPUs has the NVSwitches too."""
+    guests = with_guests(host)
+    has_all = any(host.addresses(host.devices) <= set(one.record.held) for one in guests)
+    return any(guests.values()) or (has_all and unit == FABRIC_MANAGER)

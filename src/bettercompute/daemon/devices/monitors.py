@@ -1,0 +1,104 @@
+"""The services that keep GPUs open. They are stopped for a reset, and while a guest takes GPUs from the driver."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from typing import Final
+
+import structlog
+
+from bettercompute.daemon.device_settings import DevicesSettings
+from bettercompute.daemon.devices.ports import DeviceFailed, Ports, Process
+
+__all__ = ["FABRIC_MANAGER", "PAUSED", "Monitors", "is_companion"]
+
+_log = structlog.get_logger("bcd.devices")
+
+PAUSED: Final = "paused-units"
+"""The document that names the units which were stopped."""
+FABRIC_MANAGER: Final = "nvidia-fabricmanager.service"
+
+# Exporters come first, because they fail when DCGM goes away under them.
+_KNOWN: Final = (
+    "dcgm-exporter.service",
+    "nvidia-dcgm-exporter.service",
+    "snap.dcgm.dcgm-exporter.service",
+    "nvidia-dcgm.service",
+    "snap.dcgm.nv-hostengine.service",
+    "nvsm.service",
+    "gpud.service",
+)
+# As the kernel shortens their names.
+_COMPANIONS: Final = frozenset({"nvidia-persiste", "nv-fabricmanage"})
+
+
+def is_companion(process: Process) -> bool:
+    """Return whether a process is one of the driver's own daemons, which let go of a GPU for its reset."""
+    return process.name in _COMPANIONS
+
+
+class Monitors:
+    """What it stops is stored first, so that it is started again also after bcd was killed."""
+
+    def __init__(self, ports: Ports, *, settings: Callable[[], DevicesSettings]) -> None:
+        self.paused: list[str] = []
+        """The units that must be started again."""
+        self.must_rest: Callable[[str], bool] = lambda _: False
+        """Returns whether a guest needs a unit to stay stopped."""
+        self._ports = ports
+        self._settings = settings
+        self._resets = 0
+        self._pausing = asyncio.Lock()
+
+    def would_block(self, process: Process) -> bool:
+        """Return whether a process that has a GPU open would still have it at a reset."""
+        service = process.service
+        return not is_companion(process) and {service, service.removesuffix(".service")}.isdisjoint(self._names())
+
+    async def are_running(self) -> bool:
+        """Return whether a reset would stop any."""
+        return bool(await self._ports.units.running(self._names()))
+
+    async def stop(self, *others: str) -> None:
+        """Stop those that run, and these units too, until `resume`."""
+        async with self._pausing:
+            if running := await self._ports.units.running([*self._names(), *others]):
+                self.paused = sorted({*self.paused, *running})
+                await self._store(self.paused)
+                await self._ports.units.stop(running)
+
+    @contextlib.asynccontextmanager
+    async def stopped(self) -> AsyncIterator[None]:
+        """Keep them stopped within the block."""
+        self._resets += 1
+        try:
+            await self.stop()
+            yield
+        finally:
+            self._resets -= 1
+            await self.resume()
+
+    async def resume(self) -> None:
+        """Start the units that were stopped, also by an earlier process, unless they must stay so."""
+        async with self._pausing:
+            due = [name for name in self.paused if not self.must_rest(name)]
+            if self._resets:
+                due = [name for name in due if name == FABRIC_MANAGER]
+            if not due:
+                return
+            left = [name for name in self.paused if name not in due]
+            try:
+                await self._ports.units.start(due)
+                await self._store(left)
+            except (DeviceFailed, OSError) as error:
+                _log.warning("units that were stopped for a reset do not start", units=due, why=str(error))
+            else:
+                self.paused = left
+
+    def _names(self) -> Sequence[str]:
+        return list(dict.fromkeys([*self._settings().stop_for_reset, *_KNOWN]))
+
+    async def _store(self, names: Collection[str]) -> None:
+        await self._ports.records.write(PAUSED, "\n".join(names).encode())

@@ -1,0 +1,171 @@
+"""Keep the node's list of GPUs, their health and the remarks on its setup up to date."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Final
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from bettercompute.daemon.devices import lending, rules
+from bettercompute.daemon.devices.allocation import Host
+from bettercompute.daemon.devices.health import address_of
+from bettercompute.daemon.devices.ports import DeviceFailed
+from bettercompute.daemon.devices.setup import RESET_BLOCKED
+from bettercompute.daemon.tasks import wait_for_event
+from bettercompute.protocol import gpu_faults, limits, messages
+
+__all__ = ["Watch"]
+
+_log = structlog.get_logger("bcd.devices")
+
+_LISTED: Final = "listed-devices"
+_ALIVE: Final = "alive"
+# Looking for programs that have a GPU open reads the files of every process.
+_BLOCKERS_S: Final = 600.0
+_NAMED_MAX: Final = 3
+
+
+class Watch:
+    """It alone writes `Host.devices`."""
+
+    def __init__(self, host: Host, *, boot_id: str, cleared: Callable[[], Iterable[messages.ClearedFault]]) -> None:
+        self.look_failure = ""
+        self.stale_cdi: Mapping[str, str] = {}
+        """By UUID."""
+        self._host = host
+        self._boot_id = boot_id
+        self._cleared = cleared
+        self._blockers = ""
+        self._blockers_due_s = 0.0
+        self._stored_list = b""
+        self._is_look_due = False
+        self._due, self._looking = asyncio.Event(), asyncio.Lock()
+
+    def load(self, documents: dict[str, bytes]) -> int:
+        """Take its documents out. Return when the machine was last known to run, if it has booted since, or 0."""
+        self._stored_list = documents.pop(_LISTED, b"")
+        try:
+            self._host.devices = {one.device_id: one for one in messages.HostRoom.FromString(self._stored_list).devices}
+        except DecodeError:
+            _log.warning("the stored list of devices is damaged")
+        boot_id, _, at_ms = documents.pop(_ALIVE, b"").decode(errors="replace").rpartition(" ")
+        return int(at_ms) if boot_id != self._boot_id and at_ms.isascii() and at_ms.isdigit() else 0
+
+    def look_soon(self) -> None:
+        """List the GPUs again."""
+        self._is_look_due = True
+        self._due.set()
+
+    def check_soon(self) -> None:
+        """Check their health without waiting for the next round."""
+        self._due.set()
+
+    def remarks(self) -> list[messages.HostLack]:
+        """Return what a provider should mend before a customer meets it."""
+        found = list(self._host.room.lacks)
+        if self._blockers:
+            found.append(messages.HostLack(reason=RESET_BLOCKED, message=self._blockers))
+        if self.stale_cdi:
+            found.append(messages.HostLack(reason="stale-cdi", message=min(self.stale_cdi.values())))
+        return found
+
+    async def run(self) -> None:
+        """Check the GPUs regularly, until cancelled."""
+        while True:
+            await wait_for_event(self._due, timeout_s=self._host.ports.timing.health_s)
+            await self.check()
+
+    async def check(self) -> None:
+        """Make one round."""
+        try:
+            await self._check()
+        except Exception as error:  # noqa: BLE001 - it is tried again
+            _log.warning("the health of the GPUs is not up to date", why=repr(error))
+
+    async def look(self, *, given_up: Collection[str] = ()) -> None:
+        """List the GPUs. One that has vanished stays in the list with its fault, unless it is `given_up`."""
+        host = self._host
+        async with self._looking:
+            try:
+                seen = await host.driver.look()
+                before, now = host.addresses(host.devices), set(map(address_of, seen))
+                named = {address_of(device) for device in seen if device.uuid}
+                await host.health.check((now - before) | (before - named).difference(given_up))
+                held = {key for allocation in host.allocations.values() for key in allocation.held}
+                booked = {key for one in host.allocations.values() if not one.record.guest for key in one.held}
+                faulty = {key for key in host.devices if host.fault_of(key) is not None}
+                devices = rules.offered(seen, before=host.devices, held=held, remembered=booked | faulty)
+                if devices != host.devices:
+                    host.devices = devices
+                    host.changed()
+                document = messages.HostRoom(devices=devices.values()).SerializeToString(deterministic=True)
+                if document != self._stored_list:
+                    await host.ports.records.write(_LISTED, document)
+                    self._stored_list = document
+            except Exception as error:  # noqa: BLE001 - it is tried again
+                failure = str(error) or type(error).__name__
+            else:
+                failure = ""
+        if failure != self.look_failure:
+            self.look_failure = failure
+            host.changed()
+            if failure:
+                _log.warning("the list of GPUs is not up to date", why=failure)
+
+    async def check_cdi(self) -> None:
+        """Compare the CDI specification with the devices."""
+        found = await self._host.ports.units.stale_cdi([one.uuid for one in self._host.devices.values() if one.uuid])
+        if found != self.stale_cdi:
+            self.stale_cdi = found
+            self._host.changed()
+
+    async def find_blockers(self) -> None:
+        """Name the programs that have a free GPU open, and that no reset would stop."""
+        host, found = self._host, dict[int, str]()
+        whole = (one for key, one in host.devices.items() if one.uuid and not (one.parent_id or host.fault_of(key)))
+        free = [device for device in whole if host.holder_of(device.device_id) is None]
+        with contextlib.suppress(DeviceFailed):
+            for processes in (await host.cleaner.blockers(free if host.cleaner.settings().reset else [])).values():
+                found |= {one.pid: one.service or one.name for one in processes}
+        named = ", ".join(f"{pid} ({name})" for pid, name in sorted(found.items())[:_NAMED_MAX])
+        cure = "end it, or run it as a systemd unit and name that in `[devices] stop_for_reset`"
+        blockers = named and f"pid {named} has a free GPU open, so no booking of it could end: {cure}"
+        self._blockers_due_s = asyncio.get_running_loop().time() + (_BLOCKERS_S / 10 if blockers else _BLOCKERS_S)
+        if blockers != self._blockers:
+            self._blockers = blockers[: limits.MAX_SENTENCE_CHARS]
+            host.changed()
+
+    async def _check(self) -> None:
+        host = self._host
+        if cleared := host.health.clear(self._cleared()):
+            await self.look(given_up=cleared)
+            host.changed()
+            host.wake()
+        for allocation in lending.with_guests(host):
+            host.health.spare(allocation.record.held, for_s=host.ports.timing.fabric_s)
+        readings = await host.health.check(host.addresses(host.devices))
+        with contextlib.suppress(OSError):  # it is tried again
+            await self._count_deliveries()
+        await host.cleaner.resume()
+        is_readable = all(one.fault not in {gpu_faults.NVML_HANGS, gpu_faults.NVML_FAILED} for one in readings.values())
+        is_renamed = any(
+            (one := readings.get(key)) is not None and one.uuid not in {"", device.uuid}
+            for key, device in host.devices.items()
+        )
+        if self._is_look_due or is_renamed or (self.look_failure and is_readable):
+            self._is_look_due, self._blockers_due_s = False, 0.0
+            await self.look()
+            await self.check_cdi()
+        if asyncio.get_running_loop().time() >= self._blockers_due_s:
+            await self.find_blockers()
+
+    async def _count_deliveries(self) -> None:
+        host = self._host
+        for allocation in host.bookings():
+            await allocation.count_outages()
+        if host.bookings():
+            await host.ports.records.write(_ALIVE, f"{self._boot_id} {host.now_ms()}".encode())

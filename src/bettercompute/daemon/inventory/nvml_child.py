@@ -1,0 +1,58 @@
+"""The process that loads NVML for `nvml_process`. It runs by its path, and imports nothing of bcd, to start quickly.
+
+Each line of its input is a call, and each line of its output the answer. The first line is the path for imports.
+"""
+
+import ctypes
+import json
+import os
+import sys
+
+_PLAIN = (bool, int, float, str, type(None))
+
+
+def _encode(value: object, handles: list[object]) -> object:
+    if isinstance(value, _PLAIN):
+        return value
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    if isinstance(value, list | tuple | ctypes.Array):
+        return [_encode(item, handles) for item in value]
+    if isinstance(value, ctypes.Structure):
+        return {"fields": {name: _encode(getattr(value, name), handles) for name, *_ in value._fields_}}
+    if type(value).__name__ in ("nvmlFriendlyObject", "SimpleNamespace"):
+        return {"fields": {name: _encode(item, handles) for name, item in vars(value).items()}}
+    handles.append(value)
+    return {"handle": len(handles) - 1}
+
+
+def _serve() -> None:
+    # The library prints warnings of its own, which must not end up among the answers.
+    answers = os.fdopen(os.dup(1), "w")
+    os.dup2(2, 1)
+    sys.path[:] = json.loads(sys.stdin.readline())
+    import pynvml
+
+    handles: list[object] = []
+    for line in sys.stdin:
+        name, *given = json.loads(line)
+        arguments, filled = list[object](), None
+        for one in given:
+            if isinstance(one, dict) and "structure" in one:
+                filled = getattr(pynvml, one["structure"])()
+                arguments.append(ctypes.byref(filled))
+            else:
+                arguments.append(handles[one["handle"]] if isinstance(one, dict) else one)
+        try:
+            answer = {"value": _encode(getattr(pynvml, name)(*arguments), handles)}
+            answer["filled"] = None if filled is None else bytes(filled).hex()
+        except pynvml.NVMLError as error:
+            answer = {"error": error.value}
+        except pynvml.NVMLLibraryMismatchError as error:
+            answer = {"mismatch": str(error)}
+        answers.write(json.dumps(answer) + "\n")
+        answers.flush()
+
+
+if __name__ == "__main__":
+    _serve()

@@ -1,0 +1,108 @@
+"""NVML in a child process, behind the names of the module `pynvml`.
+
+A library that bcd had loaded itself would stay the old one after an upgrade of the driver, and could neither be ended
+when it hangs nor crash alone. So `nvmlInit` starts a process, and `nvmlShutdown` ends it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import json
+import select
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+
+import pynvml
+
+from bettercompute.daemon.blocking import HANGS
+from bettercompute.errors import Unavailable
+
+__all__ = ["NvmlProcess"]
+
+# Without persistence mode, the first call starts every GPU, which takes about a second for each.
+_CALL_S: Final = 15.0
+_CHILD: Final = Path(__file__).with_name("nvml_child.py")
+
+
+class NvmlProcess:
+    """For one thread. A call blocks, and raises `Unavailable` if it hangs."""
+
+    def __init__(self, *, call_s: float = _CALL_S) -> None:
+        self._call_s = call_s
+        self._child: subprocess.Popen[bytes] | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(pynvml, name)
+        return partial(self._call, name) if name.startswith("nvml") and callable(found) else found
+
+    def __dir__(self) -> list[str]:
+        return dir(pynvml)
+
+    def nvmlInit(self) -> None:  # noqa: N802 - NVML's name
+        """Start the process, and NVML in it."""
+        try:
+            self._child = subprocess.Popen(
+                [sys.executable, "-I", "-S", _CHILD], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            )
+        except OSError:
+            raise pynvml.NVMLError(pynvml.NVML_ERROR_OPERATING_SYSTEM) from None
+        try:
+            self._send(sys.path)
+            self._call("nvmlInit")
+        except BaseException:
+            self._end()
+            raise
+
+    def nvmlShutdown(self) -> None:  # noqa: N802 - NVML's name
+        """End the process. The driver has let go of the GPUs when this returns."""
+        self._end()
+
+    def _call(self, name: str, *arguments: Any) -> Any:
+        if self._child is None or self._child.stdout is None:
+            raise pynvml.NVMLError(pynvml.NVML_ERROR_UNINITIALIZED)
+        # An argument made by `ctypes.byref` names a structure that NVML fills.
+        structures = [getattr(one, "_obj", None) for one in arguments]
+        pairs = zip(arguments, structures, strict=True)
+        self._send([name, *(one if filled is None else {"structure": type(filled).__name__} for one, filled in pairs)])
+        waiting = select.poll()
+        waiting.register(self._child.stdout, select.POLLIN)
+        if not waiting.poll(self._call_s * 1000):
+            self._end()
+            raise Unavailable(f"NVML has not answered within {self._call_s:g} s: check the kernel log", reason=HANGS)
+        line = self._child.stdout.readline()
+        answer = json.loads(line) if line.endswith(b"\n") else {"error": pynvml.NVML_ERROR_UNKNOWN}  # it has crashed
+        if "error" in answer:
+            raise pynvml.NVMLError(answer["error"])
+        if "mismatch" in answer:
+            raise pynvml.NVMLLibraryMismatchError(answer["mismatch"])
+        for filled in filter(None, structures):
+            ctypes.memmove(ctypes.byref(filled), bytes.fromhex(answer["filled"]), ctypes.sizeof(filled))
+        return _decode(answer["value"])
+
+    def _send(self, value: object) -> None:
+        assert self._child is not None, "it is started first"
+        assert self._child.stdin is not None, "it has pipes"
+        with contextlib.suppress(BrokenPipeError):  # reading the answer finds that out
+            self._child.stdin.write(json.dumps(value).encode() + b"\n")
+            self._child.stdin.flush()
+
+    def _end(self) -> None:
+        """Wait also for a process that is stuck in the kernel. Callers bound their threads, and so these processes."""
+        child, self._child = self._child, None
+        if child is not None:
+            child.kill()
+            child.communicate()
+
+
+def _decode(value: Any) -> Any:
+    """A handle stays the dictionary that names it."""
+    if isinstance(value, list):
+        return list(map(_decode, value))
+    if isinstance(value, dict) and "fields" in value:
+        return SimpleNamespace(**{name: _decode(item) for name, item in value["fields"].items()})
+    return value

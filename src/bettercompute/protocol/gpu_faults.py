@@ -1,0 +1,38 @@
+"""The reasons for which a GPU is off sale. See docs/gpu-health.md."""
+
+from __future__ import annotations
+
+from typing import Final
+
+__all__ = [
+    "DIAG_FAILED",
+    "DISABLED",
+    "FABRIC_DOWN",
+    "GONE",
+    "LASTING",
+    "NO_DRIVER",
+    "NVLINK_DOWN",
+    "NVML_FAILED",
+    "NVML_HANGS",
+    "REMAP_FAILED",
+    "UNCORRECTED",
+    "XID",
+]
+
+GONE: Final = "gone"
+REMAP_FAILED: Final = "remap-failed"
+UNCORRECTED: Final = "uncorrected-error"
+XID: Final = "xid"
+DIAG_FAILED: Final = "diag-failed"
+DISABLED: Final = "disabled"
+"""Somebody has taken it off sale. Only the control plane knows that."""
+
+LASTING: Final = frozenset({GONE, REMAP_FAILED, UNCORRECTED, XID, DIAG_FAILED, DISABLED})
+"""These stay until an admin clears them: a reset or a boot hides the symptom, and mends no card."""
+
+# These say nothing against the card, and end when their cause does.
+FABRIC_DOWN: Final = "fabric-down"
+NVLINK_DOWN: Final = "nvlink-down"
+NO_DRIVER: Final = "no-driver"
+NVML_FAILED: Final = "nvml-failed"
+NVML_HANGS: Final = "nvml-hangs"
