@@ -111,6 +111,15 @@ groups:
           summary: A host is running out of space for the disks of its instances.
           description: Find it with `better-compute doctor hosts.space`. Remove other files, grow the file system, or move instances away. On a full one, guests are paused.
 
+      - alert: BetterComputeGpuFault
+        expr: max by (job) (max_over_time(better_compute_gpus{state="fault"}[3m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "GPUs that are off sale: {{ $value }}."
+          description: Find them with `better-compute doctor gpus.health`, and repair the bookings that are at risk. `better-compute capacity enable NODE --gpu ADDRESS` clears a fault.
+
       - alert: BetterComputeCommandsFailing
         expr: |
           (sum by (job) (increase(better_compute_commands_finished_total{outcome="failed"}[15m])) >= 10)

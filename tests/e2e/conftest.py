@@ -83,9 +83,10 @@ class Stack:
             "BETTER_COMPUTE_TOKEN": self.ready["operator_token"],
         }
 
-    def run(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        """Run `better-compute` against the stack."""
-        return run_here(better_compute.main, "better-compute", *arguments, environment=self.environment, check=check)
+    def run(self, *arguments: str, check: bool = True, token: str = "") -> subprocess.CompletedProcess[str]:
+        """Run `better-compute` against the stack, with the operator's token or this one."""
+        environment = {**self.environment, **({"BETTER_COMPUTE_TOKEN": token} if token else {})}
+        return run_here(better_compute.main, "better-compute", *arguments, environment=environment, check=check)
 
 
 @contextlib.contextmanager

@@ -30,9 +30,9 @@ WORLD = system_world()
 
 
 class GpuNode:
-    def __init__(self, node_id):
+    def __init__(self, node_id, now_ms):
         self.node_id, self.gpus = node_id, MemoryGpus(8, seed=node_id)
-        self.gpus.timing = Timing(turn_s=0.0, grace_s=0.0, retry_s=0.1, retry_s_max=0.1)
+        self.gpus.timing = Timing(turn_s=0.0, grace_s=0.0, retry_s=0.1, retry_s_max=0.1, health_s=0.05, fabric_s=0.0)
         self.section, self.connected, self.is_old, self.signed = messages.DevicesSection(), True, False, None
         self.part = DevicesPart(
             self.gpus.ports(),
@@ -41,6 +41,7 @@ class GpuNode:
             report_soon=lambda: None,
             conditions=Conditions(WORLD.clock.now_ms),
             clock=WORLD.clock,
+            server_time_ms=now_ms,
         )
 
     def statement(self):
@@ -61,7 +62,7 @@ class Fleet:
         async with self.database.transaction() as transaction:
             await capacity.insert(transaction, node_ids=[node_id])
             await capacity.configure(transaction, node_ids=[node_id], enabled=True, terms={})
-        node = self.nodes[node_id] = GpuNode(node_id)
+        node = self.nodes[node_id] = GpuNode(node_id, lambda: WORLD.clock.now_ms() + self._ahead_ms)
         await node.part.start(DaemonConfig())
         await self.until(lambda: node.signed is not None and node.signed.HasField("room"))
         return node
@@ -134,10 +135,10 @@ class Fleet:
         return await self.until(has_state)
 
     async def events(self, booking):
-        """Return `STATE` for each `booking.changed`, and `at risk: REASON` for each `booking.at-risk`."""
+        """Return `STATE` for each `booking.changed`, `at risk: REASON`, and `moved` for other GPUs."""
         found = await self.database.query(
             "SELECT CASE type WHEN 'booking.changed' THEN payload ->> 'state'"
-            " ELSE 'at risk: ' || (payload ->> 'reason') END AS text"
+            " WHEN 'booking.gpus-changed' THEN 'moved' ELSE 'at risk: ' || (payload ->> 'reason') END AS text"
             " FROM outbox WHERE payload ->> 'bookingId' = $1 ORDER BY id",
             booking.booking_id,
         )

@@ -198,9 +198,9 @@ async def test_a_lost_node_ends_its_allocations_and_loses_nothing_if_it_returns(
 async def test_a_daemon_that_is_downgraded_or_upgraded_in_the_middle_of_a_booking(fleet):
     node = await fleet.add("g1")
     enforced = await fleet.becomes(await fleet.book(gpus=2), "active")
-    plain = await fleet.book(gpus=2, in_hours=1, hours=2, owner="lab")
-    limited = await fleet.book(gpus=2, in_hours=1, hours=2, vcpus=1)
+    limited = await fleet.book(gpus=4, in_hours=1, hours=2, vcpus=1)
     short = await fleet.book(gpus=2, in_hours=1)
+    plain = await fleet.book(gpus=2, in_hours=1, hours=2, owner="lab")
     assert set(plain.allocations[0].devices) == set(enforced.allocations[0].devices)
 
     node.is_old = True

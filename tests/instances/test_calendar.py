@@ -103,7 +103,7 @@ async def test_monday_and_tuesday_follow_each_other_and_what_overlaps_gets_the_n
     preview = await ask("POST /v1/capacity/preview", during(0.5, 1.5), token="viewer")
     assert (preview["node_ids"], datetime.fromisoformat(preview["next_free_at"]).isoformat()) == ([], at(400))
     preview = await ask("POST /v1/capacity/preview", during(400, 401, gpus=2, node_ids=["n1"]))
-    assert (preview["device_ids"], preview["model"], preview["next_free_at"]) == ({"n1": ["g0", "g1"]}, H100, None)
+    assert (preview["device_ids"], preview["model"], preview["next_free_at"]) == ({"n1": ["g1", "g2"]}, H100, None)
     shown = await ask("GET /v1/capacity/n1")
     assert (shown["reason"], shown["instances"], shown["bookings"], shown["free"]["devices"]) == ("", 0, 3, 8)
     assert "has 3 bookings: end or repair" in await ask("DELETE /v1/nodes/n1", status=409)

@@ -181,6 +181,7 @@ def create_app(context: ApiContext) -> FastAPI:
         images.router,
         networks.router,
         bookings.router,
+        bookings.usage_router,
         booking_table.router,
         backups.router,
         moves.router,

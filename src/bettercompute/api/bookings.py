@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
-from datetime import UTC, datetime, timedelta
-from functools import partial
-from typing import TYPE_CHECKING, Annotated, Literal
+from datetime import UTC, date, datetime, timedelta
+from functools import partial, reduce
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from fastapi import APIRouter, Depends, Path, Query
 from pydantic import AwareDatetime
@@ -16,10 +16,11 @@ from bettercompute.api import label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, authenticated, check_provider, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import scope_of
-from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
+from bettercompute.api.instances import narrowed, scope_of
+from bettercompute.api.paging import PAGE_ROWS, PAGE_ROWS_MAX, AfterId, Limit, Page
 from bettercompute.capacity.booking_states import Allocation, State, cause_of, is_at_risk
 from bettercompute.capacity.calendar import BookingDemand
+from bettercompute.capacity.deliveries import Sums, sums_of
 from bettercompute.capacity.room import Host
 from bettercompute.delivery import selectors
 from bettercompute.models.bookings import (
@@ -29,23 +30,30 @@ from bettercompute.models.bookings import (
     BookingRepairShape,
     BookingRequest,
     BookingShape,
+    BookingUsageShape,
     ExtendRequest,
+    OutageShape,
 )
 from bettercompute.models.fields import AnyCase, Id, NodeId, Text
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.assignments import KUBERNETES, cdi_name, slice_of
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import recovery, selector_keys
-from bettercompute.services.bookings import lifecycle
+from bettercompute.services.bookings import lifecycle, usage
 from bettercompute.store import bookings, capacity
 from bettercompute.store.bookings import Booking, Filter
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Scope
 from bettercompute.text.quoting import printable
 
-__all__ = ["booking_demand", "router"]
+__all__ = ["booking_demand", "router", "usage_router"]
 
 router = APIRouter(prefix="/v1/bookings", tags=["bookings"])
+usage_router = APIRouter(prefix="/v1/booking-usage", tags=["bookings"])
+
+_USAGE_DAYS: Final = 31
+# Docker's 64 MB are too little for NCCL and for PyTorch's loaders. Only what is used takes memory.
+_SHARED_GIB_PER_GPU: Final = 8
 
 
 _BookingId = Annotated[Id, Path(description="A booking's id, or the first 8 or more characters of it.")]
@@ -128,7 +136,7 @@ async def get_booking(context: Context, caller: _Reader, booking: _Visible) -> B
 async def extend_booking(
     request: ExtendRequest, context: Context, caller: _Operator, booking: _Visible, once: Once
 ) -> BookingShape:
-    """Keep the same GPUs until a later time, if they are free."""
+    """Keep the same GPUs until a later time. Bookings that have not begun get other GPUs of their node if they can."""
     check_provider(caller, "extend a booking")
     await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     work = partial(
@@ -182,6 +190,34 @@ async def repair_booking(
     return await once(BookingRepairShape, work)
 
 
+@usage_router.get("")
+async def list_booking_usage(
+    context: Context,
+    caller: _Viewer,
+    after: Annotated[date | None, Query(description="The previous page's `next`.")] = None,
+    limit: Annotated[int, Query(ge=1, le=PAGE_ROWS_MAX, description="Days per page; 31 at most.")] = _USAGE_DAYS,
+    owner: Annotated[
+        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
+    ] = None,
+    from_day: Annotated[date | None, Query(alias="from", description="The first day (UTC).")] = None,
+    until: Annotated[date | None, Query(description="The day after the last one.")] = None,
+) -> Page[BookingUsageShape]:
+    """List booked and delivered GPU-seconds by day, owner and model. A page may be empty, and still have a `next`."""
+    if from_day is not None and until is not None and until <= from_day:
+        raise refuse(Reason.BAD_REQUEST, f"until ({until}) is the day after the last one: give one after {from_day}")
+    if (scope := narrowed(caller, owner)) is None:
+        return Page(items=[], next=None)
+    found, following = await usage.days(
+        context.database,
+        scope,
+        from_day=max(from_day or date.min, after or date.min),
+        until_day=until or date.max,
+        days_max=min(limit, _USAGE_DAYS),
+    )
+    items = [BookingUsageShape(day=one.day, owner=one.owner, model=one.model, **_seconds(one.sums)) for one in found]
+    return Page(items=items, next=None if following is None else following.isoformat())
+
+
 def booking_demand(request: BookingRequest, caller: Principal) -> BookingDemand:
     """Return what the request asks for, on the nodes that the caller's token reaches."""
     if (request.ends_at is None) == (request.duration_ms is None):
@@ -207,6 +243,10 @@ def _ms(moment: datetime) -> int:
     return (moment - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
 
 
+def _seconds(sums: Sums) -> dict[str, Any]:
+    return {"booked_seconds": round(sums.booked_ms / 1000), "delivered_seconds": round(sums.delivered_ms / 1000)}
+
+
 def _shaped(
     work: Callable[[Transaction], Awaitable[Booking]], caller: Principal
 ) -> Callable[[Transaction], Awaitable[BookingShape]]:
@@ -222,10 +262,17 @@ async def _shapes(queries: Queries, found: Sequence[Booking], caller: Principal)
     is_provider, shapes = caller.owner is None, []
     for booking in found:
         cause = cause_of(booking.allocations)
-        copied = ("booking_id", "owner", "state", "gpus", "model", "vcpus", "memory_bytes", "binding", "node_ids")
+        copied = ("booking_id", "owner", "state", "model", "vcpus", "memory_bytes", "binding", "node_ids")
+        counts = [len(one.devices) for one in booking.allocations if one.replaced_by is None]
+        each = (sums_of(one.delivery, one.devices, until_ms=booking.now_ms) for one in booking.allocations)
         shapes.append(
             BookingShape(
                 **{name: getattr(booking, name) for name in copied},
+                **_seconds(reduce(Sums.plus, each, Sums())),
+                gpus=min(counts, default=booking.gpus),
+                total_gpus=sum(counts),
+                booked_from=rfc3339(booking.booked_from_ms),
+                booked_until=rfc3339(booking.booked_until_ms),
                 starts_at=rfc3339(booking.starts_at_ms),
                 ends_at=rfc3339(booking.ends_at_ms),
                 state_since=rfc3339(booking.state_since_ms),
@@ -245,14 +292,19 @@ async def _shapes(queries: Queries, found: Sequence[Booking], caller: Principal)
 
 def _allocation_shape(one: Allocation, host: Host | None, *, now_ms: int, is_provider: bool) -> BookingAllocationShape:
     is_live = one.stage in {State.BOOKED, State.ACTIVE}
-    devices = host.devices if host is not None and is_live else ()
-    names = [cdi_name(device.uuid) for device in devices if device.uuid and device.device_id in one.devices]
+    devices = [each for each in host.devices if each.device_id in one.devices] if host is not None and is_live else []
+    uuids = [printable(device.uuid) for device in devices if device.uuid]
+    names = list(map(cdi_name, uuids))
     is_plain_hold = one.is_plain_hold or (one.entry is None and host is not None and host.is_old)
     is_kubernetes = one.binding == KUBERNETES
     unit = None if is_plain_hold else "kubepods.slice" if is_kubernetes else slice_of(one.allocation_id)
     # The node names its GPUs, and people paste this line into a shell.
-    options = [f"--device {shlex.quote(printable(name))}" for name in names]
+    options = [f"--device {shlex.quote(name)}" for name in names]
     words = ["docker run", *([f"--cgroup-parent {unit}"] if unit else []), *options]
+    words.append(f"--shm-size {_SHARED_GIB_PER_GPU * len(names)}g")
+    visible = shlex.quote(f"CUDA_VISIBLE_DEVICES={','.join(uuids)}")
+    # A line that left a GPU out would start the customer's job with too few.
+    has_lines = len(names) == len(one.devices) and not is_kubernetes
     return BookingAllocationShape(
         allocation_id=one.allocation_id,
         node_id=one.node_id,
@@ -266,5 +318,14 @@ def _allocation_shape(one: Allocation, host: Host | None, *, now_ms: int, is_pro
         device_ids=list(one.devices),
         slice=unit,
         cdi_names=names,
-        docker_run=" ".join(words) if names and not is_kubernetes else None,
+        docker_run=" ".join(words) if has_lines and not any(device.stale_cdi for device in devices) else None,
+        systemd_run=f"systemd-run --slice {unit} --setenv {visible}" if has_lines and unit else None,
+        faulty_device_ids=[device.device_id for device in devices if device.HasField("fault")],
+        handed_over_at=rfc3339(one.delivery.handed_over_ms),
+        outages=[
+            OutageShape(
+                device_id=each.device_id or None, since=rfc3339(each.from_ms), until=rfc3339(each.until_ms or None)
+            )
+            for each in one.outages
+        ],
     )

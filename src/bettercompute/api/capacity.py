@@ -28,10 +28,10 @@ from bettercompute.models.model import Model, Time
 from bettercompute.models.nodes import NodeIds, Selector, Why
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
-from bettercompute.protocol.limits import MAX_BIGINT
+from bettercompute.protocol.limits import MAX_BIGINT, MAX_DEVICES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import selector_keys
-from bettercompute.services.capacity import hosts, room
+from bettercompute.services.capacity import hosts, off_sale, room
 from bettercompute.services.capacity.calendar import preview_booking
 from bettercompute.services.commands.targets import Targets
 from bettercompute.services.instances import losses, networks
@@ -86,6 +86,20 @@ class LostRequest(Body):
     """A few words, such as `burnt with rack r7`."""
 
 
+class GpusRequest(Body):
+    """GPUs of one node."""
+
+    gpus: Annotated[list[Text], Field(min_length=1, max_length=MAX_DEVICES)]
+    """Their PCI addresses or their UUIDs."""
+
+
+class DisableGpusRequest(GpusRequest):
+    """GPUs of one node, and what is wrong with them."""
+
+    why: Annotated[Why, Field(min_length=1)]
+    """A few words, such as `fan rattles`. They are shown as the message of the fault."""
+
+
 class PreviewRequest(PlacingRequest):
     """An instance or, with `ends_at`, a booking. A booking has no vCPUs and no memory unless they are given."""
 
@@ -130,6 +144,14 @@ class GpuShape(Model):
     """The booking of `allocation_id`. Null: it is none's."""
     instance_id: str | None
     """The instance of `allocation_id`. Null: it is none's."""
+    fault: str = ""
+    """Why it is off sale, such as `remap-failed` or `disabled`. Empty: it is sound."""
+    fault_message: str = ""
+    """A sentence about `fault`."""
+    fault_since: Time | None = None
+    """When the fault was found. Null: it has none."""
+    numa_node: int | None = None
+    """The NUMA node that it is attached to. Null: it is not known."""
 
 
 class AmountsShape(Model):
@@ -144,7 +166,7 @@ class AmountsShape(Model):
     disk_bytes: int
     """Space for disks, without what the host keeps for itself."""
     devices: int = 0
-    """GPUs and MIG parts. One is free if it is clean and nobody has or awaits it now, even if booked for later."""
+    """GPUs and MIG parts. One is free if it is sound and clean, and nobody has or awaits it now."""
 
 
 class LackShape(Model):
@@ -201,6 +223,13 @@ class CapacityShape(Model):
     """Its GPUs and MIG parts, with their holders."""
     lacks: list[LackShape] = Field(default_factory=list)
     """What it lacked for guests at its last report. An older `bcd` states nothing."""
+
+
+class ChangedGpus(CapacityShape):
+    """A node after a request about some of its GPUs."""
+
+    changed_device_ids: list[str]
+    """Those of `gpus` that the request has named."""
 
 
 class CapacityList(Page[CapacityShape]):
@@ -416,6 +445,42 @@ async def get_capacity(
     return found[0]
 
 
+@router.post("/{node_id}/gpus/disable")
+async def disable_gpus(
+    node_id: ScopedNodeId,
+    request: DisableGpusRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))],
+    once: Once,
+) -> ChangedGpus:
+    """Take GPUs off sale. A booking that has one is at risk, and later ones get other GPUs of the node if they can."""
+
+    async def work(transaction: Transaction) -> ChangedGpus:
+        named = await off_sale.disable(
+            context, transaction, node_id, request.gpus, why=request.why, asked_by=caller.name
+        )
+        return await _changed_gpus(transaction, node_id, named)
+
+    return await once(ChangedGpus, work)
+
+
+@router.post("/{node_id}/gpus/enable")
+async def enable_gpus(
+    node_id: ScopedNodeId,
+    request: GpusRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.ADMIN, LabelScope.BY_ID))],
+    once: Once,
+) -> ChangedGpus:
+    """Put GPUs on sale again. A fault of the node's is shown until that has cleared it, and returns if it persists."""
+
+    async def work(transaction: Transaction) -> ChangedGpus:
+        named = await off_sale.enable(context, transaction, node_id, request.gpus, asked_by=caller.name)
+        return await _changed_gpus(transaction, node_id, named)
+
+    return await once(ChangedGpus, work)
+
+
 @router.post("/{node_id}/lost")
 async def declare_lost(
     node_id: ScopedNodeId,
@@ -484,6 +549,12 @@ async def _shapes(queries: Queries, node_ids: Sequence[str]) -> list[CapacitySha
     return [_shape(host) for host in found]
 
 
+async def _changed_gpus(queries: Queries, node_id: str, addresses: Sequence[str]) -> ChangedGpus:
+    [shape] = await _shapes(queries, [node_id])
+    named = [gpu.device_id for gpu in shape.gpus if (gpu.parent_id or gpu.device_id) in addresses]
+    return ChangedGpus(**dict(shape), changed_device_ids=named)
+
+
 async def _shaped(found: Sequence[Host]) -> list[CapacityShape]:
     return [_shape(host) async for some in paced_slices(found, _HOSTS_PER_SLICE) for host in some]
 
@@ -495,7 +566,7 @@ def _shape(host: Host) -> CapacityShape:
         host.room.runtimes or placement.RUNTIME_LABEL in host.labels
     )
     taken = gpus.blocked(host.devices, host.holders) if host.holders else ()
-    free_devices = sum(not device.not_clean and device.device_id not in taken for device in host.devices)
+    free_devices = sum(not (one.not_clean or one.HasField("fault") or one.device_id in taken) for one in host.devices)
     return CapacityShape(
         node_id=host.node_id,
         enabled=host.enabled,
@@ -532,6 +603,10 @@ def _gpu_shape(host: Host, device: messages.HostDevice) -> GpuShape:
         allocation_id=holder.allocation_id if holder else None,
         booking_id=holder.booking_id if holder else None,
         instance_id=holder.instance_id if holder else None,
+        fault=device.fault.reason,
+        fault_message=device.fault.message,
+        fault_since=rfc3339(device.fault.since_ms or None),
+        numa_node=device.numa_node if device.HasField("numa_node") else None,
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from datetime import date
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, Literal
@@ -40,6 +41,7 @@ from bettercompute.models.times import rfc3339
 from bettercompute.pki.passwords import new_password
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import recovery, selector_keys
+from bettercompute.services.bookings import lifecycle as bookings
 from bettercompute.services.instances import backups, copies, lifecycle, lookup
 from bettercompute.services.instances.lifecycle import Asker, Placing
 from bettercompute.store import instance_workflows, instances
@@ -51,6 +53,7 @@ __all__ = [
     "VisibleInstance",
     "instance_demand",
     "instance_shape",
+    "narrowed",
     "router",
     "scope_of",
     "shape_of",
@@ -111,7 +114,7 @@ async def list_instances(
     with_deleted: Annotated[bool, Query(alias="all", description="Deleted ones too.")] = False,
 ) -> Page[InstanceShape]:
     """List instances, the oldest first."""
-    scope = _narrowed(caller, owner)
+    scope = narrowed(caller, owner)
     if scope is None:
         return Page(items=[], next=None)
     page = await instances.list_page(
@@ -138,6 +141,10 @@ async def create_instance(request: InstanceRequest, context: Context, caller: _C
         await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     if request.node_id is not None:
         await label_scopes.check_nodes(context.database, caller, [request.node_id])
+    placing = _placing(request, caller)
+    if request.booking_id is not None:
+        booking = await bookings.find(context.database, request.booking_id, scope_of(caller))
+        placing = replace(placing, booking_id=booking.booking_id)
     work = partial(
         lifecycle.create,
         _asker(context, caller),
@@ -147,7 +154,7 @@ async def create_instance(request: InstanceRequest, context: Context, caller: _C
         ssh_keys=request.ssh_keys,
         user_data=base64.b64decode(request.user_data or ""),
         settings=_settings(request),
-        placing=_placing(request, caller),
+        placing=placing,
     )
     return await once(InstanceShape, _shaped(work, caller))
 
@@ -267,7 +274,7 @@ async def list_usage(
         raise refuse(Reason.BAD_REQUEST, f"until ({until}) is the day after the last one: give one after {from_day}")
     if instance_id is not None:
         instance_id = (await lookup.find(context.database, instance_id, scope_of(caller))).instance_id
-    scope = _narrowed(caller, owner)
+    scope = narrowed(caller, owner)
     if scope is None:
         return Page(items=[], next=None)
     page = await instances.usage(
@@ -347,6 +354,7 @@ def instance_shape(instance: Instance, caller: Principal, workflow: Workflow | N
         created_at=rfc3339(instance.created_at_ms),
         created_by=instance.created_by if caller.owner is None else None,
         device_ids=list(entry.device_ids),
+        booking_id=entry.booking_id or None,
         workflow=None if workflow is None else workflow_shape(workflow, caller),
     )
 
@@ -376,7 +384,7 @@ async def instance_demand(request: PlacingRequest, context: ApiContext, caller: 
     return await lifecycle.demand(context.database, _settings(request), _placing(request, caller))
 
 
-def _narrowed(caller: Principal, owner: str | None) -> Scope | None:
+def narrowed(caller: Principal, owner: str | None) -> Scope | None:
     """Return the caller's scope within one owner. None: a customer asks for another's."""
     scope = scope_of(caller)
     if owner is None:

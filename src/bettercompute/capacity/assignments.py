@@ -9,22 +9,42 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
-from bettercompute.capacity import entries
-from bettercompute.capacity.booking_states import HOST_LOST, NODE_AWAY, NOT_CLEAN, Allocation, State
-from bettercompute.capacity.calendar import YEARS_AHEAD_MAX
+from bettercompute.capacity import entries, gpus
+from bettercompute.capacity.booking_states import (
+    DEVICE_FAULT,
+    DEVICE_MISSING,
+    HOST_LOST,
+    NODE_AWAY,
+    NOT_CLEAN,
+    Allocation,
+    State,
+)
+from bettercompute.capacity.calendar import YEARS_AHEAD_MAX, is_cluster_of
+from bettercompute.capacity.deliveries import Outage
 from bettercompute.capacity.room import SIZE_BYTES_MAX
 from bettercompute.errors import Refused
 from bettercompute.pki.attestation import AHEAD_MAX_MS
-from bettercompute.protocol import messages
-from bettercompute.protocol.assignments import BINDINGS, KUBERNETES
+from bettercompute.protocol import gpu_faults, messages
+from bettercompute.protocol.assignments import BINDINGS, KUBERNETES, OTHER_CLUSTER
 from bettercompute.protocol.limits import MAX_DEVICES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import printable, shown
 
-__all__ = ["RISK_AHEAD_MS", "Node", "Reading", "advance", "compose", "end", "found_again", "lost", "read_report"]
+__all__ = [
+    "RISK_AHEAD_MS",
+    "Node",
+    "Reading",
+    "advance",
+    "compose",
+    "end",
+    "found_again",
+    "granted",
+    "lost",
+    "read_report",
+]
 
 RISK_AHEAD_MS: Final = 86_400_000
 """A booking that starts later than this is not at risk because of what its node is like today."""
@@ -40,6 +60,8 @@ _GOING: Final = (messages.ASSIGNMENT_STATE_ENDING, messages.ASSIGNMENT_STATE_DEL
 _OLD_DAEMON: Final = "old-daemon"
 _REFUSES: Final = "node-refuses"
 _NOT_REPORTED: Final = "not-reported"
+_NOT_HANDED_OVER: Final = "not-handed-over"
+_CANCELLED: Final = "cancelled"
 _MESSAGES: Final = {
     NODE_AWAY: "node {} is offline",
     HOST_LOST: "node {} was declared lost",
@@ -63,6 +85,11 @@ class Node:
     """It has been away for longer than a restart takes."""
     passed_through: Collection[str] = ()
     """The GPUs of its instances."""
+    away_since_ms: int = 0
+    disabled: Mapping[str, messages.DeviceFault] = field(default_factory=dict)
+    """The GPUs that somebody has taken off sale."""
+    cleared_ms: Mapping[str, int] = field(default_factory=dict)
+    """For each GPU, the beginning of the last fault that an admin has cleared."""
 
     @property
     def is_old(self) -> bool:
@@ -75,6 +102,22 @@ class Node:
         if self.statement is None or self.is_old or not self.statement.room.takes_assignments:
             return None
         return self.statement.room
+
+    @property
+    def devices(self) -> Sequence[messages.HostDevice]:
+        """Return what it offers, with all faults."""
+        return gpus.with_disabled(gpus.offered(self.room.devices), self.disabled) if self.room else ()
+
+    def fault_of(self, one: Allocation) -> tuple[str, messages.DeviceFault] | None:
+        """Return a device of an allocation that has a fault, with that. A lasting one comes first."""
+        stated = {device.device_id: device.fault for device in self.room.devices} if self.room else {}
+        found = [
+            (key, fault)
+            for key, parent_id in sorted(one.devices.items())
+            for fault in (stated.get(key), self.disabled.get(parent_id or key))
+            if fault is not None and fault.reason
+        ]
+        return min(found, key=lambda pair: pair[1].reason not in gpu_faults.LASTING, default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,6 +163,8 @@ def read_report(
         elif one is not None and one.stage is State.ENDED and status.HasField("spec") and not is_gone:
             # A node whose own disk was restored has it again. It gets the end once more.
             one = _with_stage(one, State.ENDING)
+        if one is not None:
+            one = _with_delivery(one, status, now_ms=node.now_ms)
         if status.changed_at_ms > _changed_at_ms(one):
             # The node knows more, and sends its entry once it has the spec that the rows make.
             complete &= is_gone and (one is None or one.stage is State.ENDED)
@@ -148,7 +193,7 @@ def advance(node: Node, reading: Reading) -> list[Allocation]:
         if one.stage is State.BOOKED and one.starts_at_ms <= node.now_ms:
             result[position] = _begin(one, node, holders, is_accounted=reading.complete)
             holders |= dict.fromkeys(result[position].held, result[position])
-    return [_explain(one, node) for one in result]
+    return [_explain(_with_absence(one, node), node) for one in result]
 
 
 def compose(node: Node, allocations: Iterable[Allocation]) -> messages.DevicesSection:
@@ -158,7 +203,22 @@ def compose(node: Node, allocations: Iterable[Allocation]) -> messages.DevicesSe
         for one in allocations
         if one.entry is not None and one.stage is not State.ENDED and not (one.is_plain_hold or node.is_old)
     ]
-    return messages.DevicesSection(assignments=sorted(told, key=lambda entry: entry.allocation_id))
+    stated = {(one.parent_id or one.device_id, one.fault.since_ms) for one in node.room.devices} if node.room else set()
+    cleared = sorted(stated.intersection(node.cleared_ms.items()))
+    return messages.DevicesSection(
+        assignments=sorted(told, key=lambda entry: entry.allocation_id),
+        cleared=[messages.ClearedFault(device_id=key, since_ms=since_ms) for key, since_ms in cleared],
+    )
+
+
+def granted(node: Node, allocations: Iterable[Allocation]) -> dict[str, tuple[str, ...] | None]:
+    """Return, by booking, the GPUs that the node has signed as the customer's. None: it is about to take them back."""
+    statuses = node.statement.assignments if node.statement else ()
+    active = {status.allocation_id for status in statuses if status.state == _ACTIVE}
+    theirs = sorted(
+        (one for one in allocations if one.allocation_id in active), key=lambda one: one.stage is State.ACTIVE
+    )
+    return {one.booking_id: tuple(sorted(one.devices)) if one.stage is State.ACTIVE else None for one in theirs}
 
 
 def end(one: Allocation, *, now_ms: int) -> Allocation:
@@ -167,15 +227,16 @@ def end(one: Allocation, *, now_ms: int) -> Allocation:
         return one
     ends_at_ms = min(one.ends_at_ms, now_ms)
     one = replace(one, starts_at_ms=min(one.starts_at_ms, ends_at_ms), ends_at_ms=ends_at_ms)
-    return _delete(one, changed_at_ms=_decided_at_ms(one, now_ms))
+    return _with_ending(_delete(one, changed_at_ms=_decided_at_ms(one, now_ms)))
 
 
-def lost(one: Allocation) -> Allocation:
+def lost(one: Allocation, *, away_since_ms: int = 0) -> Allocation:
     """Return an allocation of a node that was declared lost. Its entry stays, in case that the machine returns."""
     if one.stage is State.ENDED:
         return one
     message = _MESSAGES[HOST_LOST].format(one.node_id)
-    return replace(_with_stage(one, State.ENDED), risk=HOST_LOST, reason=HOST_LOST, message=message)
+    one = _with_stage(_away(one, since_ms=away_since_ms) if away_since_ms else one, State.ENDED)
+    return replace(one, risk=HOST_LOST, reason=HOST_LOST, message=message)
 
 
 def found_again(one: Allocation) -> Allocation:
@@ -215,7 +276,8 @@ def _entry_of(one: Allocation, *, changed_at_ms: int, deleted: bool = False) -> 
 
 def _with_stage(one: Allocation, stage: State) -> Allocation:
     held = frozenset(one.devices if stage in {State.ACTIVE, State.ENDING} else ())
-    return replace(one, stage=stage, held=held, reported=_NOTHING, reason="", message="")
+    since_ms = one.delivery.handed_over_ms
+    return replace(one, stage=stage, held=held, reported=_NOTHING, reason="", message="", handed_over_at_ms=since_ms)
 
 
 def _delete(one: Allocation, *, changed_at_ms: int) -> Allocation:
@@ -225,8 +287,47 @@ def _delete(one: Allocation, *, changed_at_ms: int) -> Allocation:
         return replace(one, entry=entry)
     if one.stage is State.ACTIVE:
         return _with_stage(replace(one, entry=entry), State.ENDING)
-    ended = _with_stage(replace(one, entry=entry), State.ENDED)
-    return replace(ended, reason="not-handed-over", message="it ended while it waited") if one.reason else ended
+    return _with_stage(replace(one, entry=entry), State.ENDED)
+
+
+def _with_delivery(one: Allocation, status: messages.AssignmentStatus, *, now_ms: int) -> Allocation:
+    """Take what a status says of the handover and of outages. A daemon of 0.2.0 says only that it is active."""
+    since_ms = one.delivery.handed_over_ms
+    if since_ms is None and (status.handed_over_at_ms or status.state == _ACTIVE):
+        since_ms = max(min(status.handed_over_at_ms or now_ms, now_ms), one.starts_at_ms)
+    stated = (Outage(each.device_id, each.from_ms, each.until_ms) for each in status.outages)
+    outages = tuple(each for each in stated if each.device_id in one.devices)
+    # A node that has lost its records has none.
+    kept = tuple(each for each in one.outages if each.device_id and each.until_ms)
+    return replace(one, handed_over_at_ms=since_ms, outages=outages or kept)
+
+
+def _with_absence(one: Allocation, node: Node) -> Allocation:
+    """Count nothing as delivered while the node is away. It tells what the customer had when it returns."""
+    if one.stage is State.ENDED or one.is_plain_hold or (node.session_id is None and not node.is_long_away):
+        return one
+    if node.is_long_away:
+        return _away(one, since_ms=node.away_since_ms)
+    return replace(one, outages=tuple(each for each in one.outages if each.device_id))
+
+
+def _away(one: Allocation, *, since_ms: int) -> Allocation:
+    if one.delivery.handed_over_ms is None:
+        return one
+    return replace(one, outages=(*(each for each in one.outages if each.device_id), Outage("", since_ms)))
+
+
+def _with_ending(one: Allocation) -> Allocation:
+    """Let one that has ended say if it was never delivered."""
+    if one.stage is not State.ENDED or one.reason not in {"", _NOT_HANDED_OVER}:
+        return one
+    since_ms = one.delivery.handed_over_ms
+    if since_ms is not None and since_ms < one.ends_at_ms:
+        return replace(one, reason="", message="")
+    if one.starts_at_ms == one.ends_at_ms:
+        return replace(one, reason=_CANCELLED, message="it was ended before its start")
+    cause = f" ({one.waited_for})" if one.waited_for else ""
+    return replace(one, reason=_NOT_HANDED_OVER, message=f"it ended while it waited{cause}")
 
 
 def _check_entry(
@@ -248,7 +349,11 @@ def _check_entry(
     entries.check_owner(entry.owner)
     if owners.get(entry.booking_id, entry.owner) != entry.owner:
         raise _refuse("its booking is another customer's")
-    if known is not None and (known.booking_id, set(known.devices)) != (entry.booking_id, set(entry.device_ids)):
+    # A restored database may have forgotten that a booking got other GPUs before it began.
+    may_differ = known is not None and not known.held and len(known.devices) == len(set(entry.device_ids))
+    if known and (
+        known.booking_id != entry.booking_id or not (may_differ or known.devices.keys() == {*entry.device_ids})
+    ):
         raise _refuse("its entry has another booking or other devices")
 
 
@@ -264,8 +369,9 @@ def _adopt(entry: messages.DeviceAssignment, node: Node, *, known: Allocation | 
         memory_bytes=entry.limits.memory_bytes,
         starts_at_ms=entry.starts_at_ms,
         ends_at_ms=entry.ends_at_ms,
-        devices={device_id: parents.get(device_id, "") for device_id in entry.device_ids},
     )
+    if one.devices.keys() != set(entry.device_ids):
+        one = replace(one, devices={device_id: parents.get(device_id, "") for device_id in entry.device_ids})
     if one.replaced_by is not None:
         # The booking lives elsewhere. Whatever the node's clock has said, this part is over.
         ended = _entry_of(one, changed_at_ms=entry.changed_at_ms + 1, deleted=True)
@@ -323,6 +429,9 @@ def _begin(one: Allocation, node: Node, holders: Mapping[str, Allocation], *, is
         reason = _NOT_REPORTED
     if reason:
         return replace(one, reason=reason, message=_MESSAGES[reason].format(node.node_id))
+    if found := node.fault_of(one):
+        message = printable(f"GPU {found[0]} of {node.node_id} is off sale: {found[1].message}")
+        return replace(one, reason=DEVICE_FAULT, message=message)
     parents = {holder.devices[device_id]: holder for device_id, holder in holders.items()}
     for device_id, parent_id in sorted(one.devices.items()):
         if device_id in node.passed_through or parent_id in node.passed_through:
@@ -365,24 +474,34 @@ def _dirt(one: Allocation, node: Node) -> str:
 
 def _explain(one: Allocation, node: Node) -> Allocation:
     if one.stage is State.ENDED:
-        return replace(one, risk="")
+        return _with_ending(replace(one, risk=""))
     obstacle = _obstacle(one, node)
     if one.stage is not State.BOOKED and one.state(node.now_ms) is not State.ACTIVE and obstacle:
         one = replace(one, reason=obstacle, message=_MESSAGES[obstacle].format(node.node_id))
     elif one.stage is not State.BOOKED and one.reason in _MESSAGES:
         one = replace(one, reason="", message="")
+    if one.reason and one.state(node.now_ms) is State.WAITING:
+        one = replace(one, waited_for=one.reason)
     return replace(one, risk=_risk(one, node, obstacle))
 
 
 def _risk(one: Allocation, node: Node, obstacle: str) -> str:
-    if one.stage is State.ENDING or one.starts_at_ms > node.now_ms + RISK_AHEAD_MS:
+    if one.stage is State.ENDING:
         return ""
+    found = node.fault_of(one)
+    fault = "" if found is None else DEVICE_MISSING if found[1].reason == gpu_faults.GONE else DEVICE_FAULT
+    if one.starts_at_ms > node.now_ms + RISK_AHEAD_MS:
+        return fault if found is not None and found[1].reason in gpu_faults.LASTING else ""
     if node.is_long_away or (node.session_id is None and one.risk == NODE_AWAY):
         return NODE_AWAY
     if obstacle:
         return one.risk if obstacle == NODE_AWAY else obstacle
     if node.room is not None and not one.devices.keys() <= {device.device_id for device in node.room.devices}:
-        return "device-missing"
+        return DEVICE_MISSING
+    if fault:
+        return fault
+    if one.binding == KUBERNETES and node.room is not None and not is_cluster_of(node.room, one.owner):
+        return OTHER_CLUSTER
     return NOT_CLEAN if one.state(node.now_ms) is not State.ACTIVE and _dirt(one, node) else ""
 
 

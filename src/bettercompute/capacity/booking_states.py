@@ -7,13 +7,28 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
+from bettercompute.capacity.deliveries import Delivery, Outage
 from bettercompute.protocol import messages
 
-__all__ = ["HOST_LOST", "NODE_AWAY", "NOT_CLEAN", "Allocation", "State", "cause_of", "is_at_risk", "state_of"]
+__all__ = [
+    "DEVICE_FAULT",
+    "DEVICE_MISSING",
+    "HOST_LOST",
+    "NODE_AWAY",
+    "NOT_CLEAN",
+    "Allocation",
+    "State",
+    "cause_of",
+    "handed_over_ms",
+    "is_at_risk",
+    "state_of",
+]
 
 HOST_LOST: Final = "host-lost"
 NODE_AWAY: Final = "node-away"
 NOT_CLEAN: Final = "device-not-clean"
+DEVICE_FAULT: Final = "device-fault"
+DEVICE_MISSING: Final = "device-missing"
 
 
 class State(StrEnum):
@@ -54,6 +69,16 @@ class Allocation:
     message: str = ""
     risk: str = ""
     replaced_by: str | None = None
+    handed_over_at_ms: int | None = None
+    outages: tuple[Outage, ...] = ()
+    waited_for: str = ""
+    """The last reason for which it has waited."""
+
+    @property
+    def delivery(self) -> Delivery:
+        """Return what counts for its usage."""
+        since_ms = handed_over_ms(self.handed_over_at_ms, self.entry, reported=self.reported)
+        return Delivery(self.starts_at_ms, self.ends_at_ms, since_ms, self.outages)
 
     @property
     def is_plain_hold(self) -> bool:
@@ -67,6 +92,13 @@ class Allocation:
         if self.stage is State.ACTIVE and not (self.is_plain_hold or self.reported == messages.ASSIGNMENT_STATE_ACTIVE):
             return State.WAITING
         return self.stage
+
+
+def handed_over_ms(stored_ms: int | None, entry: messages.DeviceAssignment | None, *, reported: int) -> int | None:
+    """Return when the customer got the GPUs. A plain hold, and one that 0.2.0 has handed over, count from the start."""
+    if stored_ms is None and entry is not None and (entry.handed_over or reported == messages.ASSIGNMENT_STATE_ACTIVE):
+        return entry.starts_at_ms
+    return stored_ms
 
 
 def state_of(allocations: Sequence[Allocation], *, now_ms: int) -> State:

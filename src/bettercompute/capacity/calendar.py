@@ -12,20 +12,21 @@ from datetime import UTC, datetime, timedelta
 from itertools import chain, pairwise
 from typing import Final, NamedTuple
 
-from bettercompute.capacity import gpus, placement
+from bettercompute.capacity import gpus, placement, topology
 from bettercompute.capacity.gpus import Device
 from bettercompute.capacity.placement import CAPABILITY, NO_DEVICES, NO_MEMORY, NO_VCPUS
 from bettercompute.capacity.room import CPUS_MAX, SIZE_BYTES_MAX, Host
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
-from bettercompute.protocol.assignments import BINDINGS, KUBERNETES, WHOLE_NODE
+from bettercompute.protocol.assignments import BINDINGS, KUBERNETES, OTHER_CLUSTER, WHOLE_NODE
 from bettercompute.protocol.limits import MAX_DEVICES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import shown
 
 __all__ = [
+    "CLEANING_MS",
     "LABEL_KEYS",
     "NODES_MAX",
     "BookingDemand",
@@ -38,12 +39,15 @@ __all__ = [
     "first_free",
     "format_time",
     "held_until",
+    "is_cluster_of",
     "suited",
     "why_closed",
 ]
 
 NODES_MAX: Final = 1_024
 YEARS_AHEAD_MAX: Final = 10
+CLEANING_MS: Final = 60_000
+"""A booking rather gets other GPUs than those of one that ends so shortly before it."""
 # Less is a number without its unit, and would kill the first process of the slice.
 MEMORY_BYTES_MIN: Final = 16 << 20
 
@@ -59,6 +63,7 @@ _CURES: Final = {
     placement.DISABLED: "`better-compute capacity enable NODE` lets a node take bookings",
     placement.NOT_REPORTED: "a node states its GPUs within seconds, unless it is closed or waits for approvers",
     NO_CLUSTER: "join a node to a cluster with the spec's `host.k8s_join`, or book without the binding kubernetes",
+    OTHER_CLUSTER: "a node's cluster has another customer's pods: join it to this customer's, or see docs/gpu-nodes.md",
     HAS_INSTANCES: "the binding node needs a machine without instances: move them away, or book without it",
     CAPABILITY + capabilities.DEVICES_LIMITS: "upgrade bcd, or book without vCPUs and memory",
     CAPABILITY + capabilities.BINDING_KUBERNETES: "upgrade bcd, or book without the binding kubernetes",
@@ -90,6 +95,8 @@ class BookingDemand:
     """In place of an end, which `checked` then sets."""
     is_repair: bool = False
     """No other time is of use."""
+    owner: str | None = None
+    """None: it is not known, as in a preview."""
 
     @property
     def duration_ms(self) -> int:
@@ -208,8 +215,11 @@ class BookingOutcome:
         demand = self.demand
         if amount >= {NO_DEVICES: demand.gpus, NO_VCPUS: demand.vcpus, NO_MEMORY: demand.memory_bytes}[reason]:
             return ""
+        if reason == NO_DEVICES and (off_sale := placement.off_sale(host)):
+            return off_sale
         if reason == NO_DEVICES and host.devices and not host.holders and not _cleanable(host):
-            return f" (NVIDIA's driver sees no GPU of {host.node_id})"
+            cure = "install it on the host, and give a GPU operator driver.enabled=false"
+            return f" (NVIDIA's driver sees no GPU of {host.node_id}: {cure})"
         if reason == NO_DEVICES and not self.models and host.devices:
             return f" ({host.node_id} has only MIG parts: ask for the model {host.devices[0].model})"
         return f" ({host.node_id} has at most {format_size(amount) if reason == NO_MEMORY else amount})"
@@ -366,6 +376,11 @@ def held_until(host: Host, holds: Sequence[Hold], wanted: Hold) -> tuple[int, st
     return max(until_ms, wanted.starts_at_ms), reason
 
 
+def is_cluster_of(room: messages.HostRoom, owner: str) -> bool:
+    """Return whether the kubelet of a node may run for this customer."""
+    return not room.HasField("cluster_owner") or room.cluster_owner == owner
+
+
 def why_closed(host: Host) -> str:
     """Return the first reason why the host takes no booking at all. Empty: it takes one for a time that is free."""
     return _why_unsuited(host, BookingDemand(gpus=1, starts_at_ms=0, ends_at_ms=1))
@@ -403,6 +418,8 @@ def _why_unsuited(host: Host, demand: BookingDemand) -> str:
             return CAPABILITY + name
     if demand.binding == KUBERNETES and not host.room.in_cluster:
         return NO_CLUSTER
+    if demand.binding == KUBERNETES and demand.owner is not None and not is_cluster_of(host.room, demand.owner):
+        return OTHER_CLUSTER
     if demand.binding == WHOLE_NODE and host.allocations:
         return HAS_INSTANCES
     # A host that is short of anything gets nothing new.
@@ -425,11 +442,12 @@ def _cleanable(host: Host) -> Sequence[messages.HostDevice]:
 
 
 def _bookable(host: Host, model: str, demand: BookingDemand) -> list[messages.HostDevice]:
-    """Return the host's devices of a model that no instance has."""
+    """Return the host's sound devices of a model that no instance has. With a binding, all must be so."""
     passed_through = [device for device, holder in host.holders.items() if holder.booking_id is None]
-    if passed_through and demand.binding:
+    taken = gpus.blocked(host.devices, passed_through) if passed_through else set()
+    taken |= {one.device_id for one in host.devices if one.HasField("fault") or (demand.is_repair and one.not_clean)}
+    if demand.binding and (passed_through or taken):
         return []
-    taken = gpus.blocked(host.devices, passed_through) if passed_through else ()
     return [device for device in _cleanable(host) if device.model == model and device.device_id not in taken]
 
 
@@ -450,6 +468,7 @@ def _fit(host: Host, holds: Sequence[Hold], demand: BookingDemand, models: Seque
     """Return what the booking would get here, for each model that fits, or the first reason against the host."""
     if reason := _why_unsuited(host, demand):
         return reason
+    just_ended = [hold for hold in holds if 0 <= demand.starts_at_ms - hold.ends_at_ms < CLEANING_MS]
     holds = [hold for hold in holds if _overlaps(hold, demand.starts_at_ms, demand.ends_at_ms)]
     if any(_blocks_all(hold, demand) for hold in holds):
         return NO_DEVICES
@@ -459,8 +478,14 @@ def _fit(host: Host, holds: Sequence[Hold], demand: BookingDemand, models: Seque
     for model in {device.model for device in host.devices if device.device_id not in taken}.intersection(models):
         free = [device for device in _bookable(host, model, demand) if device.device_id not in taken]
         if len(free) >= demand.gpus:
-            free.sort(key=lambda device: device.device_id in doubtful)
-            devices = tuple(_cleanable(host) if demand.binding else free[: demand.gpus])
+            ready = [device for device in free if device.device_id not in doubtful]
+            if demand.binding:
+                devices = tuple(_cleanable(host))
+            elif len(ready) >= demand.gpus:
+                used = {device.device_id for hold in just_ended for device in hold.devices}
+                devices = topology.closest(ready, demand.gpus, rather_not=used)
+            else:
+                devices = tuple(sorted(free, key=lambda device: device.device_id in doubtful)[: demand.gpus])
             waits = sum(device.device_id in doubtful for device in devices)
             picks.append(Pick(host.node_id, model, devices, waits, len(free) - demand.gpus))
     if not picks:

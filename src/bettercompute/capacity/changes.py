@@ -27,6 +27,7 @@ __all__ = [
     "cut_power",
     "delete",
     "end_rescue",
+    "give_gpus",
     "rebuild",
     "rebuilt_at_ms",
     "rescue",
@@ -84,6 +85,17 @@ def stop(entry: messages.InstanceSpec, state: State) -> None:
     """Stop a guest, and keep it off when its host boots."""
     _check_usable(entry, state)
     entry.state = messages.INSTANCE_STATE_STOPPED
+
+
+def give_gpus(entry: messages.InstanceSpec, device_ids: Sequence[str]) -> None:
+    """Boot the instance of a booking with these GPUs. Without any, stop it."""
+    entry.device_ids[:] = device_ids
+    # GPUs need it, and the disk must boot in the same way without them.
+    entry.image.firmware = "uefi"
+    if device_ids and not entry.suspended:
+        entry.state, entry.boots = messages.INSTANCE_STATE_RUNNING, _risen(entry.boots, entry)
+    else:
+        entry.state = messages.INSTANCE_STATE_STOPPED
 
 
 def cut_power(entry: messages.InstanceSpec, state: State) -> None:

@@ -207,6 +207,8 @@ def check_entry(entry: messages.InstanceSpec) -> None:
         raise _refuse("it lacks a wanted state or a time")
     if len(set(filter(_PCI_ADDRESS.fullmatch, entry.device_ids))) != len(entry.device_ids):
         raise _refuse("its devices are not the PCI addresses of different GPUs")
+    if entry.booking_id and not _ID.fullmatch(entry.booking_id):
+        raise _refuse("its booking's id is not a UUID")
     if entry.machine_uuid and not _ID.fullmatch(entry.machine_uuid):
         raise _refuse("its machine's UUID is not a UUID")
     if entry.machine_type and not hardware.is_machine_type(entry.machine_type):

@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from bettercompute.protocol import messages
+from bettercompute.protocol import gpu_faults, messages
 from bettercompute.protocol.limits import MAX_DEVICES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import printable, shown
 
-__all__ = ["MODEL_CHARACTERS_MAX", "Device", "Holder", "blocked", "from_inventory", "models_named", "offered"]
+__all__ = [
+    "MODEL_CHARACTERS_MAX",
+    "Device",
+    "Holder",
+    "blocked",
+    "from_inventory",
+    "models_named",
+    "offered",
+    "with_disabled",
+]
 
 MODEL_CHARACTERS_MAX: Final = 128
 
@@ -57,6 +66,21 @@ def offered(listed: Iterable[messages.HostDevice]) -> tuple[messages.HostDevice,
     whole_or_parts = [device for device_id, device in usable.items() if device_id not in divided]
     whole_or_parts.sort(key=lambda device: (device.parent_id or device.device_id, device.device_id))
     return tuple(whole_or_parts[:MAX_DEVICES])
+
+
+def with_disabled(
+    devices: Sequence[messages.HostDevice], disabled: Mapping[str, messages.DeviceFault]
+) -> tuple[messages.HostDevice, ...]:
+    """Return the devices, those that somebody has taken off sale with that as their fault, unless they have a worse."""
+    found = []
+    for device in devices:
+        fault = disabled.get(device.parent_id or device.device_id)
+        if fault is not None and device.fault.reason not in gpu_faults.LASTING:
+            found.append(messages.HostDevice.FromString(device.SerializeToString()))
+            found[-1].fault.CopyFrom(fault)
+        else:
+            found.append(device)
+    return tuple(found)
 
 
 def from_inventory(inventory: messages.GpusInventory) -> tuple[messages.HostDevice, ...]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from bettercompute.capacity import gpus, lacks, settings
+from bettercompute.capacity import gpus, lacks, settings, topology
 from bettercompute.capacity.room import SIZE_BYTES_MAX, Host, Share, emulator_bytes, parse_cpus
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
@@ -26,6 +26,7 @@ __all__ = [
     "lack_for",
     "meets",
     "missing_capability",
+    "off_sale",
     "refit",
     "share_of",
     "why_closed",
@@ -92,6 +93,8 @@ class Demand:
     """These nodes are not considered."""
     uefi: bool = False
     """Its image, or that of its rescue, boots by UEFI."""
+    booking_id: str = ""
+    """It gets the GPUs of this booking, and none of its own."""
 
     @property
     def emulator_bytes(self) -> int:
@@ -176,9 +179,11 @@ class Outcome:
             return _example(reason, [host], self.demand)
         if host.is_old:
             return f" (the bcd of {host.node_id} passes no GPUs through: upgrade it)"
-        return (
-            f" ({host.node_id} has {amount} whole GPU{'' if amount == 1 else 's'} free, clean and not booked for later)"
-        )
+        if amount >= self.demand.gpus:
+            return f" (the free GPUs of {host.node_id} share IOMMU groups, and none add up to {self.demand.gpus})"
+        has = f"{host.node_id} has {amount} whole GPU{'' if amount == 1 else 's'} free, clean and not booked for later"
+        why = next((printable(device.no_passthrough) for device in host.devices if device.no_passthrough), "")
+        return f" ({has}{why and f'; {why}'}){off_sale(host)}"
 
 
 def demand_of(entry: messages.InstanceSpec) -> Demand:
@@ -197,7 +202,8 @@ def demand_of(entry: messages.InstanceSpec) -> Demand:
         huge_pages=entry.placement.huge_page_bytes > 0,
         runtime=entry.runtime,
         capabilities=tuple(name for name, is_needed in needed.items() if is_needed),
-        gpus=len(entry.device_ids),
+        gpus=0 if entry.booking_id else len(entry.device_ids),
+        booking_id=entry.booking_id,
         uefi="uefi" in (entry.image.firmware, entry.rescue_image.firmware),
     )
 
@@ -242,19 +248,19 @@ def fit(host: Host, demand: Demand, models: Sequence[str] = ()) -> Fit | str:
     reason = why_unavailable(host) or _why_unsuited(host, demand)
     if reason:
         return reason
-    if host.is_booked_whole:
+    if host.is_booked_whole and host.booked_whole_by != {demand.booking_id}:
         return BOOKED
     if host.lacking_devices:
         return NO_DEVICES
     if not demand.gpus:
         return _fit_share(host, demand)
-    free = min((alike for alike in _free_gpus(host, models) if len(alike) >= demand.gpus), key=len, default=None)
-    if free is None:
-        return NO_DEVICES
-    found = _fit_share(host, demand)
-    if isinstance(found, str):
-        return found
-    return found._replace(devices=tuple(free[: demand.gpus]), gpus_left=len(free) - demand.gpus)
+    for free in sorted(_free_gpus(host, models), key=len):
+        if devices := topology.whole_groups(free, demand.gpus):
+            found = _fit_share(host, demand)
+            return (
+                found if isinstance(found, str) else found._replace(devices=devices, gpus_left=len(free) - demand.gpus)
+            )
+    return NO_DEVICES
 
 
 def _fit_share(host: Host, demand: Demand) -> Fit | str:
@@ -332,9 +338,17 @@ def lack_for(host: Host, demand: Demand) -> messages.HostLack | None:
     if not room.lacks or not room.runtimes:
         return None
     # Firmware for BIOS cannot map the memory of large GPUs.
-    asked = {lacks.UEFI: demand.uefi or demand.gpus, lacks.GPUS: demand.gpus, lacks.HUGE_PAGES: demand.huge_pages}
+    has_gpus = demand.gpus or demand.booking_id
+    asked = {lacks.UEFI: demand.uefi or has_gpus, lacks.GPUS: has_gpus, lacks.HUGE_PAGES: demand.huge_pages}
     needs = [name for name, is_asked in asked.items() if is_asked]
     return lacks.in_the_way(room.lacks, runtime=demand.runtime or room.runtimes[0], needs=needs)
+
+
+def off_sale(host: Host) -> str:
+    """Return a remark in brackets about the host's GPUs that have a fault. Empty: none has."""
+    faults = {one.parent_id or one.device_id: one.fault.reason for one in host.devices if one.HasField("fault")}
+    count, reasons = len(faults), printable(", ".join(sorted(set(faults.values()))))[:100]
+    return f" ({host.node_id} has {count} GPU{'s' * (count > 1)} off sale: {reasons})" if faults else ""
 
 
 def meets(host: Host, requirements: Iterable[Requirement]) -> bool:
@@ -379,8 +393,9 @@ def _free_gpus(host: Host, models: Sequence[str]) -> list[list[messages.HostDevi
     if host.is_old or not host.devices:
         return []
     taken = gpus.blocked(host.devices, host.sold_devices)
-    free = [one for one in host.devices if not one.parent_id and not one.not_clean and one.device_id not in taken]
-    return [[device for device in free if device.model == model] for model in models]
+    whole = (one for one in host.devices if not (one.parent_id or one.not_clean or one.HasField("fault")))
+    free = [one for one in whole if one.device_id not in taken]
+    return [topology.passable([one for one in free if one.model == model], among=host.devices) for model in models]
 
 
 def _why_unsuited(host: Host, demand: Demand) -> str:

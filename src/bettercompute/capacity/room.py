@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -136,6 +136,10 @@ class Host:
     """The GPUs and MIG parts that it offers. Those of `room` need not be given."""
     lacking_devices: tuple[str, ...] = ()
     """Devices that were sold and that it does not list."""
+    disabled_gpus: Mapping[str, messages.DeviceFault] = field(default_factory=dict)
+    """Those that somebody has taken off sale. `devices` has that as their fault."""
+    booked_whole_by: frozenset[str] = frozenset()
+    """The bookings with the binding `node`."""
 
     # These are read only where GPUs matter.
     has_gpus: bool = False
@@ -170,6 +174,8 @@ class Host:
         )
         if not self.devices and not self.is_old and room.devices:
             self.devices = gpus.offered(room.devices)
+            if self.disabled_gpus:
+                self.devices = gpus.with_disabled(self.devices, self.disabled_gpus)
 
     @property
     def knows_devices(self) -> bool:

@@ -5,20 +5,19 @@ A time without a zone is local time.
 
 from __future__ import annotations
 
-import re
 from datetime import UTC, datetime, time, timedelta
 from typing import Final
 
 import typer
 
 from bettercompute.cli.durations import format_age, parse_duration_ms
+from bettercompute.cli.future_times import is_duration, parse_future
+
+__all__ = ["dated", "is_duration", "local", "parse_future", "parse_past", "relative"]
 
 # Each means the beginning of that day, as journalctl reads it.
 _DAYS_AGO: Final = {"today": 0, "yesterday": 1}
-_DAYS_AHEAD: Final = {"today": 0, "tomorrow": 1}
 _SLACK_MS_MAX: Final = 60_000
-_DATE: Final = re.compile(r"[0-9]{4}-|[0-9]{8}(?:[Tt]|$)")
-_ZONE_BY_NAME: Final = re.compile(r" ?UTC$")
 
 
 def parse_past(text: str, *, now: datetime) -> datetime:
@@ -41,54 +40,6 @@ def parse_past(text: str, *, now: datetime) -> datetime:
             f"{text!r} is not a time: write how long ago (30m, 2h, 7d), a time in the last 24 hours (10:00), today, "
             "yesterday, or a date (2026-12-24, 2026-12-24T10:00)"
         ) from None
-
-
-def parse_future(text: str, *, after: datetime, option: str) -> datetime:
-    """Parse `text` as a time. A duration counts from `after`, and a time of day is the first one after it.
-
-    Raises `typer.BadParameter` with the accepted formats.
-    """
-    text = text.strip()
-    try:
-        if text.lower() == "now":
-            return datetime.now(UTC).replace(microsecond=0)
-        if text.lower() in _DAYS_AHEAD:
-            day = datetime.now().astimezone().date() + timedelta(days=_DAYS_AHEAD[text.lower()])
-            return datetime.combine(day, time()).astimezone()
-        if ":" in text[:3]:
-            found = _clock_time(text, now=after) + timedelta(days=1)
-        elif _DATE.match(text):
-            found = datetime.fromisoformat(_ZONE_BY_NAME.sub("Z", text.upper()))
-        else:
-            return after + timedelta(milliseconds=_duration_with_unit(text.removeprefix("+").removeprefix("in ")))
-        aware = found if found.tzinfo is not None else found.astimezone()
-        second = found if found.tzinfo is not None else found.replace(fold=1).astimezone()
-    except (typer.BadParameter, ValueError, OverflowError):
-        raise typer.BadParameter(
-            f"{option} {text!r} is not a time: write a date (2031-03-10, 2031-03-10T18:00, 2031-03-10T18:00+01:00), a "
-            "time of day (18:00), tomorrow, or a duration (30m, 4h, 7d)"
-        ) from None
-    if found.tzinfo is None and aware.replace(tzinfo=None) != found:
-        raise typer.BadParameter(f"{option} {text} does not exist here, because the clocks go forward: add a zone")
-    if second != aware:
-        raise typer.BadParameter(
-            f"{option} {text} comes twice here, because the clocks go back: write {aware.isoformat()} or "
-            f"{second.isoformat()}"
-        )
-    return aware
-
-
-def is_duration(text: str) -> bool:
-    """Return whether `parse_future` reads `text` as a duration."""
-    text = text.strip()
-    return not (text.lower() in {"now", *_DAYS_AHEAD} or ":" in text[:3] or _DATE.match(text))
-
-
-def _duration_with_unit(text: str) -> int:
-    """Refuse a bare number, which could mean hours, a time of day or a year."""
-    if text.strip().replace(".", "").isdigit():
-        raise ValueError(text)
-    return parse_duration_ms(text)
 
 
 def _clock_time(text: str, *, now: datetime) -> datetime:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from datetime import datetime
+from datetime import date, datetime
 from typing import Any
 
 from bettercompute.client.area import Area, call, listing
 from bettercompute.client.session import Transport, given, path_of
 from bettercompute.client.units import Duration, in_ms
-from bettercompute.models.bookings import BookingShape
+from bettercompute.models.bookings import BookingShape, BookingUsageShape
 
 __all__ = ["Bookings"]
 
@@ -49,6 +49,14 @@ class Bookings(Area[Transport]):
         """List bookings, the oldest first. Ended ones are listed with `since`."""
         query = {"owner": owner, "state": state, "from": since, "until": until}
         return self._session.pages(BookingShape, "/v1/bookings", **query)
+
+    @listing
+    def usage(
+        self, *, owner: str | None = None, since: date | None = None, until: date | None = None
+    ) -> AsyncGenerator[BookingUsageShape]:
+        """List booked and delivered GPU-seconds by day (UTC), owner and model. The day `until` does not count."""
+        query = {"owner": owner, "from": since, "until": until}
+        return self._session.pages(BookingUsageShape, "/v1/booking-usage", **query)
 
     @call
     async def get(self, booking_id: str) -> BookingShape:

@@ -43,7 +43,7 @@ _NODE_STATES = ("joined", "connected", "disconnected", "unreachable")
 _GATEWAY_STATES = ("live", "draining", "expired")
 _COMMAND_STATES = ("pending", "dispatched", "acked", "running")
 _INSTANCE_STATES = tuple(state for state in InstanceState if state is not InstanceState.DELETED)
-_GPU_STATES = ("free", "held", "not-clean", "unavailable")
+_GPU_STATES = ("free", "held", "not-clean", "fault", "unavailable")
 _DISK_STATES = {lacks.DISK_LOW: "low", lacks.DISK_FULL: "full"}
 
 
@@ -173,7 +173,10 @@ def _gpu_states(host: Host) -> Iterator[str]:
     held = gpus.blocked(host.devices, host.holders)
     otherwise = "unavailable" if calendar.why_closed(host) else "free"
     for device in host.devices:
-        yield "held" if device.device_id in held else "not-clean" if device.not_clean else otherwise
+        if device.HasField("fault"):
+            yield "fault"
+        else:
+            yield "held" if device.device_id in held else "not-clean" if device.not_clean else otherwise
 
 
 def _disk_states(host: Host) -> set[str]:

@@ -186,6 +186,9 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
         f"{_booking(node, payload)} is {payload.get('state', '?')}{_because(payload)}"
     ),
     telemetry.EVENT_BOOKING_AT_RISK: lambda node, payload: f"{_booking(node, payload)} is at risk{_because(payload)}",
+    telemetry.EVENT_BOOKING_GPUS_CHANGED: lambda node, payload: (
+        f"{_booking(node, payload)} has got other GPUs{_because(payload)}"
+    ),
     telemetry.EVENT_DUPLICATE_SESSION: _duplicate_session,
     telemetry.EVENT_NODE_QUARANTINED: lambda node, payload: f"{node} was quarantined{_because(payload)}",
     telemetry.EVENT_NODE_REVOKED: lambda node, payload: f"{node} was revoked{_by(payload)}{_because(payload)}",

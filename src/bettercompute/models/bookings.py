@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import date
 from typing import Annotated
 
 from pydantic import AwareDatetime, Field
@@ -19,7 +20,9 @@ __all__ = [
     "BookingRequest",
     "BookingShape",
     "BookingStateName",
+    "BookingUsageShape",
     "ExtendRequest",
+    "OutageShape",
 ]
 
 BookingStateName = Annotated[str, OneOf("capacity.booking_states:State")]
@@ -76,6 +79,17 @@ class BookingRepairRequest(Body):
     """The node to go to. Null: the best one."""
 
 
+class OutageShape(Model):
+    """A time that does not count as delivered."""
+
+    device_id: str | None
+    """The GPU that had a fault, or whose machine was down. Null: all, until the node is back and says what it had."""
+    since: Time
+    """When it began."""
+    until: Time | None
+    """When it ended. Null: it lasts, or did until the end."""
+
+
 class BookingAllocationShape(Model):
     """The part of a booking that is on one node."""
 
@@ -106,6 +120,14 @@ class BookingAllocationShape(Model):
     """What a container runtime takes as `--device` for each GPU. Empty once it is ending."""
     docker_run: str | None
     """A command that runs a container with these GPUs, once an image is added to it. Null: there is none."""
+    systemd_run: str | None = None
+    """A command that runs a program in the slice, once the program is added to it. Null: there is none."""
+    faulty_device_ids: list[str] = Field(default_factory=list)
+    """Those of its GPUs that are off sale now."""
+    handed_over_at: Time | None = None
+    """When the customer got the GPUs. Null: not yet, or never."""
+    outages: list[OutageShape] = Field(default_factory=list)
+    """When GPUs were of no use after that."""
 
 
 class BookingShape(Model):
@@ -125,13 +147,13 @@ class BookingShape(Model):
     state_since: Time
     """When `state` last changed."""
     reason: str
-    """A word for programs that says why one of its nodes waits or was lost. Empty: nothing is wrong."""
+    """A word for programs that says why one of its nodes waits or has not delivered. Empty: nothing is wrong."""
     message: str
     """A sentence about `reason`. It is empty for a customer's token."""
     at_risk: bool
     """One of its nodes may not keep it. That allocation's `risk` says why."""
     gpus: int
-    """How many GPUs, or MIG parts, it has on each node."""
+    """How many GPUs, or MIG parts, it has on each node. If whole nodes differ, on the smallest."""
     model: str
     """The name of its GPUs, or their MIG profile."""
     vcpus: int
@@ -148,6 +170,31 @@ class BookingShape(Model):
     """The name of the token or user that booked it. A customer's token gets null."""
     allocations: list[BookingAllocationShape]
     """Its part on each node, also on those that it has left."""
+    total_gpus: int = 0
+    """How many GPUs, or MIG parts, it has on all its nodes."""
+    booked_from: Time | None = None
+    """Its start as it was booked, also if it was cancelled."""
+    booked_until: Time | None = None
+    """Its end as it was booked and extended, also if it was cancelled or ended early."""
+    booked_seconds: int = 0
+    """GPU-seconds from `starts_at` until `ends_at`, or until now."""
+    delivered_seconds: int = 0
+    """Those of them in which the customer had the GPU, and it had no fault."""
+
+
+class BookingUsageShape(Model):
+    """What one customer has had of one model on one day (UTC)."""
+
+    day: date
+    """Today's row grows until midnight."""
+    owner: str
+    """The customer to bill. Empty: none."""
+    model: str
+    """The name of the GPUs, or their MIG profile."""
+    booked_seconds: int
+    """GPU-seconds that were booked and not given back."""
+    delivered_seconds: int
+    """Those of them in which the customer had the GPU, and it had no fault."""
 
 
 class BookingMoveShape(Model):

@@ -315,6 +315,15 @@ class BookingAtRiskPayload(_OfBooking, _OfNode):
     """The part of the booking on this node."""
 
 
+class BookingGpusChangedPayload(_OfBooking, _OfNode):
+    """A booking that has not begun has got other GPUs of its node, because of a fault or of another's extension."""
+
+    allocation_id: str
+    """The part of the booking on this node."""
+    device_ids: list[str]
+    """Its GPUs now."""
+
+
 class DuplicateSessionPayload(_OfNode):
     """Two machines may have one identity."""
 
@@ -403,6 +412,7 @@ PAYLOADS: Final[Mapping[str, type[Model]]] = {
     telemetry.EVENT_MACHINE_FAILED: MachineFailedPayload,
     telemetry.EVENT_BOOKING_CHANGED: BookingChangedPayload,
     telemetry.EVENT_BOOKING_AT_RISK: BookingAtRiskPayload,
+    telemetry.EVENT_BOOKING_GPUS_CHANGED: BookingGpusChangedPayload,
     telemetry.EVENT_DUPLICATE_SESSION: DuplicateSessionPayload,
     telemetry.EVENT_NODE_QUARANTINED: NodeQuarantinedPayload,
     telemetry.EVENT_NODE_REVOKED: NodeRevokedPayload,

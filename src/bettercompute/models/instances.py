@@ -86,6 +86,9 @@ class InstanceRequest(PlacingRequest):
     """Its host name. No other instance of its owner may have it."""
     image: Text
     """The name of the image or backup that its root disk is made from."""
+    booking_id: Id | None = None
+    """A booking, by its id or the beginning of that. The instance gets its owner, a node of it, and its GPUs there. It
+    runs from the start of the booking, and is stopped at its end."""
     ssh_keys: list[_Lines] = Field(default_factory=list)
     """Public keys. Each text may have several, as `authorized_keys` does."""
     user_data: _Base64 | None = None
@@ -303,6 +306,8 @@ class InstanceShape(Model):
     """The limit of the connections that its host tracks for it. 0: the host's default."""
     shutdown_timeout_ms: int = 0
     """How long the guest may take to shut down before its power is cut. 0: a minute."""
+    booking_id: str | None = None
+    """The booking that it was made in. It has `device_ids` only while that is active. Null: none."""
 
 
 class PasswordShape(InstanceShape):
@@ -331,6 +336,8 @@ class UsageShape(Model):
     """The network traffic to the guest."""
     sent_bytes: int
     """The network traffic from the guest."""
+    gpus: int = 0
+    """The GPUs that it has for good. Those of a booking count in `/v1/booking-usage`."""
 
 
 class BackupRequest(Body):

@@ -253,6 +253,10 @@ def check_written_by_hand(spec: messages.NodeSpec, changed: Collection[str]) -> 
     """Refuse an entry that a node would obey, or any operator could run guests and reset GPUs where none is enabled."""
     if "site" in changed and spec.HasField("site"):
         raise _site_refused()
+    if "devices" in changed and spec.devices.cleared:
+        raise refuse(
+            Reason.BAD_REQUEST, "spec: only the control plane clears faults: use `better-compute capacity enable --gpu`"
+        )
     if "devices" in changed and any(entry.changed_at_ms for entry in spec.devices.assignments):
         raise refuse(
             Reason.BAD_REQUEST,

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from bettercompute.capacity.assignments import RISK_AHEAD_MS
-from bettercompute.capacity.booking_states import Allocation, State
+from bettercompute.capacity.booking_states import Allocation, State, handed_over_ms
 from bettercompute.capacity.calendar import BookingDemand
+from bettercompute.capacity.deliveries import Delivery, Outage
 from bettercompute.protocol import messages
+from bettercompute.store.capacity_gpus import disabled_of
 from bettercompute.store.columns import columns
 from bettercompute.store.database import Database, Queries, Row, Transaction
 from bettercompute.store.instances import EVERYTHING, Scope
@@ -22,6 +25,7 @@ __all__ = [
     "Filter",
     "NodeRows",
     "delete_ended",
+    "deliveries",
     "due",
     "get_many",
     "insert",
@@ -31,14 +35,37 @@ __all__ = [
     "search",
     "set_allocations",
     "set_states",
+    "span",
 ]
 
 AWAY_MS: Final = 30_000
 """A node that is disconnected for longer puts its bookings at risk. A restart of its daemon or gateway takes less."""
 
 _ASKED: Final = ("starts_at_ms", "ends_at_ms", "gpus", "model", "vcpus", "memory_bytes", "binding")
-_WRITTEN: Final = ("allocation_id", "starts_at_ms", "ends_at_ms", "stage", "reported", "reason", "message", "risk")
-_READ: Final = (*_WRITTEN, "booking_id", "node_id", "vcpus", "memory_bytes", "owner", "binding", "replaced_by")
+_WRITTEN: Final = (
+    "allocation_id",
+    "starts_at_ms",
+    "ends_at_ms",
+    "stage",
+    "reported",
+    "reason",
+    "message",
+    "risk",
+    "waited_for",
+)
+_READ: Final = (
+    *_WRITTEN,
+    "booking_id",
+    "node_id",
+    "vcpus",
+    "memory_bytes",
+    "owner",
+    "binding",
+    "replaced_by",
+    "handed_over_at_ms",
+)
+# A page is added up on the event loop.
+_DELIVERIES_PAGE: Final = 2_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +88,9 @@ class Booking:
     created_by: str
     now_ms: int
     allocations: Sequence[Allocation]
+    booked_from_ms: int = 0
+    booked_until_ms: int = 0
+    """Its times before it was cancelled or ended early."""
 
     @property
     def node_ids(self) -> list[str]:
@@ -90,6 +120,9 @@ class NodeRows:
     passed_through: Sequence[str]
     session_id: str | None
     is_long_away: bool
+    away_since_ms: int = 0
+    disabled: Mapping[str, messages.DeviceFault] = field(default_factory=dict)
+    cleared_ms: Mapping[str, int] = field(default_factory=dict)
 
 
 async def insert(
@@ -165,7 +198,8 @@ async def of_node(
     ids = row["allocation_ids"]
     found = await queries.fetch("bookings.allocations", allocation_ids=ids, booking_ids=[]) if ids else []
     names = NodeRows.__dataclass_fields__.keys() - {"allocations"}
-    return NodeRows(allocations=list(map(_allocation, found)), **{name: row[name] for name in names})
+    decoded = {"disabled": disabled_of(row["disabled"]), "cleared_ms": json.loads(row["cleared_ms"] or "{}")}
+    return NodeRows(allocations=list(map(_allocation, found)), **{name: row[name] for name in names} | decoded)
 
 
 async def set_allocations(
@@ -177,10 +211,13 @@ async def set_allocations(
             *(getattr(one, name) for name in _WRITTEN),
             b"" if one.entry is None else one.entry.SerializeToString(deterministic=True),
             one.replaced_by or "",
+            one.handed_over_at_ms or 0,
+            json.dumps(one.outages),
         )
         for one in changed
     ]
-    await transaction.execute("bookings.set_allocations", **columns(rows, *_WRITTEN, "entry", "replaced_by"))
+    names = (*_WRITTEN, "entry", "replaced_by", "handed_over_at_ms", "outages")
+    await transaction.execute("bookings.set_allocations", **columns(rows, *names))
     moved = [one for one in changed if (old := before.get(one.allocation_id)) is None or old.held != one.held]
     # The unique index is checked row by row, so devices are released before others take them.
     for active in (False, True):
@@ -193,6 +230,31 @@ async def set_allocations(
         if devices:
             named = columns(devices, "allocation_ids", "device_ids")
             await transaction.execute("bookings.set_held", active=active, **named)
+
+
+async def span(queries: Queries, *, owner: str | None) -> tuple[int, int]:
+    """Return the first start of a booking, and the database's time."""
+    [row] = await queries.fetch("bookings.span", owner=owner)
+    return row["from_ms"], row["until_ms"]
+
+
+async def deliveries(
+    database: Database, scope: Scope, *, from_ms: int, until_ms: int
+) -> AsyncIterator[tuple[str, Delivery, dict[str, list[str]]]]:
+    """Yield the allocations that were booked for some of a time: the owner, what counts, and the devices by model."""
+    arguments = {"from_ms": from_ms, "until_ms": until_ms, "owner": scope.owner, **scope_arguments(scope.labels)}
+    after: str | None = ""
+    while after is not None:
+        async with database.transaction() as transaction:
+            await transaction.execute("instances.plan_for_arguments")
+            rows = await transaction.fetch("bookings.deliveries", after=after, page_size=_DELIVERIES_PAGE, **arguments)
+        after = rows[-1]["allocation_id"] if len(rows) == _DELIVERIES_PAGE else None
+        for row in rows:
+            models: dict[str, list[str]] = {}
+            for device_id, model in zip(row["device_ids"] or (), row["models"] or (), strict=True):
+                models.setdefault(model, []).append(device_id)
+            since_ms = handed_over_ms(row["handed_over_at_ms"], _entry(row), reported=row["reported"])
+            yield row["owner"], Delivery(row["starts_at_ms"], row["ends_at_ms"], since_ms, _outages(row)), models
 
 
 async def due(queries: Queries) -> list[str]:
@@ -214,7 +276,16 @@ async def delete_ended(queries: Queries, *, older_than_ms: int, batch_size: int)
 def _allocation(row: Row) -> Allocation:
     return Allocation(
         **{name: row[name] for name in _READ} | {"stage": State(row["stage"])},
-        entry=None if row["entry"] is None else messages.DeviceAssignment.FromString(row["entry"]),
+        entry=_entry(row),
+        outages=_outages(row),
         devices=dict(zip(row["device_ids"] or (), row["parent_ids"] or (), strict=True)),
         held=frozenset(row["held"] or ()),
     )
+
+
+def _entry(row: Row) -> messages.DeviceAssignment | None:
+    return None if row["entry"] is None else messages.DeviceAssignment.FromString(row["entry"])
+
+
+def _outages(row: Row) -> tuple[Outage, ...]:
+    return tuple(Outage(*one) for one in json.loads(row["outages"]))

@@ -186,7 +186,9 @@ async def _hosts(
         booked = [row["node_id"] for row in short]
     for row in await queries.fetch("capacity.booked", node_ids=booked) if booked else ():
         peak = Amounts(row["vcpus"], row["memory_bytes"])
-        found[row["node_id"]] = replace(found[row["node_id"]], booked=peak, is_booked_whole=row["whole_node"])
+        whole = frozenset(row["booked_whole_by"] or ())
+        host = found[row["node_id"]]
+        found[host.node_id] = replace(host, booked=peak, is_booked_whole=bool(whole), booked_whole_by=whole)
     if with_gpus:
         await capacity_gpus.complete(queries, found)
     occupied = [node_id for node_id, host in found.items() if host.allocations]
@@ -247,4 +249,5 @@ def _host(row: Row) -> Host:
         is_lost=row["is_lost"],
         bookings=row["bookings"],
         lacking_devices=tuple(row["lacking_devices"] or ()),
+        disabled_gpus=capacity_gpus.disabled_of(row["disabled_gpus"]),
     )

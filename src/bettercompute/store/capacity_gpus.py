@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 
 from google.protobuf.message import DecodeError
@@ -11,9 +12,10 @@ from google.protobuf.message import DecodeError
 from bettercompute.capacity import gpus
 from bettercompute.capacity.calendar import BookingDemand, Hold
 from bettercompute.capacity.gpus import Device, Holder
-from bettercompute.capacity.room import CPUS_MAX, SIZE_BYTES_MAX, Host
+from bettercompute.capacity.rearranging import Slot
+from bettercompute.capacity.room import CPUS_MAX, SIZE_BYTES_MAX, Host, Share
 from bettercompute.delivery import selectors
-from bettercompute.protocol import messages
+from bettercompute.protocol import gpu_faults, messages
 from bettercompute.protocol.assignments import WHOLE_NODE
 from bettercompute.store.database import Queries, Row, Transaction
 
@@ -21,14 +23,19 @@ __all__ = [
     "adopt_booked",
     "adopt_devices",
     "complete",
+    "disabled_of",
+    "drop_devices",
     "extend",
     "follow_states",
     "holds",
     "insert_booked",
+    "lend_room",
     "model_of",
     "put_devices",
     "running",
     "set_lacking",
+    "set_off_sale",
+    "slots",
     "sold",
 ]
 
@@ -80,11 +87,12 @@ async def running(queries: Queries, *, booking_id: str) -> tuple[BookingDemand, 
 async def insert_booked(
     transaction: Transaction, demand: BookingDemand, node_ids: Mapping[str, str], *, booking_id: str, model: str
 ) -> None:
-    """Insert a booking's allocations, given as their nodes by their ids, and name its model in full."""
+    """Insert a booking's allocations, given as their nodes by their ids, and store its model and its GPUs as given."""
     await transaction.execute(
         "capacity_gpus.insert_booked",
         booking_id=booking_id,
         model=model,
+        gpus=demand.gpus,
         allocation_ids=list(node_ids),
         node_ids=list(node_ids.values()),
         vcpus=demand.vcpus,
@@ -163,6 +171,47 @@ async def set_lacking(transaction: Transaction, *, node_id: str, device_ids: Seq
     await transaction.execute("capacity_gpus.set_lacking", node_id=node_id, device_ids=list(device_ids))
 
 
+async def slots(queries: Queries, *, node_ids: Sequence[str], from_ms: int) -> dict[str, list[Slot]]:
+    """Return, by node, all that is booked beyond this time."""
+    found: dict[str, list[Slot]] = {}
+    for row in await queries.fetch("capacity_gpus.slots", node_ids=list(node_ids), from_ms=from_ms):
+        slot = Slot(row["allocation_id"], row["booking_id"], row["model"], _hold(row), row["is_movable"])
+        found.setdefault(row["node_id"], []).append(slot)
+    return found
+
+
+async def drop_devices(transaction: Transaction, allocation_ids: Collection[str]) -> None:
+    """Take their devices from allocations that hold none of them."""
+    await transaction.execute("capacity_gpus.drop_devices", allocation_ids=list(allocation_ids))
+
+
+async def lend_room(transaction: Transaction, node_id: str, shares: Mapping[str, Share]) -> None:
+    """Count once what the instances of a node's bookings take. `shares` has all of them, by booking id."""
+    await transaction.execute(
+        "capacity_gpus.lend_room",
+        node_id=node_id,
+        booking_ids=list(shares),
+        vcpus=[share.vcpus for share in shares.values()],
+        memory_bytes=[share.memory_bytes for share in shares.values()],
+    )
+
+
+async def set_off_sale(
+    transaction: Transaction, node_id: str, disabled: Mapping[str, messages.DeviceFault], cleared_ms: Mapping[str, int]
+) -> None:
+    """Store all GPUs that somebody has taken off sale, and further faults that an admin has cleared."""
+    stored = {key: {"message": fault.message, "since_ms": fault.since_ms} for key, fault in disabled.items()}
+    await transaction.execute(
+        "capacity_gpus.set_off_sale", node_id=node_id, disabled=json.dumps(stored), cleared=json.dumps(cleared_ms)
+    )
+
+
+def disabled_of(stored: str | None) -> dict[str, messages.DeviceFault]:
+    """Return the column `disabled_gpus` as faults."""
+    found = json.loads(stored) if stored else {}
+    return {key: messages.DeviceFault(reason=gpu_faults.DISABLED, **values) for key, values in found.items()}
+
+
 def _take_inventory(host: Host, *, statement: bytes | None, section: bytes | None) -> None:
     try:
         inventory = messages.GpusInventory.FromString(section or b"")
@@ -176,7 +225,9 @@ def _take_inventory(host: Host, *, statement: bytes | None, section: bytes | Non
     digest = hashlib.sha256(section or b"").digest()
     host.is_old = True
     host.is_inventory_signed = any(one.name == "gpus" and one.sha256 == digest for one in signed.inventory)
-    host.devices = gpus.from_inventory(inventory) if host.is_inventory_signed else ()
+    host.devices = (
+        gpus.with_disabled(gpus.from_inventory(inventory), host.disabled_gpus) if host.is_inventory_signed else ()
+    )
 
 
 def _hold(row: Row) -> Hold:

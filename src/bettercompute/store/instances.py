@@ -110,6 +110,7 @@ class DayOfUsage:
     cpu_ms: int
     received_bytes: int
     sent_bytes: int
+    gpus: int = 0
 
 
 async def get(queries: Queries, instance_id: str) -> Instance | None:

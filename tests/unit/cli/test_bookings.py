@@ -8,7 +8,7 @@ from datetime import datetime
 import pytest
 import typer
 
-from bettercompute.cli.instances import bookings
+from bettercompute.cli.instances import booking_options, bookings
 from bettercompute.cli.times import parse_future
 from bettercompute.errors import Unavailable
 from tests.unit.cli.test_instance_changes import Api
@@ -53,11 +53,61 @@ def test_times_as_people_write_them():
     for text, expected in FORMS.items():
         assert parse_future(text, after=AFTER, option="--until") == datetime.fromisoformat(expected), text
     assert parse_future("Tomorrow", after=AFTER, option="--from").strftime("%H:%M") == "00:00"
-    for text in ("", "8", "1800", "-1h", "monday", "2031-02-30", "25:00", "10/03/2031", "99999999d"):
+    for text in ("", "1800", "-1h", "monday", "2031-02-30", "25:00", "13pm", "18:00+01:99", "99999999d"):
         with pytest.raises(typer.BadParameter, match=r"--until .* is not a time: write a date"):
             parse_future(text, after=AFTER, option="--until")
     with pytest.raises(typer.BadParameter, match="the clocks go forward"):
         parse_future("2031-03-30T03:30", after=AFTER, option="--until")
+
+
+@pytest.mark.usefixtures("in_helsinki")
+def test_times_as_people_type_them():
+    after = datetime.fromisoformat("2031-01-31T12:00+02:00")
+    for text, expected in {
+        "9:00": "2031-02-01T09:00+02:00",
+        "6pm": "2031-01-31T18:00+02:00",
+        "12:30 AM": "2031-02-01T00:30+02:00",
+        "18:00 UTC": "2031-01-31T18:00Z",
+        "18:00 utc+9": "2031-02-01T18:00+09:00",
+        "2031-03-10 9:00": "2031-03-10T09:00+02:00",
+        "2031-03-10 18.30": "2031-03-10T18:30+02:00",
+        "2031/3/10 24:00": "2031-03-11T00:00+02:00",
+        "2031-07-10, 18:00 europe/berlin": "2031-07-10T18:00+02:00",
+        "2031-W11-1T08": "2031-03-10T08:00+02:00",
+        "1mo": "2031-02-28T12:00+02:00",
+        "6 months": "2031-07-31T12:00+03:00",
+        "1y": "2032-01-31T12:00+02:00",
+    }.items():
+        assert parse_future(text, after=after, option="--until") == datetime.fromisoformat(expected), text
+    midnight = parse_future("tomorrow", after=after, option="--from")
+    for text in ("tomorrow 09:00", "Tomorrow at 9am"):
+        assert parse_future(text, after=after, option="--from").astimezone().isoformat()[:16] == f"{midnight:%F}T09:00"
+
+
+@pytest.mark.parametrize(
+    ("text", "meanings"),
+    [
+        ("3M", "3m or 3mo"),
+        ("8", "8:00 or 8h"),
+        ("18.30", "18:30 or 18.30h"),
+        ("10/03/2031", "2031-03-10 or 2031-10-03"),
+        ("2031-03-10+09:00", "'2031-03-10 09:00' or '2031-03-10 00:00+09:00'"),
+        ("tomorrow 9", "9:00 or 21:00"),
+        ("18:00 CST", "America/Chicago or Asia/Shanghai"),
+        ("2031-10-26 02:30 Europe/Berlin", "2031-10-26T02:30:00+02:00 or 2031-10-26T02:30:00+01:00"),
+    ],
+)
+def test_an_ambiguous_time_is_refused_with_its_meanings(text, meanings):
+    with pytest.raises(typer.BadParameter) as refused:
+        parse_future(text, after=AFTER, option="--until")
+    assert refused.value.message.endswith(f"write {meanings}")
+
+
+def test_an_end_is_in_the_zone_of_the_start_and_a_start_long_ago_is_a_mistake():
+    assert booking_options.span("2031-03-10T09:00-08:00", "17:00")["ends_at"] == "2031-03-10T17:00:00-08:00"
+    assert booking_options.span("today", "24h") == {"duration_ms": 86_400_000}
+    with pytest.raises(typer.BadParameter, match="more than a day ago"):
+        booking_options.span("2025-03-10", "2031-03-12")
 
 
 @pytest.mark.usefixtures("in_helsinki")

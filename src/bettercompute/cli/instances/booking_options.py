@@ -7,12 +7,14 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from bettercompute.cli.future_times import is_duration, parse_future, zone_named_in
 from bettercompute.cli.instances.options import size
-from bettercompute.cli.times import is_duration, parse_future
 
 __all__: list[str] = []
 
-UNTIL_HELP: Final = "Its end: 2031-03-10T18:00, 18:00, tomorrow, or its length, such as 4h or 7d."
+UNTIL_HELP: Final = "Its end: 2031-03-10T18:00, 18:00, 'tomorrow 9:00 UTC', or its length, such as 4h or 1mo."
+# `today` lies up to 25 hours back. A start before that is a mistyped date.
+_PAST_MAX: Final = timedelta(hours=25)
 
 Start = Annotated[
     str | None,
@@ -32,19 +34,25 @@ Binding = Annotated[
 
 def span(start: str | None, until: str) -> dict[str, Any]:
     """Return the times of a booking. A length from now is sent as such, because only the database's clock counts."""
-    if (start is None or start.strip().lower() == "now") and is_duration(until):
-        now = datetime.now(UTC)
-        if length := parse_future(until, after=now, option="--until") - now:
-            return {"duration_ms": length // timedelta(milliseconds=1)}
+    now = datetime.now(UTC).replace(microsecond=0)
+    begins = now if start is None else parse_future(start, after=now, option="--from")
+    if begins < now - _PAST_MAX:
+        raise typer.BadParameter(f"--from {start} is more than a day ago: correct it, or leave it out to start now")
+    is_now = begins <= datetime.now(UTC)
+    if is_now and is_duration(until) and (length := parse_future(until, after=now, option="--until") - now):
+        return {"duration_ms": length // timedelta(milliseconds=1)}
     return moments(start, until)
 
 
 def moments(start: str | None, until: str | None) -> dict[str, str]:
-    """Return `starts_at` and `ends_at` for those of `--from` and `--until` that were given."""
-    after, times = datetime.now(UTC).replace(microsecond=0), {}
+    """Return `starts_at` and `ends_at` for those of `--from` and `--until` that were given.
+
+    An end without a zone is in that of the start.
+    """
+    after, zone, times = datetime.now(UTC).replace(microsecond=0), None, {}
     if start is not None:
-        after = parse_future(start, after=after, option="--from")
+        after, zone = parse_future(start, after=after, option="--from"), zone_named_in(start)
         times["starts_at"] = after.isoformat()
     if until is not None:
-        times["ends_at"] = parse_future(until, after=after, option="--until").isoformat()
+        times["ends_at"] = parse_future(until, after=after, option="--until", zone=zone).isoformat()
     return times

@@ -15,9 +15,10 @@ from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import booking_options as booked
 from bettercompute.cli.instances.changes import polls, post
 from bettercompute.cli.instances.options import NoWait, Wait, expand, given
+from bettercompute.cli.instances.usage import day_of
 from bettercompute.cli.options import Api, Csv, Json, Selector, Wide
 from bettercompute.cli.tables import Column
-from bettercompute.cli.times import dated, local, parse_future
+from bettercompute.cli.times import local, parse_future, relative
 from bettercompute.errors import Unavailable
 from bettercompute.text.quantities import format_duration, format_size
 
@@ -28,6 +29,7 @@ app = typer.Typer(no_args_is_help=True, help="GPUs that are booked for a time.")
 _Booking = Mapping[str, Any]
 _Id = Annotated[str, typer.Argument(help="A booking's id, or its beginning.")]
 _NODES_SHOWN = 3
+_SECONDS = ("booked_seconds", "delivered_seconds")
 
 
 @app.command()
@@ -114,7 +116,7 @@ def list_bookings(
         (
             [
                 *(one["booking_id"], one["state"], ", ".join(_notes(one)), one["owner"], _gpus(one)),
-                *(local(one["starts_at"]), local(_end(one)), _nodes(one)),
+                *(_zoned(one["starts_at"]), _zoned(_end(one)), _nodes(one)),
             ]
             for one in ordered
         ),
@@ -126,10 +128,15 @@ def list_bookings(
 def _print_csv(bookings: Iterable[_Booking]) -> None:
     """Print what a bill needs. The table rounds times and shortens lists."""
     fields = ("booking_id", "state", "owner", "gpus", "model", "starts_at", "ends_at")
+    sums = ("total_gpus", "booked_from", "booked_until", *_SECONDS)
     output.print_table(
-        (*fields, "nodes", "node_ids", "notes"),
+        (*fields, "nodes", "node_ids", "notes", *sums),
         (
-            [*(one[name] for name in fields), len(one["node_ids"]), " ".join(one["node_ids"]), ", ".join(_notes(one))]
+            [
+                *(one[name] for name in fields),
+                *(len(one["node_ids"]), " ".join(one["node_ids"]), ", ".join(_notes(one))),
+                *(one.get(name) for name in sums),
+            ]
             for one in bookings
         ),
         empty="",
@@ -148,16 +155,18 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
     output.print_facts(
         {
             "id": found["booking_id"],
-            "state": f"{found['state']} since {dated(found['state_since'])}",
+            "state": f"{found['state']} since {_dated(found['state_since'])}",
             "at risk": "`better-compute bookings repair --dry-run` shows other nodes" if found["at_risk"] else "",
             "owner": found["owner"],
-            "from": dated(found["starts_at"]),
-            "until": dated(_end(found)),
+            "from": _dated(found["starts_at"]),
+            "until": _dated(_end(found)),
+            "was booked": _as_booked(found),
             "gpus": _gpus(found),
+            "delivered": _delivered(found),
             "vcpus": found["vcpus"] or "",
             "memory": format_size(found["memory_bytes"]) if found["memory_bytes"] else "",
             "binding": found["binding"],
-            "created": f"{dated(found['created_at'])}{f' by {creator}' if creator else ''}",
+            "created": f"{_dated(found['created_at'])}{f' by {creator}' if creator else ''}",
         }
     )
     for one in found["allocations"]:
@@ -169,12 +178,18 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
                 "reason": _cause(one),
                 "risk": one["risk"],
                 "devices": ", ".join(one["device_ids"]),
+                "off sale": ", ".join(one.get("faulty_device_ids", ())),
+                "handed over": one.get("handed_over_at") and _dated(one["handed_over_at"]),
                 "slice": one["slice"] or "none: its daemon is too old to enforce a booking",
             }
         )
         if one["docker_run"]:
             # On a line of its own and not wrapped, so that it can be copied.
             output.print_output(f"{one['docker_run']} IMAGE\n")
+        elif one.get("systemd_run"):
+            output.note(f"there is no `docker run` line: the CDI specification of {one['node_id']} is out of date")
+        if one.get("systemd_run"):
+            output.print_output(f"{one['systemd_run']} PROGRAM\n")
 
 
 @app.command()
@@ -187,7 +202,7 @@ def extend(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Keep the same GPUs for longer, if they are free.
+    """Keep the same GPUs for longer, if they are free or later bookings can have others.
 
     \b
     Example:
@@ -232,7 +247,7 @@ def repair(
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Give a booking other nodes for the rest of its time. No processes or files move.
+    """Give a booking other nodes, or sound GPUs of its own, for the rest of its time. No processes or files move.
 
     \b
     Examples:
@@ -257,6 +272,48 @@ def repair(
     if not json:
         output.console.print(_plan(done, "has moved"))
     _conclude(client, done["booking"], wait_ms=wait, json=json)
+
+
+@app.command()
+def usage(
+    owner: Annotated[str | None, typer.Option(help="Only this customer's.")] = None,
+    first: Annotated[
+        str | None, typer.Option("--from", parser=day_of, metavar="DAY", help="The first day that counts, in UTC.")
+    ] = None,
+    until: Annotated[
+        str | None, typer.Option(parser=day_of, metavar="DAY", help="The first day that does not count any more.")
+    ] = None,
+    daily: Annotated[bool, typer.Option("--daily", help="Print each day, not the sum of the period.")] = False,
+    api: Api = None,
+    json: Json = False,
+    wide: Wide = False,
+    csv: Csv = False,
+) -> None:
+    """Print booked and delivered GPU-seconds of each owner and model in a period.
+
+    \b
+    Example, for November:
+      better-compute bookings usage --from 2026-11 --until 2026-12 --daily --csv
+    """
+    output.check_one_format(json=json, csv=csv)
+    keys, sums = ("day", "owner", "model")[not daily :], dict[tuple[str, ...], dict[str, Any]]()
+    for day in ApiClient.from_environment(api).pages("/v1/booking-usage", owner=owner, until=until, **{"from": first}):
+        named = {name: day[name] for name in keys}
+        total = sums.setdefault(tuple(named.values()), named | dict.fromkeys(_SECONDS, 0))
+        total |= {name: total[name] + day[name] for name in _SECONDS}
+    rows = [sums[key] for key in sorted(sums)]
+    if json:
+        for row in rows:
+            output.print_json(row)
+        return
+    in_hours = [Column(name=f"{name.removesuffix('_seconds')} gpu-hours", show=_hours) for name in _SECONDS]
+    output.print_table(
+        [*keys, *(in_hours if output.on_terminal() and not csv else _SECONDS)],
+        (list(row.values()) for row in rows),
+        wide=wide,
+        csv=csv,
+        empty="nothing was booked in this period",
+    )
 
 
 def _conclude(
@@ -320,15 +377,42 @@ def _end(booking: _Booking) -> str:
 
 def _plan(plan: Mapping[str, Any], verb: str) -> str:
     moves = [
-        f"the booking {verb} from {move['from_node_id']} to {move['node_id']} ({', '.join(move['device_ids'])})"
+        f"the booking {verb} from {move['from_node_id']} to "
+        f"{'other GPUs there' if move['node_id'] == move['from_node_id'] else move['node_id']} "
+        f"({', '.join(move['device_ids'])})"
         for move in plan["moves"]
     ]
     return "\n".join([*moves, *plan["loses"]])
 
 
 def _gpus(booking: _Booking) -> str:
-    nodes = len(booking["node_ids"])
-    return output.one_line(f"{f'{nodes} x ' if nodes > 1 else ''}{booking['gpus']} {booking['model'] or 'GPUs'}")
+    nodes, each = len(booking["node_ids"]), booking["gpus"]
+    count = f"{nodes} x {each}" if nodes > 1 else each
+    if (total := booking.get("total_gpus")) and total != nodes * each:
+        count = total
+    return output.one_line(f"{count} {booking['model'] or 'GPUs'}")
+
+
+def _zoned(moment: str) -> str:
+    return f"{local(moment)} {datetime.fromisoformat(moment).astimezone().tzname()}"
+
+
+def _dated(moment: str) -> str:
+    return f"{_zoned(moment)} ({relative(moment)})"
+
+
+def _hours(seconds: int) -> str:
+    return f"{seconds / 3600:,.2f}"
+
+
+def _as_booked(booking: _Booking) -> str:
+    until = booking.get("booked_until")
+    return "" if until in {None, booking["ends_at"]} else f"from {_zoned(booking['booked_from'])} until {_zoned(until)}"
+
+
+def _delivered(booking: _Booking) -> str:
+    booked_s, delivered_s = (booking.get(name, 0) for name in _SECONDS)
+    return f"{delivered_s:,} of {booked_s:,} GPU-seconds" if booked_s else ""
 
 
 def _nodes(booking: _Booking) -> str:

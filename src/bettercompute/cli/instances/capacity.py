@@ -25,6 +25,10 @@ __all__ = ["app"]
 app = typer.Typer(no_args_is_help=True, help="Which nodes take instances and GPU bookings, and their free room.")
 
 Nodes = Annotated[list[str] | None, typer.Argument(help="Node ids: one, several, or host-[1-40].")]
+Gpus = Annotated[
+    list[str] | None,
+    typer.Option("--gpu", metavar="ADDRESS", help="Only this GPU of one node, by address or UUID; may be repeated."),
+]
 
 _EXPLANATIONS: Final = {
     "disabled": "`better-compute capacity enable` lets it take instances and bookings",
@@ -37,6 +41,7 @@ _EXPLANATIONS: Final = {
     "no-devices": "it has no GPU that NVIDIA's driver sees, or lacks one that was sold",
 }
 _CHECK_BEGINS_WITHIN_MS: Final = 30_000
+_CLEARED_WITHIN_MS: Final = 20_000
 _ROOM: Final = {"vcpus": "vcpus", "memory_bytes": "memory", "disk_bytes": "disk"}
 
 
@@ -57,17 +62,24 @@ def enable(
     wait: options.Wait = None,
     api: Api = None,
     json: Json = False,
+    gpu: Gpus = None,
 ) -> None:
     """Let nodes take instances and GPU bookings, or change how much of them is sold.
+
+    With --gpu it clears the fault of a GPU, and exits with 1 if the node finds it again.
 
     \b
     Examples:
       better-compute capacity enable host-1 --wait 30s
       better-compute capacity enable --selector rack=7 --vcpu-factor 1 --keep-memory 8GiB
+      better-compute capacity enable gpu-07 --gpu 0000:3b:00.0
     """
     terms = given({"vcpu_factor": vcpu_factor, "keep_memory_bytes": keep_memory, "keep_disk_bytes": keep_disk})
     request = _targets(nodes, selector) | terms
     client = ApiClient.from_environment(api)
+    if gpu:
+        _enable_gpus(client, _only_node(request), gpu, wait_ms=wait or _CLEARED_WITHIN_MS, json=json)
+        return
     answer = post(client, "/v1/capacity/enable", request)
     hosts, batch_id = answer["items"], answer["approval_batch_id"]
     if batch_id:
@@ -86,8 +98,33 @@ def enable(
     if not json:
         for lack, node_ids in _lacks([host for host in hosts if is_ready(host)]).items():
             output.note(f"{node_names.fold(node_ids)}: {lack}")
-        if with_guests := [host["node_id"] for host in hosts if host["runtimes"] or not is_ready(host)]:
-            output.note(f"next: `better-compute capacity check {with_guests[0]}` tries a guest and its network")
+        if untried := [host for host in hosts if host["runtimes"] or host.get("gpus") or not is_ready(host)]:
+            what = "hands a free GPU over and resets it" if untried[0].get("gpus") else "tries a guest and its network"
+            output.note(f"next: `better-compute capacity check {untried[0]['node_id']}` {what}")
+
+
+def _enable_gpus(client: ApiClient, node: str, names: Sequence[str], *, wait_ms: int, json: bool) -> None:
+    """Wait until the node has cleared the faults of these GPUs, or has found them again."""
+    host = post(client, path_of("capacity", node, "gpus", "enable"), {"gpus": names})
+    named = set(host["changed_device_ids"])
+    stated = {
+        one["device_id"]: one["fault_since"] for one in host["gpus"] if one["fault"] and one["device_id"] in named
+    }
+    for _ in polls(until_s=time.monotonic() + wait_ms / 1000) if stated and not host["away_since"] else ():
+        host = client.get(path_of("capacity", node))
+        if all(one["fault_since"] != stated.get(one["device_id"], "") for one in host["gpus"]):
+            break
+    _print_gpus(host, json=json)
+    for one in (one for one in host["gpus"] if one["fault"] and one["device_id"] in named):
+        if one["fault_since"] == stated.get(one["device_id"]):
+            output.fail(f"{host['node_id']} has not cleared the fault of {one['device_id']} yet; it will when it can")
+        output.fail(f"{one['device_id']} still has a fault: {output.one_line(one['fault_message'])}")
+
+
+def _only_node(request: Mapping[str, Any]) -> str:
+    if request.keys() != {"node_ids"} or len(request["node_ids"]) != 1:
+        raise typer.BadParameter("--gpu is about one node: name it, and leave the options for whole nodes out")
+    return str(request["node_ids"][0])
 
 
 def is_ready(host: Mapping[str, Any]) -> bool:
@@ -136,9 +173,10 @@ def _lacks(hosts: Sequence[Mapping[str, Any]]) -> dict[str, list[str]]:
 def check(
     nodes: Nodes = None, selector: Selector = None, api: Api = None, json: Json = False, wide: Wide = False
 ) -> None:
-    """Try whether nodes can run instances: boot a tiny guest, and send packets through the firewall both ways.
+    """Try whether nodes can run instances and hand GPUs over.
 
-    It works before and after `capacity enable`, downloads nothing and disturbs no guest. Exits with 1 on a fault.
+    It boots a tiny guest, sends packets through the firewall both ways, and resets one free GPU. It works before and
+    after `capacity enable`, downloads nothing and disturbs no customer. Exits with 1 on a fault.
 
     \b
     Example:
@@ -196,16 +234,29 @@ def _remark(one: Mapping[str, str]) -> str:
 
 @app.command()
 def disable(
-    nodes: Nodes = None, selector: Selector = None, _wait: NoWait = None, api: Api = None, json: Json = False
+    nodes: Nodes = None,
+    selector: Selector = None,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+    gpu: Gpus = None,
+    why: Annotated[str | None, typer.Option(help="With --gpu: what is wrong with it.")] = None,
 ) -> None:
-    """Place no new instances or bookings on nodes. Those that are there go on running.
+    """Place no new instances or bookings on nodes, or on single GPUs. Those that are there go on running.
 
     \b
-    Example:
+    Examples:
       better-compute capacity disable host-1
+      better-compute capacity disable gpu-07 --gpu 0000:3b:00.0 --why "throttles under load"
     """
-    request = _targets(nodes, selector)
-    _print(post(ApiClient.from_environment(api), "/v1/capacity/disable", request)["items"], json=json)
+    request, client = _targets(nodes, selector), ApiClient.from_environment(api)
+    if bool(gpu) != bool(why):
+        raise typer.BadParameter("--gpu and --why go together: name the GPU, and say what is wrong with it")
+    if gpu:
+        path = path_of("capacity", _only_node(request), "gpus", "disable")
+        _print_gpus(post(client, path, {"gpus": gpu, "why": why}), json=json)
+    else:
+        _print(post(client, "/v1/capacity/disable", request)["items"], json=json)
 
 
 app.command()(moves.drain)
@@ -292,12 +343,7 @@ def show(
         }
     )
     if host.get("gpus"):
-        output.print_table(
-            ("gpu", "model", Column(name="state", text=True)),
-            ((gpu["device_id"], gpu["model"], _gpu_state(gpu)) for gpu in host["gpus"]),
-            empty="",
-            wide=wide,
-        )
+        _print_gpus(host, wide=wide)
 
 
 @app.command()
@@ -382,16 +428,36 @@ def _booking_facts(host: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
+def _print_gpus(host: Mapping[str, Any], *, json: bool = False, wide: bool = False) -> None:
+    if json:
+        output.print_json(host)
+        return
+    output.print_table(
+        ("gpu", "model", Column(name="state", text=True)),
+        ((gpu["device_id"], gpu["model"], _gpu_state(gpu)) for gpu in host["gpus"]),
+        empty="",
+        wide=wide,
+    )
+
+
 def _gpu_state(gpu: Mapping[str, Any]) -> str:
+    holders = [f"{kind} {gpu[f'{kind}_id']}" for kind in ("booking", "instance", "allocation") if gpu[f"{kind}_id"]]
+    if gpu.get("fault"):
+        return ", ".join([*holders[:1], f"off sale, {gpu['fault']}: {gpu['fault_message']}"])
     if gpu["not_clean"]:
         return f"not clean: {gpu['not_clean']}"
-    holders = (f"{kind} {gpu[f'{kind}_id']}" for kind in ("booking", "instance", "allocation") if gpu[f"{kind}_id"])
-    return next(holders, "free")
+    return next(iter(holders), "free")
 
 
 def _free(host: Mapping[str, Any], name: str) -> str:
     shown = format_size if name.endswith("_bytes") else str
     return f"{shown(host['free'][name])} of {shown(host['total'][name])}"
+
+
+def _troubles(host: Mapping[str, Any]) -> list[str]:
+    faults = sum(bool(gpu.get("fault")) for gpu in host.get("gpus", ()))
+    off_sale = f"{output.pluralize(faults, 'GPU')} off sale" if faults else ""
+    return [host["shortage"], off_sale, *(lack["reason"] for lack in host.get("lacks", ()))]
 
 
 def _why_none(client: ApiClient) -> str:
@@ -424,7 +490,7 @@ def _print(
                 "lost" if host.get("lost") else "draining" if host.get("draining") else host["reason"] or "ready",
                 "-" if host.get("lost") else host["instances"],
                 *("-" if host.get("lost") else _free(host, name) for name in room),
-                ", ".join(filter(None, (host["shortage"], *(lack["reason"] for lack in host.get("lacks", ()))))),
+                ", ".join(filter(None, _troubles(host))),
             )
             for host in hosts
         ),

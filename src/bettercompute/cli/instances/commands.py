@@ -63,6 +63,9 @@ def create(
     cpu_limit: options.CpuLimit = None,
     connections: options.Connections = None,
     shutdown_timeout: options.ShutdownTimeout = None,
+    booking: Annotated[
+        str | None, typer.Option(metavar="ID", help="Run it on this booking's node and GPUs, for the booking's time.")
+    ] = None,
 ) -> None:
     """Create an instance on a host that has room, and start it.
 
@@ -71,6 +74,7 @@ def create(
       better-compute instances create web-1 --image debian-12 --ssh-key ~/.ssh/id_ed25519.pub --wait 2m
       better-compute instances create 'db-[1-3]' --image debian-12 --vcpus 4 --memory 8GiB --volume 100GiB
       better-compute instances create train-1 --image debian-12 --vcpus 16 --memory 128GiB --gpus 2 --gpu-model H100
+      better-compute instances create train-2 --image debian-12 --vcpus 16 --memory 128GiB --booking 0199c2f4-5a1e
     """
     request = given(
         {
@@ -99,6 +103,7 @@ def create(
             "owner": owner,
             "gpus": gpus,
             "gpu_model": gpu_model,
+            "booking_id": booking,
             "protected": protected,
         }
     )
@@ -107,7 +112,7 @@ def create(
         client,
         expand(name),
         lambda one: post(client, "/v1/instances", request | {"name": one}),
-        wanted=["running"],
+        wanted=["running", "stopped"] if booking else ["running"],
         wait_ms=wait,
         json=json,
     )
@@ -117,6 +122,8 @@ def create(
 
 def _next_step(instance: dict[str, Any], *, has_keys: bool) -> str:
     name = instance["name"]
+    if instance.get("booking_id") and not instance["device_ids"]:
+        return f"{name} starts with its GPUs when booking {instance['booking_id']} is active"
     when = "once it has booted" if instance["state"] == "running" else f"when `instances show {name}` says running"
     if has_keys:
         return f"next, {when}: better-compute instances ssh USER@{name} (USER is the image's, such as debian or ubuntu)"

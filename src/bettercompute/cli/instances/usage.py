@@ -20,7 +20,7 @@ __all__: list[str] = []
 _COUNTERS: Final = ("running_ms", "cpu_ms", "received_bytes", "sent_bytes")
 
 
-def _day(text: str) -> str:
+def day_of(text: str) -> str:
     """Parse a day, or a month as its first day."""
     for form in (text.strip(), f"{text.strip()}-01"):
         try:
@@ -36,10 +36,10 @@ def usage(
     instance: Annotated[str | None, typer.Argument(help="A name or an id. Default: all, also deleted ones.")] = None,
     owner: Annotated[str | None, typer.Option(help="Only this customer's.")] = None,
     first: Annotated[
-        str | None, typer.Option("--from", parser=_day, metavar="DAY", help="The first day that counts, in UTC.")
+        str | None, typer.Option("--from", parser=day_of, metavar="DAY", help="The first day that counts, in UTC.")
     ] = None,
     until: Annotated[
-        str | None, typer.Option(parser=_day, metavar="DAY", help="The first day that does not count any more.")
+        str | None, typer.Option(parser=day_of, metavar="DAY", help="The first day that does not count any more.")
     ] = None,
     daily: Annotated[bool, typer.Option("--daily", help="Print each day, not the sum of the period.")] = False,
     api: Api = None,
@@ -80,12 +80,13 @@ def usage(
         "received_bytes": Column(name="received", show=format_size),
         "sent_bytes": Column(name="sent", show=format_size),
         "instance_id": "id",
+        "gpus": "gpus",
     }
     for_people = output.on_terminal() and not csv
     output.print_table(
         # A pipe gets plain numbers, so its titles say their units.
         [column if for_people or name not in _COUNTERS else name for name, column in columns.items()],
-        ([row[name] for name in columns] for row in rows),
+        ([row.get(name, 0) for name in columns] for row in rows),
         wide=wide,
         csv=csv,
         empty="no usage in this period: hosts report it every 5 minutes",
@@ -99,6 +100,7 @@ def _sums(days: Iterable[Mapping[str, Any]], *, period: Mapping[str, str | None]
         total = sums.setdefault(day["instance_id"], {**empty, **period})
         for name in _COUNTERS:
             total[name] += day[name]
+        total["gpus"] = day.get("gpus", 0)
     return sorted(sums.values(), key=lambda total: (total["owner"] or "", total["name"]))
 
 

@@ -99,6 +99,7 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "vcpus": instance["vcpus"],
             "memory": format_size(instance["memory_bytes"]),
             "gpus": ", ".join(instance.get("device_ids", ())),
+            "booking": instance.get("booking_id"),
             "disk": format_size(instance["disk_bytes"]),
             "volumes": "\n".join(
                 f"{one['volume_id']}  {format_size(one['size_bytes'])}" for one in instance["volumes"]

@@ -5,13 +5,14 @@ It compares first, so it may be repeated at any time. See docs/bookings.md.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
-from bettercompute.capacity import assignments
+from bettercompute.capacity import assignments, rearranging
 from bettercompute.capacity.assignments import Node, Reading
-from bettercompute.capacity.booking_states import State
+from bettercompute.capacity.booking_states import DEVICE_FAULT, Allocation, State
 from bettercompute.capacity.calendar import BookingDemand
+from bettercompute.capacity.gpus import Device
 from bettercompute.errors import Bug
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import ProtocolError
@@ -19,7 +20,7 @@ from bettercompute.protocol.validation import validate_message
 from bettercompute.services.bookings import rows
 from bettercompute.services.capacity import calendar
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import bookings, capacity, instances
+from bettercompute.store import bookings, capacity, capacity_gpus, instances
 from bettercompute.store.database import Transaction
 
 __all__ = ["Taken", "give_up", "take"]
@@ -34,12 +35,14 @@ class Taken:
     """Why some of the node's entries were not taken, a sentence for each."""
     complete: bool = True
     """The rows account for every assignment on the node, so its room may be sold."""
+    granted: Mapping[str, tuple[str, ...] | None] | None = None
+    """That of `assignments.granted`. None: the node has not said all of it."""
 
     def write_into(self, spec: messages.NodeSpec) -> None:
         """Replace the section `devices`. One that operators wrote stays while the node has no booking."""
-        if self.section.assignments:
+        if self.section.assignments or self.section.cleared:
             spec.devices.CopyFrom(self.section)
-        elif any(entry.changed_at_ms for entry in spec.devices.assignments):
+        elif spec.devices.cleared or any(entry.changed_at_ms for entry in spec.devices.assignments):
             spec.ClearField("devices")
 
 
@@ -60,7 +63,9 @@ async def take(
     claimed = {status.spec.booking_id for status in statuses if status.HasField("spec")}
     if claimed:
         await instances.lock_adoptions(transaction)
-    found = await bookings.of_node(transaction, node_id, reported_ids=[status.allocation_id for status in statuses])
+    has_faults = statement is not None and any(device.HasField("fault") for device in statement.room.devices)
+    reported_ids = [status.allocation_id for status in statuses]
+    found = await bookings.of_node(transaction, node_id, reported_ids=reported_ids, all_ahead=has_faults)
     node = Node(
         node_id=node_id,
         now_ms=now_ms,
@@ -68,22 +73,33 @@ async def take(
         session_id=found.session_id,
         is_long_away=found.is_long_away,
         passed_through=found.passed_through,
+        away_since_ms=found.away_since_ms,
+        disabled=found.disabled,
+        cleared_ms=found.cleared_ms,
     )
     owners = {one.booking_id: one.owner for one in await bookings.get_many(transaction, claimed)}
     reading = assignments.read_report(
         node, map(assignments.found_again, found.allocations), foreign=found.foreign_ids, owners=owners
     )
-    new = await _insert_forgotten(transaction, node, reading)
+    new = await _insert_forgotten(transaction, node, reading, found.allocations)
+    reading = await _leave_faults(context, transaction, node, reading)
     after = assignments.advance(node, reading)
     await rows.write(context, transaction, after, before=found.allocations, new=new)
-    section = assignments.compose(node, after)
-    return Taken(section=section, refused=[*invalid, *reading.refused], complete=reading.complete and not invalid)
+    complete = reading.complete and not invalid
+    return Taken(
+        section=assignments.compose(node, after),
+        refused=[*invalid, *reading.refused],
+        complete=complete,
+        granted=assignments.granted(node, after) if complete and node.room is not None else None,
+    )
 
 
 async def give_up(context: ServiceContext, transaction: Transaction, node_id: str) -> list[str]:
     """End the allocations of a node that was declared lost, and return their bookings. The caller holds its lock."""
-    before = (await bookings.of_node(transaction, node_id, all_ahead=True)).allocations
-    await rows.write(context, transaction, map(assignments.lost, before), before=before)
+    found = await bookings.of_node(transaction, node_id, all_ahead=True)
+    before = found.allocations
+    ended = [assignments.lost(one, away_since_ms=found.away_since_ms) for one in before]
+    await rows.write(context, transaction, ended, before=before)
     return sorted({one.booking_id for one in before if one.stage is not State.ENDED})
 
 
@@ -98,10 +114,29 @@ def _checked(statement: messages.AttestedReportBody | None) -> tuple[messages.At
     return statement, []
 
 
-async def _insert_forgotten(transaction: Transaction, node: Node, reading: Reading) -> set[str]:
+async def _leave_faults(context: ServiceContext, transaction: Transaction, node: Node, reading: Reading) -> Reading:
+    """Give the bookings that have not begun sound GPUs, as far as the node has some."""
+    later = [one for one in reading.allocations if one.stage is State.BOOKED and not one.binding]
+    devices = node.devices if later and reading.complete else ()
+    sound = {device.device_id for device in devices if device.uuid and not device.HasField("fault")}
+    if not sound or all(one.devices.keys() <= sound for one in later):
+        return reading
+    slots = (await capacity_gpus.slots(transaction, node_ids=[node.node_id], from_ms=node.now_ms)).get(node.node_id, [])
+    # The rows do not yet say which of them the node has just reported.
+    slots = [one._replace(is_movable=False) if one.allocation_id in reading.adopted else one for one in slots]
+    moves = rearranging.away_from_faults(devices, slots, passed_through=list(map(Device, node.passed_through)))
+    await rows.rearrange(context, transaction, node.node_id, moves, slots, reason=DEVICE_FAULT)
+    given = {key: {device.device_id: device.parent_id for device in its} for key, its in moves.items()}
+    moved = [replace(one, devices=given.get(one.allocation_id, one.devices)) for one in reading.allocations]
+    return replace(reading, allocations=moved)
+
+
+async def _insert_forgotten(
+    transaction: Transaction, node: Node, reading: Reading, before: Sequence[Allocation]
+) -> set[str]:
     """Insert the bookings and allocations that the node has and the rows lack. Return the ids of these bookings."""
     models = {device.device_id: device.model for device in node.room.devices} if node.room else {}
-    new = set()
+    new, stored = set(), {one.allocation_id: one.devices for one in before}
     for one in reading.allocations:
         if one.entry is None or one.allocation_id not in reading.adopted:
             continue
@@ -118,6 +153,8 @@ async def _insert_forgotten(transaction: Transaction, node: Node, reading: Readi
             created_by=f"node/{node.node_id}",
         ):
             new.add(one.booking_id)
+        if stored.get(one.allocation_id, one.devices) != one.devices:
+            await capacity_gpus.drop_devices(transaction, [one.allocation_id])
         if not await calendar.adopt_assignment(transaction, node.node_id, one.entry):
             raise Bug(f"allocation {one.allocation_id} is another node's, although it was looked up under the lock")
     return new

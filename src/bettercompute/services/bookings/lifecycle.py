@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from bettercompute.capacity import assignments, entries
 from bettercompute.capacity import calendar as rules
-from bettercompute.capacity.booking_states import HOST_LOST, NOT_CLEAN, Allocation, State, is_at_risk
+from bettercompute.capacity.booking_states import (
+    DEVICE_FAULT,
+    DEVICE_MISSING,
+    HOST_LOST,
+    NOT_CLEAN,
+    Allocation,
+    State,
+    is_at_risk,
+)
 from bettercompute.capacity.calendar import BookingDemand
 from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import Requirement
+from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.bookings import rows
 from bettercompute.services.capacity import calendar, room
@@ -81,7 +92,7 @@ async def create(
 ) -> Booking:
     """Book GPUs on all nodes or on none. `selector` is the text of the demand's, which a repair needs again."""
     entries.check_owner(owner)
-    demand = rules.checked(demand, now_ms=await controller_runs.now_ms(transaction))
+    demand = rules.checked(replace(demand, owner=owner), now_ms=await controller_runs.now_ms(transaction))
     new_id = context.world.ids.uuid7
     booking_id = new_id()
     await bookings.insert(
@@ -104,14 +115,15 @@ async def extend(
     scope: Sequence[Requirement] = (),
     asked_by: str,
 ) -> Booking:
-    """Let a booking keep its GPUs until a later time, if they are free."""
+    """Let a booking keep its GPUs until a later time, if they are free or later bookings can have others."""
     before = await _lock(transaction, booking_id)
     if lost := [one.node_id for one in before.allocations if _is_lost(one, before)]:
         raise refuse(
             Reason.CONFLICT,
             f"node {lost[0]} of this booking was declared lost: run `better-compute bookings repair {booking_id}`",
         )
-    await calendar.extend(transaction, booking_id, until_ms, scope=scope)
+    rearrange = partial(rows.rearrange, context, transaction, reason="gave-way")
+    await calendar.extend(transaction, booking_id, until_ms, scope=scope, rearrange=rearrange)
     [booking] = await rows.settle(context, transaction, [booking_id])
     if booking.ends_at_ms != before.ends_at_ms:
         times = {"before": rules.format_time(before.ends_at_ms), "ends_at": rules.format_time(booking.ends_at_ms)}
@@ -154,7 +166,8 @@ async def repair(
             f"one node cannot take the place of {len(old)}: leave out --node, or name one of them with --replace",
         )
     # Other GPUs of the same node are as good, and the customer's files are there.
-    may_stay = {one.node_id for one in old if one.risk == NOT_CLEAN and not leave}
+    of_gpus = {one.node_id for one in old if one.risk in {NOT_CLEAN, DEVICE_FAULT, DEVICE_MISSING} and not leave}
+    may_stay = of_gpus | {one.node_id for one in old if one.node_id == node_id}
     ends_ms = [one.ends_at_ms for one in before.allocations if not one.replaced_by and one.ends_at_ms > before.now_ms]
     demand = BookingDemand(
         gpus=before.gpus,
@@ -171,9 +184,21 @@ async def repair(
         node_ids=() if node_id is None else (node_id,),
         avoid=tuple(set(before.node_ids) - may_stay),
         is_repair=True,
+        owner=before.owner,
     )
+    # Their time ends first, so that the sound GPUs of a node that it stays on can be its own again.
+    staying = [one for one in old if one.node_id in may_stay]
+    ends_now = [
+        replace(one, starts_at_ms=min(one.starts_at_ms, before.now_ms), ends_at_ms=before.now_ms) for one in staying
+    ]
+    await bookings.set_allocations(transaction, ends_now, before={one.allocation_id: one for one in staying})
     # This takes further locks out of order. Repairs are rare, and a deadlock repeats the transaction.
-    booked = await calendar.book(transaction, demand, booking_id=booking_id, new_id=context.world.ids.uuid7)
+    book = partial(calendar.book, transaction, booking_id=booking_id, new_id=context.world.ids.uuid7)
+    booked: list[calendar.Booked] = []
+    if node_id is None and len(staying) == len(old):
+        with contextlib.suppress(Refused):
+            booked = await book(replace(demand, node_ids=tuple(may_stay)))
+    booked = booked or await book(demand)
     old.sort(key=lambda one: (one.node_id not in {new.node_id for new in booked}, one.node_id))
     booked.sort(key=lambda new: (new.node_id not in may_stay, new.node_id))
     pairs = list(zip(old, booked, strict=True))

@@ -8,13 +8,14 @@ from typing import Any
 
 from bettercompute import telemetry
 from bettercompute.capacity.booking_states import Allocation, cause_of, is_at_risk, state_of
+from bettercompute.capacity.rearranging import Moves, Slot
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import bookings, outbox
+from bettercompute.store import bookings, capacity_gpus, outbox
 from bettercompute.store.bookings import Booking
 from bettercompute.store.database import Transaction
 
-__all__ = ["settle", "write"]
+__all__ = ["rearrange", "settle", "write"]
 
 
 async def write(
@@ -72,6 +73,24 @@ async def settle(
     await bookings.set_states(transaction, changed)
     await outbox.publish(transaction, events)
     return settled
+
+
+async def rearrange(
+    context: ServiceContext, transaction: Transaction, node_id: str, moves: Moves, slots: Iterable[Slot], *, reason: str
+) -> None:
+    """Give allocations of a node that have not begun other devices. The caller holds its lock."""
+    if not moves:
+        return
+    await capacity_gpus.drop_devices(transaction, moves)
+    await capacity_gpus.put_devices(transaction, moves, take=False)
+    moved = {slot.booking_id: slot.allocation_id for slot in slots if slot.allocation_id in moves}
+    events = []
+    for booking in await bookings.get_many(transaction, moved):
+        key = moved[booking.booking_id]
+        device_ids = [device.device_id for device in moves[key]]
+        details = {"nodeId": node_id, "allocationId": key, "deviceIds": device_ids, "reason": reason}
+        events.append(_event(context, telemetry.EVENT_BOOKING_GPUS_CHANGED, booking, node_id, details))
+    await outbox.publish(transaction, events)
 
 
 def _event(

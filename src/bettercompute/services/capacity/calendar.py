@@ -5,13 +5,14 @@ Every function that writes runs in the caller's transaction, which keeps the loc
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from bettercompute.capacity import calendar, placement
+from bettercompute.capacity import calendar, placement, rearranging
 from bettercompute.capacity.calendar import BookingDemand, BookingOutcome, Hold, format_time
+from bettercompute.capacity.rearranging import Moves, Slot
 from bettercompute.capacity.room import Host
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused, Unavailable
@@ -59,7 +60,9 @@ async def book(
     picks = {new_id(): pick for pick in outcome.chosen}
     node_ids = {allocation_id: pick.node_id for allocation_id, pick in picks.items()}
     model = outcome.chosen[0].model
-    await capacity_gpus.insert_booked(transaction, demand, node_ids, booking_id=booking_id, model=model)
+    # With a binding it gets more than it has asked for, and a repair must ask for as many.
+    given = replace(demand, gpus=min(sum(one.model == model for one in pick.devices) for pick in outcome.chosen))
+    await capacity_gpus.insert_booked(transaction, given, node_ids, booking_id=booking_id, model=model)
     devices = {allocation_id: pick.devices for allocation_id, pick in picks.items()}
     await capacity_gpus.put_devices(transaction, devices, take=False)
     if demand.memory_bytes:
@@ -79,11 +82,17 @@ async def preview_booking(queries: Queries, demand: BookingDemand) -> BookingOut
 
 
 async def extend(
-    transaction: Transaction, booking_id: str, until_ms: int, *, scope: Sequence[Requirement] = ()
+    transaction: Transaction,
+    booking_id: str,
+    until_ms: int,
+    *,
+    scope: Sequence[Requirement] = (),
+    rearrange: Callable[[str, Moves, Sequence[Slot]], Awaitable[None]] | None = None,
 ) -> list[str]:
     """Let a booking keep its GPUs until a later time. Return its nodes, which are locked and marked.
 
-    `scope` limits the nodes on which a refusal looks for the next free time.
+    `scope` limits the nodes on which a refusal looks for the next free time. With `rearrange`, which stores the moves
+    on a node, bookings that have not begun give way.
 
     Raises:
         Refused: NO_ROOM if anything that it has is sold for that time; CONFLICT if it has ended; BAD_REQUEST for a
@@ -107,7 +116,11 @@ async def extend(
         )
     if until_ms > asked.ends_at_ms:
         more = replace(asked, starts_at_ms=asked.ends_at_ms, ends_at_ms=until_ms, scope=tuple(scope))
-        await _check_extension(transaction, more, held)
+        slots = await capacity_gpus.slots(transaction, node_ids=list(held), from_ms=now_ms)
+        moves = await _check_extension(transaction, more, held, slots, may_move=rearrange is not None)
+        for node_id, its in moves.items():
+            if rearrange is not None:
+                await rearrange(node_id, its, slots[node_id])
         await capacity_gpus.extend(transaction, booking_id=booking_id, ends_at_ms=until_ms)
         if asked.vcpus or asked.memory_bytes:
             await room.settle(transaction, list(held), with_gpus=False)
@@ -146,7 +159,8 @@ async def _holds(queries: Queries, hosts: Sequence[Host], from_ms: int, until_ms
 
 
 async def _choose(queries: Queries, hosts: Sequence[Host], demand: BookingDemand) -> BookingOutcome:
-    return calendar.choose(hosts, await _holds(queries, hosts, demand.starts_at_ms, demand.ends_at_ms), demand)
+    holds = await _holds(queries, hosts, demand.starts_at_ms - calendar.CLEANING_MS, demand.ends_at_ms)
+    return calendar.choose(hosts, holds, demand)
 
 
 async def _lock_best(transaction: Transaction, demand: BookingDemand) -> BookingOutcome:
@@ -188,19 +202,26 @@ async def _with_next_free(queries: Queries, hosts: Sequence[Host], outcome: Book
     return replace(outcome, next_free_at_ms=found)
 
 
-async def _check_extension(queries: Queries, more: BookingDemand, held: dict[str, Hold]) -> None:
-    """Refuse unless the booking can have on each node, for the time of `more`, what it has there."""
-    holds = await capacity_gpus.holds(queries, node_ids=list(held), from_ms=more.starts_at_ms, until_ms=more.ends_at_ms)
-    limits = []
+async def _check_extension(
+    queries: Queries, more: BookingDemand, held: dict[str, Hold], slots: dict[str, list[Slot]], *, may_move: bool
+) -> dict[str, Moves]:
+    """Refuse unless the booking can have on each node, for the time of `more`, what it has there.
+
+    Return, by node, the moves of other bookings that this takes.
+    """
+    limits, moves = [], {}
     for host in await capacity.hosts(queries, node_ids=list(held), with_gpus=True):
         wanted = held[host.node_id]._replace(starts_at_ms=more.starts_at_ms, ends_at_ms=more.ends_at_ms)
-        until_ms, reason = calendar.held_until(host, holds.get(host.node_id, ()), wanted)
+        its, lent = slots.get(host.node_id, []), [one for one, holder in host.holders.items() if not holder.booking_id]
+        if may_move and (found := rearranging.around(wanted, host.devices, its, passed_through=lent)):
+            moves[host.node_id] = found
+        until_ms, reason = calendar.held_until(host, rearranging.after(its, moves.get(host.node_id, {})), wanted)
         if not host.enabled:
             limits.append((more.starts_at_ms, f"its node {host.node_id} is disabled"))
         elif reason:
             limits.append((until_ms, f"on {host.node_id} {_OBSTACLES[reason]} from {format_time(until_ms)}"))
     if not limits:
-        return
+        return moves
     until_ms, obstacle = min(limits)
     shorter = "extend it until then, or " if until_ms > more.starts_at_ms else ""
     try:

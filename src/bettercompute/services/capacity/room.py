@@ -93,8 +93,9 @@ async def place(transaction: Transaction, demand: Demand, *, allocation_id: str)
 
 async def demand_like(queries: Queries, entry: messages.InstanceSpec) -> Demand:
     """Return what an instance needs of another host: what its entry says, and GPUs of the model that it has."""
-    model = await capacity_gpus.model_of(queries, allocation_id=entry.allocation_id) if entry.device_ids else ""
-    return replace(placement.demand_of(entry), model=model)
+    demand = placement.demand_of(entry)
+    model = await capacity_gpus.model_of(queries, allocation_id=entry.allocation_id) if demand.gpus else ""
+    return replace(demand, model=model)
 
 
 async def preview(queries: Queries, demand: Demand) -> Outcome:
@@ -150,9 +151,8 @@ async def adopt(transaction: Transaction, node_id: str, entry: messages.Instance
     share = placement.share_of(entry)
     if not await capacity.put_allocation(transaction, allocation_id=entry.allocation_id, node_id=node_id, share=share):
         return False
-    await capacity_gpus.adopt_devices(
-        transaction, node_id=node_id, allocation_id=entry.allocation_id, device_ids=entry.device_ids
-    )
+    own = () if entry.booking_id else entry.device_ids
+    await capacity_gpus.adopt_devices(transaction, node_id=node_id, allocation_id=entry.allocation_id, device_ids=own)
     await settle(transaction, [node_id])
     return True
 

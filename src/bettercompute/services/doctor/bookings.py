@@ -7,7 +7,7 @@ from typing import Final
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, ok, warning
 from bettercompute.store import doctor
 
-__all__ = ["check_at_risk", "check_clean", "check_stuck"]
+__all__ = ["check_at_risk", "check_clean", "check_health", "check_setup", "check_stuck"]
 
 # Longer than ending a customer's processes and resetting the GPUs may take.
 _HANDOVER_WITHIN_MS: Final = 10 * 60_000
@@ -21,6 +21,30 @@ async def check_clean(context: DoctorContext) -> Finding:
     return warning(
         f"{count_of(nodes)} with GPUs that are not clean: no booking or instance gets them",
         cure="`nodes show` names the GPU and why; end the process that uses it, or reboot the node",
+        nodes=nodes,
+    )
+
+
+async def check_health(context: DoctorContext) -> Finding:
+    """Whether every GPU is sound and on sale."""
+    nodes = await doctor.conditions(context.database, types=("DeviceFault", "DeviceDisabled"))
+    if not nodes:
+        return ok("no GPU has a fault")
+    return warning(
+        f"{count_of(nodes)} with GPUs that are off sale",
+        cure="`capacity show NODE` names each GPU and its fault; mend it, and run `capacity enable NODE --gpu ADDRESS`",
+        nodes=nodes,
+    )
+
+
+async def check_setup(context: DoctorContext) -> Finding:
+    """Whether GPU nodes are prepared so that bookings can begin and end."""
+    nodes = await doctor.conditions(context.database, types=("DeviceSetup",))
+    if not nodes:
+        return ok("nothing is known that would block a reset or a container")
+    return warning(
+        f"{count_of(nodes)} on which a reset of GPUs would be blocked, or the driver or its CDI file is unusable",
+        cure="`nodes show` names the cause and its cure; `capacity check NODE` tries a handover",
         nodes=nodes,
     )
 

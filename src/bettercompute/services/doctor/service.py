@@ -77,6 +77,8 @@ CHECKS: tuple[Check, ...] = (
     Check("instances.left-over", backups.check_left_over),
     Check("store.backups", backups.check_stored),
     Check("store.deletions", backups.check_deletions),
+    Check("gpus.health", bookings.check_health),
+    Check("gpus.setup", bookings.check_setup),
     Check("gpus.clean", bookings.check_clean),
     Check("bookings.at-risk", bookings.check_at_risk),
     Check("bookings.stuck", bookings.check_stuck),

@@ -21,6 +21,7 @@ from bettercompute.services import specs
 from bettercompute.services.bookings import hosts as bookings
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import booked as booked_instances
 from bettercompute.services.instances import losses, networks, rows
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.store import capacity, conditions, instances
@@ -40,6 +41,8 @@ _SHOWN_MAX: Final = 3
 class _Taken:
     live: Sequence[messages.InstanceSpec]
     refused: Sequence[str] = ()
+    complete: bool = False
+    """The rows account for every instance on the host."""
 
 
 async def note_reports(transaction: Transaction, statements: Sequence[messages.AttestedReportBody]) -> None:
@@ -69,7 +72,10 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
         taken = await _take_report(context, transaction, node_id, host, knows_bookings=booked.complete)
     else:
         taken = _Taken(live=lost)
-    await _publish(context, transaction, node_id, host, sections.compose(taken.live), booked)
+    live = taken.live
+    if booked.granted is not None and taken.complete:
+        live = await booked_instances.follow(context, transaction, node_id, live, booked.granted, now_ms=host.now_ms)
+    await _publish(context, transaction, node_id, host, sections.compose(live), booked)
     refused = [*taken.refused, *booked.refused]
     more = f"; and {len(refused) - _SHOWN_MAX} more" if len(refused) > _SHOWN_MAX else ""
     message = "; ".join(refused[:_SHOWN_MAX]) + more
@@ -124,7 +130,7 @@ async def _take_report(
     # Without its session the host counts as `not-reported`: room that the rows cannot account for is not sold.
     session_id = body.session_id if reading.complete and knows_bookings else ""
     await room.take_room(transaction, node_id, body.room, at_ms=body.at_ms, session_id=session_id)
-    return _Taken(live=live, refused=refused)
+    return _Taken(live=live, refused=refused, complete=reading.complete)
 
 
 def _read(body: messages.AttestedReportBody, before: dict[str, Instance], *, now_ms: int) -> Reading:

@@ -22,7 +22,7 @@ from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import images, moves, networks, relocation, rows, workflows
+from bettercompute.services.instances import booked, images, moves, networks, relocation, rows, workflows
 from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.store import controller_runs, instance_workflows, instances, rebuilds
@@ -85,6 +85,8 @@ class Placing:
     gpus: int = 0
     model: str = ""
     """Of the GPUs. Empty: any."""
+    booking_id: str = ""
+    """In place of `gpus`: it goes to a node of this booking, and has its GPUs for its time."""
 
 
 async def demand(queries: Queries, settings: Settings, placing: Placing) -> Demand:
@@ -111,8 +113,11 @@ async def create(
     entries.check_name(name)
     entries.check_owner(owner)
     entries.check_user_data(user_data)
+    if placing.booking_id:
+        owner = await booked.owner_in(transaction, placing.booking_id, asked=owner)
     ids = asker.context.world.ids
     entry = _draft(name, settings, volume_id=partial(_volume_id, asker))
+    entry.booking_id = placing.booking_id
     entry.instance_id, entry.allocation_id, entry.owner = ids.uuid7(), ids.uuid7(), owner
     entry.ssh_authorized_keys[:] = entries.parse_ssh_keys(ssh_keys)
     source = await _image(asker, transaction, image, owner=owner)
@@ -133,9 +138,12 @@ async def create(
         if state is not State.DELETING:
             whose = f" of {owner}" if owner else ""
             raise refuse(Reason.CONFLICT, f"an instance{whose} is already named {name} ({other}): choose another name")
+    if entry.booking_id:
+        node_id = await booked.enter(transaction, entry, node_id=placing.node_id)
+        needed = replace(needed, node_id=node_id, capabilities=(*needed.capabilities, capabilities.DEVICES_INSTANCES))
     placed = await room.place(transaction, needed, allocation_id=entry.allocation_id)
     entry.runtime = placed.runtime
-    entry.device_ids[:] = placed.device_ids
+    entry.device_ids.extend(placed.device_ids)
     _set_placement(entry, placed)
     entry.networks.append(await networks.lease(transaction, placing.network, instance_id=entry.instance_id))
     if user_data:
@@ -147,6 +155,7 @@ async def create(
         "disk_bytes": entry.root_disk_bytes,
         "addresses": entries.plain_addresses(entry),
     } | ({"device_ids": list(entry.device_ids)} if entry.device_ids else {})
+    details |= {"booking_id": entry.booking_id} if entry.booking_id else {}
     return await _store(asker, transaction, entry, node_id=placed.node_id, before=None, verb="create", details=details)
 
 
@@ -433,6 +442,8 @@ def _draft(name: str, settings: Settings, *, volume_id: Callable[[], str]) -> me
 
 
 async def _demand(queries: Queries, entry: messages.InstanceSpec, placing: Placing) -> Demand:
+    if placing.booking_id and (placing.gpus or placing.model):
+        raise refuse(Reason.BAD_REQUEST, "an instance gets all GPUs that its booking has on a node: leave --gpus out")
     if placing.model and not placing.gpus:
         raise refuse(Reason.BAD_REQUEST, "a model of GPU was given without GPUs: add --gpus N")
     wishes = {name: getattr(placing, name) for name in Placing.__dataclass_fields__}

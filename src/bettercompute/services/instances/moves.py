@@ -105,6 +105,12 @@ async def check_movable(queries: Queries, instance: Instance) -> None:
             f"the last rebuild of {name} has failed ({instance.reason}), and would fail its move too: first run "
             f"`better-compute instances rebuild {name} --cancel`",
         )
+    if instance.entry.booking_id and instance.entry.device_ids:
+        raise refuse(
+            Reason.CONFLICT,
+            f"{name} has the GPUs of booking {instance.entry.booking_id}, which would stay behind: first end or "
+            "repair that booking",
+        )
     if await relocation.is_old(queries, instance.node_id):
         raise relocation.too_old(instance.node_id)
 

@@ -12,7 +12,8 @@ RETURNING booking_id;
 -- other: read
 SELECT booking_id, owner, to_ms(starts_at) AS starts_at_ms, to_ms(ends_at) AS ends_at_ms, gpus, model, vcpus,
        memory_bytes, binding, selector, state, to_ms(state_since) AS state_since_ms, to_ms(created_at) AS created_at_ms,
-       created_by, to_ms(compute_now()) AS now_ms
+       created_by, to_ms(compute_now()) AS now_ms,
+       to_ms(coalesce(booked_from, starts_at)) AS booked_from_ms, to_ms(greatest(booked_until, ends_at)) AS booked_until_ms
   FROM bookings WHERE booking_id = ANY (:booking_ids::text[])
  ORDER BY booking_id;
 
@@ -26,7 +27,11 @@ WITH held AS MATERIALIZED (
   SELECT booking_id FROM bookings WHERE booking_id = ANY (:booking_ids::text[]) ORDER BY booking_id FOR NO KEY UPDATE)
 UPDATE bookings b
    SET state = u.state, state_since = at_ms(u.state_since_ms),
-       starts_at = at_ms(u.starts_at_ms), ends_at = at_ms(u.ends_at_ms)
+       starts_at = at_ms(u.starts_at_ms), ends_at = at_ms(u.ends_at_ms),
+       booked_from = CASE WHEN at_ms(u.starts_at_ms) < b.starts_at THEN coalesce(b.booked_from, b.starts_at)
+                          ELSE b.booked_from END,
+       booked_until = CASE WHEN at_ms(u.ends_at_ms) < b.ends_at THEN greatest(b.booked_until, b.ends_at)
+                           ELSE b.booked_until END
   FROM held JOIN unnest(:booking_ids::text[], :states::text[], :state_since_ms::bigint[], :starts_at_ms::bigint[],
                         :ends_at_ms::bigint[])
             AS u (booking_id, state, state_since_ms, starts_at_ms, ends_at_ms) USING (booking_id)
@@ -53,9 +58,10 @@ SELECT b.booking_id
 
 -- name: bookings.allocations
 -- other: read; by their own ids, or by those of their bookings
-SELECT a.allocation_id, a.booking_id, a.node_id, b.owner, b.binding, a.vcpus, a.memory_bytes,
+SELECT a.allocation_id, a.booking_id, a.node_id, b.owner, b.binding, b.vcpus, b.memory_bytes,
        to_ms(a.starts_at) AS starts_at_ms, to_ms(a.ends_at) AS ends_at_ms, a.state AS stage, a.assignment AS entry,
-       a.reported, a.reason, a.message, a.risk, a.replaced_by, d.device_ids, d.parent_ids, d.held
+       a.reported, a.reason, a.message, a.risk, a.replaced_by, d.device_ids, d.parent_ids, d.held,
+       to_ms(a.handed_over_at) AS handed_over_at_ms, a.outages::text AS outages, a.waited_for
   FROM (SELECT * FROM allocations WHERE allocation_id = ANY (:allocation_ids::text[])
         UNION ALL
         SELECT * FROM allocations WHERE booking_id = ANY (:booking_ids::text[])) a
@@ -71,7 +77,8 @@ SELECT a.allocation_id, a.booking_id, a.node_id, b.owner, b.binding, a.vcpus, a.
 -- other: read under the node's lock; an allocation that has begun counts also if the clock has gone back
 SELECT ARRAY (SELECT allocation_id FROM allocations
                WHERE node_id = :node_id AND booking_id IS NOT NULL AND state <> 'ended'
-                 AND (state <> 'booked' OR :ahead_ms::bigint IS NULL OR starts_at <= compute_now() + ms(:ahead_ms))
+                 AND (state <> 'booked' OR :ahead_ms::bigint IS NULL OR c.disabled_gpus <> '{}'
+                      OR starts_at <= compute_now() + ms(:ahead_ms))
               UNION
               SELECT allocation_id FROM allocations WHERE node_id = :node_id AND risk <> ''
               UNION
@@ -85,8 +92,11 @@ SELECT ARRAY (SELECT allocation_id FROM allocations
                WHERE d.node_id = :node_id AND d.active AND a.booking_id IS NULL) AS passed_through,
        CASE WHEN n.state = 'connected' THEN s.session_id END AS session_id,
        n.state = 'unreachable' OR n.state = 'disconnected' AND n.state_changed_at <= compute_now() - ms(:away_ms)
-         AS is_long_away
+         AS is_long_away,
+       to_ms(coalesce(s.disconnected_at, s.last_seen, n.state_changed_at)) AS away_since_ms,
+       c.disabled_gpus::text AS disabled, c.cleared_faults::text AS cleared_ms
   FROM nodes n JOIN node_sessions s ON s.node_id = n.node_id
+  LEFT JOIN capacity c ON c.node_id = :node_id
  WHERE n.node_id = :node_id;
 
 -- name: bookings.set_allocations
@@ -95,11 +105,13 @@ UPDATE allocations a
    SET starts_at = at_ms(u.starts_at_ms), ends_at = at_ms(u.ends_at_ms), state = u.stage,
        ended_at = CASE WHEN u.stage = 'ended' THEN coalesce(a.ended_at, compute_now()) END,
        assignment = nullif(u.entry, ''), reported = u.reported, reason = u.reason, message = u.message, risk = u.risk,
-       replaced_by = nullif(u.replaced_by, '')
+       replaced_by = nullif(u.replaced_by, ''), waited_for = u.waited_for,
+       handed_over_at = at_ms(nullif(u.handed_over_at_ms, 0)), outages = u.outages::jsonb
   FROM unnest(:allocation_id::text[], :starts_at_ms::bigint[], :ends_at_ms::bigint[], :stage::text[],
-              :reported::smallint[], :reason::text[], :message::text[], :risk::text[], :entry::bytea[],
-              :replaced_by::text[])
-       AS u (allocation_id, starts_at_ms, ends_at_ms, stage, reported, reason, message, risk, entry, replaced_by)
+              :reported::smallint[], :reason::text[], :message::text[], :risk::text[], :waited_for::text[],
+              :entry::bytea[], :replaced_by::text[], :handed_over_at_ms::bigint[], :outages::text[])
+       AS u (allocation_id, starts_at_ms, ends_at_ms, stage, reported, reason, message, risk, waited_for, entry,
+             replaced_by, handed_over_at_ms, outages)
  WHERE a.allocation_id = u.allocation_id;
 
 -- name: bookings.set_held
@@ -136,3 +148,24 @@ WITH locked AS MATERIALIZED (
    FOR UPDATE SKIP LOCKED)
 DELETE FROM bookings b WHERE b.booking_id = ANY (ARRAY (SELECT booking_id FROM locked))
 RETURNING b.booking_id;
+
+-- name: bookings.deliveries
+-- other: read; the allocations that were booked for some of a time, with their devices
+SELECT a.allocation_id, b.owner, to_ms(a.starts_at) AS starts_at_ms, to_ms(a.ends_at) AS ends_at_ms, a.reported,
+       to_ms(a.handed_over_at) AS handed_over_at_ms, a.outages::text AS outages, d.device_ids, d.models,
+       CASE WHEN a.handed_over_at IS NULL THEN a.assignment END AS entry
+  FROM (SELECT a.* FROM allocations a JOIN bookings b USING (booking_id)
+         WHERE a.allocation_id > :after AND a.starts_at < at_ms(:until_ms::bigint) AND a.ends_at > at_ms(:from_ms::bigint)
+           AND b.ends_at > at_ms(:from_ms::bigint) AND (:owner::text IS NULL OR b.owner = :owner)
+           AND NOT {outside_scope a.node_id}
+         ORDER BY a.allocation_id LIMIT :page_size) a
+  JOIN bookings b USING (booking_id)
+ CROSS JOIN LATERAL (
+       SELECT array_agg(device_id) AS device_ids, array_agg(coalesce(nullif(model, ''), b.model)) AS models
+         FROM allocation_devices WHERE allocation_id = a.allocation_id) d
+ ORDER BY a.allocation_id;
+
+-- name: bookings.span
+-- other: read; the time in which anything can have been delivered
+SELECT to_ms(coalesce(min(starts_at), compute_now())) AS from_ms, to_ms(compute_now()) AS until_ms
+  FROM bookings WHERE :owner::text IS NULL OR owner = :owner;

@@ -109,6 +109,7 @@ SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_byt
             WHEN n.tenant_controlled THEN 'tenant-controlled'
             ELSE '' END AS barred,
        sold.allocations, sold.vcpus, sold.memory_bytes, sold.disk_bytes, c.lacking_devices,
+       nullif(c.disabled_gpus, '{}')::text AS disabled_gpus,
        c.drain_since IS NOT NULL AS is_draining,
        c.lost_after_ms IS NOT NULL
          AND c.lost_after_ms >= coalesce((SELECT to_ms(t.attested_at) FROM node_status t
@@ -140,8 +141,9 @@ SELECT node_id, huge_page_bytes, numa_node, least(sum(huge_bytes), 4e18)::bigint
 SELECT n.node_id, peak.*
   FROM unnest(:node_ids::text[]) AS n (node_id)
  CROSS JOIN LATERAL (
-       SELECT max(vcpus) AS vcpus, least(max(memory_bytes), 4e18)::bigint AS memory_bytes, bool_or(whole_node) AS whole_node
-         FROM (SELECT a.whole_node, sum(e.sign * a.vcpus) OVER so_far AS vcpus,
+       SELECT max(vcpus) AS vcpus, least(max(memory_bytes), 4e18)::bigint AS memory_bytes,
+              array_agg(DISTINCT booking_id) FILTER (WHERE whole_node) AS booked_whole_by
+         FROM (SELECT a.whole_node, a.booking_id, sum(e.sign * a.vcpus) OVER so_far AS vcpus,
                       sum(e.sign * a.memory_bytes) OVER so_far AS memory_bytes
                  FROM allocations a, LATERAL (VALUES (a.starts_at, 1), (a.ends_at, -1)) AS e (at, sign)
                 WHERE a.node_id = n.node_id AND a.booking_id IS NOT NULL AND a.state <> 'ended'

@@ -51,7 +51,8 @@ SELECT a.node_id, to_ms(a.starts_at) AS starts_at_ms, to_ms(a.ends_at) AS ends_a
 
 -- name: capacity_gpus.insert_booked
 -- other: under the locks
-WITH named AS (UPDATE bookings SET model = :model WHERE booking_id = :booking_id AND model <> :model)
+WITH named AS (
+  UPDATE bookings SET model = :model, gpus = :gpus WHERE booking_id = :booking_id AND (model, gpus) <> (:model, :gpus))
 INSERT INTO allocations
        (allocation_id, node_id, state, vcpus, memory_bytes, disk_bytes, booking_id, starts_at, ends_at, whole_node)
 SELECT given.allocation_id, given.node_id, 'booked', :vcpus, :memory_bytes, 0, :booking_id,
@@ -127,3 +128,34 @@ SELECT a.node_id, to_ms(a.ends_at) AS ends_at_ms, a.vcpus, a.memory_bytes, a.who
 WITH booking AS (UPDATE bookings SET ends_at = at_ms(:ends_at_ms::bigint) WHERE booking_id = :booking_id)
 UPDATE allocations SET ends_at = at_ms(:ends_at_ms::bigint)
  WHERE booking_id = :booking_id AND state IN ('booked', 'active') AND replaced_by IS NULL;
+
+-- name: capacity_gpus.slots
+-- other: read under the locks; all that is booked on these nodes
+SELECT a.node_id, a.allocation_id, a.booking_id, b.model, to_ms(a.starts_at) AS starts_at_ms,
+       to_ms(a.ends_at) AS ends_at_ms, a.vcpus, a.memory_bytes, a.whole_node, a.device_list,
+       a.state = 'booked' AND a.assignment IS NULL AND b.binding = '' AS is_movable
+  FROM allocations a JOIN bookings b USING (booking_id)
+ WHERE a.node_id = ANY (:node_ids::text[]) AND a.booking_id IS NOT NULL AND a.state <> 'ended'
+   AND a.ends_at > at_ms(:from_ms::bigint);
+
+-- name: capacity_gpus.drop_devices
+-- other: under the lock; of allocations that hold none of them, and get others next
+WITH listed AS (UPDATE allocations SET device_list = '' WHERE allocation_id = ANY (:allocation_ids::text[]))
+DELETE FROM allocation_devices WHERE allocation_id = ANY (:allocation_ids::text[]);
+
+-- name: capacity_gpus.lend_room
+-- other: under the lock; a booking keeps back only what its instance has not taken
+UPDATE allocations a
+   SET vcpus = greatest(b.vcpus - coalesce(lent.vcpus, 0), 0),
+       memory_bytes = greatest(b.memory_bytes - coalesce(lent.memory_bytes, 0), 0)
+  FROM bookings b
+  LEFT JOIN unnest(:booking_ids::text[], :vcpus::integer[], :memory_bytes::bigint[])
+            AS lent (booking_id, vcpus, memory_bytes) USING (booking_id)
+ WHERE a.node_id = :node_id AND a.booking_id IS NOT NULL AND a.state <> 'ended' AND b.booking_id = a.booking_id
+   AND (a.vcpus <> greatest(b.vcpus - coalesce(lent.vcpus, 0), 0)
+        OR a.memory_bytes <> greatest(b.memory_bytes - coalesce(lent.memory_bytes, 0), 0));
+
+-- name: capacity_gpus.set_off_sale
+-- other: an operator's request, under the lock
+UPDATE capacity SET disabled_gpus = :disabled::text::jsonb, cleared_faults = cleared_faults || :cleared::text::jsonb
+ WHERE node_id = :node_id;

@@ -148,7 +148,8 @@ SELECT page.instance_id, page.name, page.owner, page.day,
        least(sum(greatest(0, s.running_ms - earlier.running_ms)), 9e18)::bigint AS running_ms,
        least(sum(greatest(0, s.cpu_ms - earlier.cpu_ms)), 9e18)::bigint AS cpu_ms,
        least(sum(greatest(0, s.received_bytes - earlier.received_bytes)), 9e18)::bigint AS received_bytes,
-       least(sum(greatest(0, s.sent_bytes - earlier.sent_bytes)), 9e18)::bigint AS sent_bytes
+       least(sum(greatest(0, s.sent_bytes - earlier.sent_bytes)), 9e18)::bigint AS sent_bytes,
+       max((SELECT count(*) FROM allocation_devices d WHERE d.allocation_id = s.allocation_id)) AS gpus
   FROM page JOIN usage s ON s.instance_id = page.instance_id AND s.day = page.day CROSS JOIN LATERAL (
     SELECT coalesce(max(e.running_ms), 0) AS running_ms, coalesce(max(e.cpu_ms), 0) AS cpu_ms,
            coalesce(max(e.received_bytes), 0) AS received_bytes, coalesce(max(e.sent_bytes), 0) AS sent_bytes

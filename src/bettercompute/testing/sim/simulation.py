@@ -24,6 +24,7 @@ from bettercompute.testing.postgres import MEMORY
 from bettercompute.testing.sim import (
     booking_work,
     convergence,
+    failing_gpus,
     final_checks,
     instance_work,
     ledger,
@@ -240,7 +241,10 @@ def _populate(context: SimulationContext) -> None:
             daemon.host = context.instances.hosts[daemon.node_id] = MemoryHost(daemon.clock, store)
             # Slow enough for a crash or a newer entry to come in the middle of a step.
             daemon.host.delays_s = {"copy": 4, "start": 1, "stop": 1, "discard": 0.5, "write": 0.05, "upload": 2}
-        if context.scenario.work.booking_every_s:
+        if context.scenario.work.gpu_fault_every_s:
+            gpus = failing_gpus.WitnessedGpus(4, seed=daemon.node_id, now_ms=context.server.now_ms)
+            daemon.gpus = context.bookings.nodes[daemon.node_id] = gpus
+        elif context.scenario.work.booking_every_s:
             daemon.gpus = context.bookings.nodes[daemon.node_id] = MemoryGpus(4, seed=daemon.node_id)
     for node in context.nodes:
         node.start()
@@ -257,6 +261,7 @@ async def _phases(context: SimulationContext) -> float | None:
         context.operator_process.spawn(rollout_work.begin_for_ever(context)),
         context.operator_process.spawn(instance_work.change_for_ever(context)),
         context.operator_process.spawn(booking_work.book_for_ever(context)),
+        context.operator_process.spawn(failing_gpus.fail_for_ever(context)),
         context.operator_process.spawn(relocation_work.relocate_for_ever(context)),
         context.operator_process.spawn(work.rejoin_expired_for_ever(context)),
     ]
@@ -272,6 +277,8 @@ async def _phases(context: SimulationContext) -> float | None:
         return None
     context.log("no more faults")
     settled_s = await _settle(context)
+    if settled_s is not None and context.scenario.work.gpu_fault_every_s:
+        await context.operator_process.spawn(failing_gpus.check_delivered(context))
     if settled_s is not None and phases.final_checks:
         await final_checks.run_final_checks(context)
     return settled_s

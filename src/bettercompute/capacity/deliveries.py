@@ -1,0 +1,72 @@
+"""How much of a booking's time its customer has really had. See docs/gpu-usage.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+__all__ = ["DAY_MS", "Delivery", "Outage", "Sums", "add_by_day", "sums_of"]
+
+DAY_MS: Final = 86_400_000
+
+
+class Outage(NamedTuple):
+    """A time in which a device was of no use, or in which nothing is known of it."""
+
+    device_id: str
+    """Empty: all, because the node is away. Its next report replaces this."""
+    from_ms: int
+    until_ms: int = 0
+    """0: it lasts."""
+
+
+class Delivery(NamedTuple):
+    """What counts of one allocation."""
+
+    starts_at_ms: int
+    ends_at_ms: int
+    handed_over_ms: int | None
+    outages: Sequence[Outage]
+
+
+class Sums(NamedTuple):
+    """Times, each added up over devices."""
+
+    booked_ms: int = 0
+    delivered_ms: int = 0
+
+    def plus(self, other: Sums) -> Sums:
+        """Return both together."""
+        return Sums(self.booked_ms + other.booked_ms, self.delivered_ms + other.delivered_ms)
+
+
+def sums_of(delivery: Delivery, device_ids: Iterable[str], *, from_ms: int = 0, until_ms: int) -> Sums:
+    """Return for how long these devices were booked within a time, and for how long they were delivered."""
+    from_ms, until_ms = max(from_ms, delivery.starts_at_ms), min(until_ms, delivery.ends_at_ms)
+    begin_ms = until_ms if delivery.handed_over_ms is None else max(from_ms, delivery.handed_over_ms)
+    booked_ms = delivered_ms = 0
+    for device_id in device_ids:
+        booked_ms += max(until_ms - from_ms, 0)
+        at_ms = begin_ms
+        for start_ms, end_ms in sorted(one[1:] for one in delivery.outages if one.device_id in {"", device_id}):
+            delivered_ms += max(min(start_ms, until_ms) - at_ms, 0)
+            at_ms = max(at_ms, start_ms, end_ms or until_ms)
+        delivered_ms += max(until_ms - at_ms, 0)
+    return Sums(booked_ms, delivered_ms)
+
+
+def add_by_day(
+    totals: dict[tuple[int, str, str], Sums],
+    delivery: Delivery,
+    *,
+    owner: str,
+    models: Mapping[str, Sequence[str]],
+    between_ms: tuple[int, int],
+) -> None:
+    """Add an allocation to totals by day since 1970, owner and model. `models` has its device ids."""
+    from_ms, until_ms = max(between_ms[0], delivery.starts_at_ms), min(between_ms[1], delivery.ends_at_ms)
+    for day in range(from_ms // DAY_MS, -(-until_ms // DAY_MS)) if from_ms < until_ms else ():
+        within = {"from_ms": max(from_ms, day * DAY_MS), "until_ms": min(until_ms, (day + 1) * DAY_MS)}
+        for model, device_ids in models.items():
+            key = day, owner, model
+            totals[key] = totals.get(key, Sums()).plus(sums_of(delivery, device_ids, **within))

@@ -1,0 +1,81 @@
+"""Give bookings that have not begun other GPUs of their node: away from a fault, or out of an extension's way."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
+
+from bettercompute.capacity import gpus, topology
+from bettercompute.capacity.calendar import Hold
+from bettercompute.capacity.gpus import Device
+from bettercompute.protocol import messages
+
+__all__ = ["Moves", "Slot", "after", "around", "away_from_faults"]
+
+Moves = dict[str, tuple[messages.HostDevice, ...]]
+"""The new devices, by allocation id."""
+
+
+class Slot(NamedTuple):
+    """An allocation in the calendar of its node."""
+
+    allocation_id: str
+    booking_id: str
+    model: str
+    hold: Hold
+    is_movable: bool
+    """The node has not been told of it, and it does not have all GPUs."""
+
+
+def away_from_faults(
+    devices: Sequence[messages.HostDevice], slots: Sequence[Slot], *, passed_through: Collection[Device]
+) -> Moves:
+    """Move what can be moved off the GPUs that have a fault or are gone."""
+    sound = {device.device_id for device in devices if device.uuid and not device.fault.reason}
+    return _move(devices, slots, passed_through, lambda hold: any(one.device_id not in sound for one in hold.devices))
+
+
+def around(
+    wanted: Hold, devices: Sequence[messages.HostDevice], slots: Sequence[Slot], *, passed_through: Collection[Device]
+) -> Moves:
+    """Move what can be moved off the GPUs that another booking wants for a time."""
+    taken = gpus.blocked(devices, wanted.devices)
+
+    def is_in_the_way(hold: Hold) -> bool:
+        return _meet(hold, wanted) and any(one.device_id in taken for one in hold.devices)
+
+    return _move(devices, [*slots, Slot("", "", "", wanted, is_movable=False)], passed_through, is_in_the_way)
+
+
+def after(slots: Sequence[Slot], moves: Moves) -> list[Hold]:
+    """Return the holds of a calendar with these moves."""
+    return [_with(one.hold, moves[one.allocation_id]) if one.allocation_id in moves else one.hold for one in slots]
+
+
+def _move(
+    devices: Sequence[messages.HostDevice],
+    slots: Sequence[Slot],
+    passed_through: Collection[Device],
+    must_move: Callable[[Hold], bool],
+) -> Moves:
+    """The one that starts first chooses first. No booking moves only to make room for another move."""
+    holds, moves = {one.allocation_id: one.hold for one in slots}, Moves()
+    for slot in sorted(slots, key=lambda one: (one.hold.starts_at_ms, one.allocation_id)):
+        if not (slot.is_movable and must_move(slot.hold)):
+            continue
+        others = (hold for key, hold in holds.items() if key != slot.allocation_id and _meet(hold, slot.hold))
+        taken = gpus.blocked(devices, [*passed_through, *(device for hold in others for device in hold.devices)])
+        usable = (one for one in devices if one.model == slot.model and one.uuid and not one.fault.reason)
+        free = [one for one in usable if one.device_id not in taken and not one.not_clean]
+        if len(free) >= len(slot.hold.devices):
+            moves[slot.allocation_id] = topology.closest(free, len(slot.hold.devices))
+            holds[slot.allocation_id] = _with(slot.hold, moves[slot.allocation_id])
+    return moves
+
+
+def _meet(one: Hold, other: Hold) -> bool:
+    return one.starts_at_ms < other.ends_at_ms and other.starts_at_ms < one.ends_at_ms
+
+
+def _with(hold: Hold, devices: Sequence[messages.HostDevice]) -> Hold:
+    return hold._replace(devices=tuple(Device(one.device_id, one.parent_id) for one in devices))

@@ -1,0 +1,183 @@
+"""Read the times of bookings as people type them. One that could mean two things is refused with both."""
+
+from __future__ import annotations
+
+import calendar
+import re
+import zoneinfo
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from typing import Final
+
+import typer
+
+from bettercompute.text.quantities import parse_duration_ms
+
+__all__ = ["is_duration", "parse_future", "zone_named_in"]
+
+_DAYS_AHEAD: Final = {"today": 0, "tomorrow": 1}
+_MOMENT: Final = re.compile(
+    r"""
+    (?: (?P<word>today|tomorrow)
+      | (?P<year>[0-9]{4}) (?: [-/](?P<month>[0-9]{1,2})[-/](?P<day>[0-9]{1,2}) | (?P<compact>[0-9]{4}) ) )?
+    (?: (?: ^ | t | ,?\s+(?:at\s+)? )
+        (?P<hour>[0-9]{1,2})
+        (?: (?P<colon>[:.]?)(?P<minute>[0-9]{2}) (?: :?(?P<second>[0-9]{2})(?:[.,](?P<fraction>[0-9]{1,9}))? )? )?
+        \s*(?P<half>[ap]m\b)? )?
+    \s*(?P<zone> (?:utc|gmt)?[+-][0-9]{1,2}(?::?[0-9]{2})? | [a-z][a-z0-9_/+-]* )?
+    """,
+    re.VERBOSE | re.IGNORECASE | re.ASCII,
+)
+_OFFSET: Final = re.compile(r"(?:utc|gmt)?([+-])([0-9]{1,2})(?::?([0-9]{2}))?", re.IGNORECASE)
+_WEEK_DATE: Final = re.compile(r"^[0-9]{4}-W[0-9]{2}(-[1-7])?", re.IGNORECASE)
+_DAY_FIRST: Final = re.compile(r"([0-9]{1,2})[./-]([0-9]{1,2})[./-]([0-9]{4})\b(.*)")
+_MONTHS: Final = re.compile(r"([0-9]{1,3})\s*(mo|months?|y|years?)", re.IGNORECASE)
+# A name such as CST or IST means several zones, and people write PST all year.
+_ABBREVIATIONS: Final = {
+    "BST": "Europe/London or Asia/Dhaka",
+    "CST": "America/Chicago or Asia/Shanghai",
+    "IST": "Asia/Kolkata, Europe/Dublin or Asia/Jerusalem",
+    "CET": "Europe/Berlin, which is +02:00 in summer, or +01:00",
+    "EST": "America/New_York, which is -04:00 in summer, or -05:00",
+    "PST": "America/Los_Angeles, which is -07:00 in summer, or -08:00",
+}
+_UNAMBIGUOUS_HOURS: Final = {"Z": 0, "UTC": 0, "GMT": 0, "CEST": 2, "EEST": 3, "EDT": -4, "PDT": -7, "JST": 9}
+
+
+class _Unclear(Exception):
+    """The rest of a sentence about the text."""
+
+
+def parse_future(text: str, *, after: datetime, option: str, zone: tzinfo | None = None) -> datetime:
+    """Parse `text` as a time. A duration counts from `after`, and a time of day is the first one after it.
+
+    A text without a zone is in `zone`, or else local. Raises `typer.BadParameter` with the accepted formats.
+    """
+    text = text.strip()
+    try:
+        if text.lower() == "now":
+            return datetime.now(UTC).replace(microsecond=0)
+        _refuse_ambiguous(text)
+        found = _match(text)
+        return _later(after, text, zone) if found is None else _moment(found, after=after, zone=zone)
+    except _Unclear as unclear:
+        raise typer.BadParameter(f"{option} {text} {unclear}") from None
+    except (ValueError, OverflowError):
+        raise typer.BadParameter(
+            f"{option} {text!r} is not a time: write a date (2031-03-10, 2031-03-10T18:00, 2031-03-10T18:00+01:00), a "
+            "time of day (9:00, '18:00 UTC', 'tomorrow 9:00'), or a duration (30m, 4h, 7d, 1mo)"
+        ) from None
+
+
+def is_duration(text: str) -> bool:
+    """Return whether `parse_future` reads `text` as a duration."""
+    return text.strip().lower() != "now" and _match(text.strip()) is None
+
+
+def zone_named_in(text: str) -> tzinfo | None:
+    """Return the zone of a text that `parse_future` has taken. None: it names none."""
+    found = _match(text.strip())
+    return _zone(found["zone"]) if found and found["zone"] else None
+
+
+def _match(text: str) -> re.Match[str] | None:
+    """A number is a time of day only after a day, with a colon, or with am or pm."""
+    found = _MOMENT.fullmatch(_WEEK_DATE.sub(_week_date, " ".join(text.split())))
+    return found if found and (found["word"] or found["year"] or found["colon"] == ":" or found["half"]) else None
+
+
+def _week_date(found: re.Match[str]) -> str:
+    try:
+        return date.fromisoformat(found[0].upper()).isoformat()
+    except ValueError:
+        return found[0]
+
+
+def _refuse_ambiguous(text: str) -> None:
+    if found := re.fullmatch(r"(?:\+|in )?([0-9]{1,3})\s*M", text):
+        raise _Unclear(f"may mean minutes or months: write {found[1]}m or {found[1]}mo")
+    if found := re.fullmatch(r"([01]?[0-9]|2[0-3])(?:\.([0-5][0-9]))?", text):
+        raise _Unclear(f"may mean a time of day or hours: write {found[1]}:{found[2] or '00'} or {text}h")
+    if found := _DAY_FIRST.fullmatch(text):
+        first, second = int(found[1]), int(found[2])
+        orders = ((second, first), (first, second))
+        meanings = dict.fromkeys(f"{found[3]}-{month:02}-{day:02}{found[4]}" for month, day in orders if month <= 12)
+        if meanings:
+            raise _Unclear(f"does not begin with its year: write {' or '.join(meanings)}")
+
+
+def _later(after: datetime, text: str, zone: tzinfo | None) -> datetime:
+    text = text.removeprefix("+").removeprefix("in ").strip()
+    if found := _MONTHS.fullmatch(text):
+        wall = after.astimezone(zone).replace(tzinfo=None)
+        year, month = divmod(wall.year * 12 + wall.month - 1 + int(found[1]) * (12 if found[2][0] in "yY" else 1), 12)
+        wall = wall.replace(year=year, month=month + 1, day=min(wall.day, calendar.monthrange(year, month + 1)[1]))
+        return _in_zone(wall, zone)
+    if text.replace(".", "").isdigit():  # it could mean hours, a time of day or a year
+        raise ValueError(text)
+    return after.astimezone(UTC) + timedelta(milliseconds=parse_duration_ms(text))
+
+
+def _moment(found: re.Match[str], *, after: datetime, zone: tzinfo | None) -> datetime:
+    if found["zone"] and not found["hour"] and found["zone"][0] in "+-":
+        head, rest = found[0].removesuffix(found["zone"]).strip(), found["zone"]
+        raise _Unclear(f"may end in a time or in a zone: write '{head} {rest[1:]}' or '{head} 00:00{rest}'")
+    named, clock = _date(found), _time_of_day(found)
+    zone = _zone(found["zone"]) if found["zone"] else zone
+    if named is not None:
+        day = named
+    elif found["word"]:
+        day = datetime.now().astimezone(zone).date() + timedelta(days=_DAYS_AHEAD[found["word"].lower()])
+    else:
+        day = after.astimezone(zone).date()
+        day += timedelta(days=_in_zone(datetime.combine(day, time()) + clock, zone) <= after)
+    wall = datetime.combine(day, time()) + clock
+    moment, second = _in_zone(wall, zone), _in_zone(wall.replace(fold=1), zone)
+    if moment.replace(tzinfo=None) != wall:
+        raise _Unclear("does not exist here, because the clocks go forward: add an offset, such as +01:00")
+    if second != moment:
+        raise _Unclear(
+            f"comes twice here, because the clocks go back: write {moment.isoformat()} or {second.isoformat()}"
+        )
+    return moment
+
+
+def _date(found: re.Match[str]) -> date | None:
+    month, day = (found["compact"][:2], found["compact"][2:]) if found["compact"] else found.group("month", "day")
+    return date(int(found["year"]), int(month), int(day)) if found["year"] else None
+
+
+def _time_of_day(found: re.Match[str]) -> timedelta:
+    """Return the time since midnight. 24:00 is the end of the day."""
+    hour, minute, second = (int(found[name] or 0) for name in ("hour", "minute", "second"))
+    if found["half"]:
+        if not 1 <= hour <= 12:
+            raise ValueError(hour)
+        hour = hour % 12 + 12 * (found["half"].lower() == "pm")
+    elif found["word"] and found["hour"] and not found["minute"] and 1 <= hour <= 12:
+        raise _Unclear(f"may mean the morning or the evening: write {hour}:00 or {(hour + 12) % 24}:00")
+    fraction = timedelta(microseconds=int((found["fraction"] or "").ljust(6, "0")[:6]))
+    clock = timedelta(hours=hour, minutes=minute, seconds=second) + fraction
+    if minute > 59 or second > 59 or clock > timedelta(days=1):
+        raise ValueError(clock)
+    return clock
+
+
+def _zone(name: str) -> tzinfo:
+    if name.upper() in _UNAMBIGUOUS_HOURS:
+        return timezone(timedelta(hours=_UNAMBIGUOUS_HOURS[name.upper()]))
+    if offset := _OFFSET.fullmatch(name):
+        if int(offset[3] or 0) > 59:
+            raise ValueError(name)
+        return timezone(int(f"{offset[1]}1") * timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0)))
+    if name.upper() in _ABBREVIATIONS:
+        raise _Unclear(f"names no single zone: write {_ABBREVIATIONS[name.upper()]}")
+    known = {key.lower(): key for key in zoneinfo.available_timezones() if "/" in key}
+    if name.lower() not in known:
+        raise _Unclear("has a zone that is not known here: write UTC, an offset such as +01:00, or Europe/Berlin")
+    return zoneinfo.ZoneInfo(known[name.lower()])
+
+
+def _in_zone(wall: datetime, zone: tzinfo | None) -> datetime:
+    """Return it with a fixed offset, so that adding hours adds real ones."""
+    moment = wall.astimezone() if zone is None else wall.replace(tzinfo=zone).astimezone(UTC).astimezone(zone)
+    return moment.astimezone(timezone(moment.utcoffset() or timedelta()))

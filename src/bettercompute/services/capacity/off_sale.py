@@ -1,0 +1,99 @@
+"""Take single GPUs off sale, and put them back. See docs/gpu-health.md."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from bettercompute.capacity.room import Host
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import capacity, capacity_gpus, conditions, controller_runs
+from bettercompute.store.database import Transaction
+from bettercompute.text.quoting import printable, shown
+
+__all__ = ["DEVICE_DISABLED", "disable", "enable"]
+
+DEVICE_DISABLED: Final = "DeviceDisabled"
+
+# As the kernel, lspci, nvidia-smi and an Xid write it.
+_ADDRESS: Final = re.compile(r"(?:pci:)?(?:([0-9a-f]{4,8}):)?([0-9a-f]{2}:[0-9a-f]{2})(\.[0-7])?")
+_SHOWN_MAX: Final = 16
+
+
+async def disable(
+    context: ServiceContext, transaction: Transaction, node_id: str, names: Sequence[str], *, why: str, asked_by: str
+) -> list[str]:
+    """Give no new customer these GPUs, and return their addresses. Those who have them keep them."""
+    host = await _lock(transaction, node_id)
+    addresses = sorted({_address(host, name) for name in names})
+    fault = messages.DeviceFault(message=printable(why), since_ms=await controller_runs.now_ms(transaction))
+    await _store(transaction, node_id, {**host.disabled_gpus, **dict.fromkeys(addresses, fault)}, {})
+    await _record(context, transaction, node_id, "disable", asked_by=asked_by, gpus=addresses, why=why)
+    return addresses
+
+
+async def enable(
+    context: ServiceContext, transaction: Transaction, node_id: str, names: Sequence[str], *, asked_by: str
+) -> list[str]:
+    """Undo `disable`, have the node forget the faults that it has stated for these GPUs, and return their addresses."""
+    host = await _lock(transaction, node_id)
+    addresses = sorted({_address(host, name) for name in names})
+    stated = {one.parent_id or one.device_id: one.fault for one in host.room.devices if one.HasField("fault")}
+    cleared = {address: stated[address] for address in addresses if address in stated}
+    left = {address: fault for address, fault in host.disabled_gpus.items() if address not in addresses}
+    await _store(transaction, node_id, left, {address: fault.since_ms for address, fault in cleared.items()})
+    faults = {address: printable(fault.reason) for address, fault in cleared.items()}
+    await _record(context, transaction, node_id, "enable", asked_by=asked_by, gpus=addresses, faults=faults)
+    return addresses
+
+
+async def _lock(transaction: Transaction, node_id: str) -> Host:
+    if await room.lock_host(transaction, node_id) is None:
+        raise refuse(
+            Reason.CONFLICT, f"node {node_id} sells nothing: `better-compute capacity enable {node_id}` comes first"
+        )
+    [host] = await capacity.hosts(transaction, node_ids=[node_id], with_gpus=True)
+    return host
+
+
+def _address(host: Host, name: str) -> str:
+    """Return the GPU that an address or a UUID means. That of a MIG part means all of its GPU."""
+    known = {address: address for address in host.disabled_gpus}
+    for device in host.devices:
+        address = device.parent_id or device.device_id
+        known |= dict.fromkeys(filter(None, (address, device.uuid.lower())), address)
+    wanted = name.strip().lower()
+    if parts := _ADDRESS.fullmatch(wanted):
+        wanted = f"{int(parts[1] or '0', 16):04x}:{parts[2]}{parts[3] or '.0'}"
+    if wanted not in known:
+        listed = ", ".join(sorted(set(known.values()))[:_SHOWN_MAX]) or "none"
+        raise refuse(
+            Reason.NOT_FOUND, f"{host.node_id} has no GPU {shown(name)}: give a UUID or an address; it has {listed}"
+        )
+    return known[wanted]
+
+
+async def _store(
+    transaction: Transaction, node_id: str, disabled: Mapping[str, messages.DeviceFault], cleared_ms: Mapping[str, int]
+) -> None:
+    await capacity_gpus.set_off_sale(transaction, node_id, disabled, cleared_ms)
+    condition = conditions.NewCondition(
+        node_id=node_id,
+        type=DEVICE_DISABLED,
+        source="controller",
+        status=conditions.TRUE if disabled else conditions.FALSE,
+        reason="disabled" if disabled else "",
+        message="; ".join(f"{address}: {fault.message}" for address, fault in sorted(disabled.items())[:_SHOWN_MAX]),
+    )
+    await conditions.set_all(transaction, [condition])
+
+
+async def _record(
+    context: ServiceContext, transaction: Transaction, node_id: str, verb: str, *, asked_by: str, **details: object
+) -> None:
+    action, target = f"capacity.{verb}-gpu", f"node/{node_id}"
+    await context.record(transaction, actor=asked_by, action=action, target=target, details=details, node_ids=[node_id])

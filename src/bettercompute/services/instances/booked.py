@@ -1,0 +1,155 @@
+"""Instances inside bookings. They have the booking's GPUs for as long as the node signs that those are the customer's.
+
+See docs/booked-instances.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from bettercompute.capacity import changes, handover, placement, topology
+from bettercompute.capacity.booking_states import Allocation, State
+from bettercompute.capacity.room import Share
+from bettercompute.capacity.sections import Learned
+from bettercompute.protocol import messages
+from bettercompute.protocol.assignments import KUBERNETES
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import specs
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import rows
+from bettercompute.store import bookings, capacity, capacity_gpus, instance_workflows, instances
+from bettercompute.store.bookings import Booking
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.text.quoting import printable, shown
+from bettercompute.workflows import sharing
+
+__all__ = ["enter", "follow", "owner_in"]
+
+
+async def owner_in(queries: Queries, booking_id: str, *, asked: str) -> str:
+    """Return the owner of an instance in this booking. Refuses another one."""
+    booking = await _get(queries, booking_id)
+    if asked not in {"", booking.owner}:
+        whose = f"is {booking.owner}'s" if booking.owner else "has no owner"
+        raise refuse(Reason.BAD_REQUEST, f"booking {booking_id} {whose}, and so must its instance: leave --owner out")
+    return booking.owner
+
+
+async def enter(transaction: Transaction, entry: messages.InstanceSpec, *, node_id: str | None) -> str:
+    """Choose a node of a new instance's booking, and give it the room and the GPUs that it may have there now."""
+    await room.mark(transaction, (await _get(transaction, entry.booking_id)).node_ids)
+    booking = await _get(transaction, entry.booking_id)
+    for one in _open_allocations(booking, node_id):
+        others = [other.entry for other in await instances.of_host(transaction, one.node_id, statuses=())]
+        if booking.booking_id not in _shares(others):
+            await _check_passable(transaction, one)
+            await capacity_gpus.lend_room(transaction, one.node_id, _shares([*others, entry]))
+            changes.give_gpus(entry, sorted(one.devices) if one.state(booking.now_ms) is State.ACTIVE else ())
+            return one.node_id
+    where = node_id or "each of its nodes"
+    raise refuse(
+        Reason.CONFLICT,
+        f"booking {booking.booking_id} has an instance on {where} already, which has all its GPUs there: rebuild or "
+        "delete that",
+    )
+
+
+async def follow(
+    context: ServiceContext,
+    transaction: Transaction,
+    node_id: str,
+    live: Sequence[messages.InstanceSpec],
+    granted: Mapping[str, tuple[str, ...] | None],
+    *,
+    now_ms: int,
+) -> list[messages.InstanceSpec]:
+    """Start the instances whose bookings have begun, and stop those whose bookings end. Return all the host's entries.
+
+    `granted` is that of `assignments.granted`. The caller holds the host's lock.
+    """
+    await capacity_gpus.lend_room(transaction, node_id, _shares(live))
+    found, served = {entry.instance_id: entry for entry in live}, set()
+    # A move or a repair may bring a second instance of a booking here. The one that has the GPUs keeps them.
+    for entry in sorted(filter(_is_booked, live), key=lambda entry: (not entry.device_ids, entry.instance_id)):
+        wanted = () if entry.booking_id in served else granted.get(entry.booking_id, ())
+        served.add(entry.booking_id)
+        if wanted is not None and list(wanted) != list(entry.device_ids):
+            found[entry.instance_id] = await _give(context, transaction, entry, wanted, now_ms=now_ms)
+    return list(found.values())
+
+
+async def _give(
+    context: ServiceContext,
+    transaction: Transaction,
+    entry: messages.InstanceSpec,
+    device_ids: Sequence[str],
+    *,
+    now_ms: int,
+) -> messages.InstanceSpec:
+    held = await instances.get(transaction, entry.instance_id)
+    workflow = await instance_workflows.running(transaction, entry.instance_id)
+    is_busy = workflow is not None and not sharing.admits(workflow.type, "restart")
+    if held is None or held.part_of is not None or (device_ids and is_busy):
+        return entry
+    changed = handover.later(entry, now_ms=now_ms, state=entry.state)
+    changes.give_gpus(changed, device_ids)
+    if workflow is not None and not device_ids:
+        await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
+    before = {entry.instance_id: held}
+    await rows.write(
+        context, transaction, [Learned(entry=changed)], node_id=held.node_id, before=before, created_by=specs.CONTROLLER
+    )
+    await context.record(
+        transaction,
+        actor=specs.CONTROLLER,
+        action="instance.restart" if device_ids else "instance.stop",
+        target=f"instance/{entry.name}",
+        details={"instance_id": entry.instance_id, "owner": entry.owner, "booking_id": entry.booking_id},
+        node_ids=[held.node_id],
+    )
+    return changed
+
+
+async def _get(queries: Queries, booking_id: str) -> Booking:
+    found = await bookings.get_many(queries, [booking_id])
+    if not found:
+        raise refuse(Reason.NOT_FOUND, f"there is no booking {shown(booking_id)}")
+    return found[0]
+
+
+def _open_allocations(booking: Booking, node_id: str | None) -> list[Allocation]:
+    live = [
+        one
+        for one in booking.allocations
+        if one.stage in {State.BOOKED, State.ACTIVE} and one.ends_at_ms > booking.now_ms
+    ]
+    if not live:
+        cure = "`better-compute bookings create` makes another"
+        raise refuse(
+            Reason.CONFLICT, f"the time of booking {booking.booking_id} is over, or its nodes are lost: {cure}"
+        )
+    if booking.binding == KUBERNETES or any(parent_id for one in live for parent_id in one.devices.values()):
+        what = "gives its GPUs to the kubelet" if booking.binding == KUBERNETES else "has MIG parts"
+        raise refuse(Reason.BAD_REQUEST, f"booking {booking.booking_id} {what}: an instance needs one of whole GPUs")
+    if node_id is not None and node_id not in (node_ids := [one.node_id for one in live]):
+        raise refuse(Reason.BAD_REQUEST, f"the booking is not on {node_id}: name one of {', '.join(node_ids)}, or none")
+    return [one for one in live if node_id in {None, one.node_id}]
+
+
+async def _check_passable(queries: Queries, one: Allocation) -> None:
+    [host] = await capacity.hosts(queries, node_ids=[one.node_id])
+    booked = [device for device in host.devices if device.device_id in one.devices]
+    passable = topology.passable(booked, among=host.devices)
+    if (device := next((device for device in booked if device not in passable), None)) is not None:
+        why = printable(device.no_passthrough) or f"{device.device_id} shares its IOMMU group: book all GPUs of that"
+        raise refuse(Reason.CONFLICT, f"no instance can have the booking's GPUs on {one.node_id}, because {why}")
+
+
+def _is_booked(entry: messages.InstanceSpec) -> bool:
+    return bool(entry.booking_id) and entry.state != messages.INSTANCE_STATE_DELETED
+
+
+def _shares(entries: Iterable[messages.InstanceSpec]) -> dict[str, Share]:
+    return {entry.booking_id: placement.share_of(entry) for entry in entries if _is_booked(entry)}

@@ -1,0 +1,121 @@
+"""GPUs that fail during bookings, and a second count of what was delivered, made from the machine's side."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from datetime import date
+from typing import Final
+
+from bettercompute.daemon.devices.ports import Reading, Xid
+from bettercompute.protocol import gpu_faults, messages
+from bettercompute.protocol.assignments import slice_of
+from bettercompute.services.bookings import usage
+from bettercompute.store.instances import EVERYTHING
+from bettercompute.testing.memory_gpus import MemoryGpus
+from bettercompute.testing.sim.context import SimulationContext
+
+__all__ = ["WitnessedGpus", "check_delivered", "fail_for_ever"]
+
+_FATAL_XID: Final = 79
+_FAULTS: Final = (*[gpu_faults.FABRIC_DOWN, gpu_faults.NVML_FAILED] * 4, gpu_faults.GONE, gpu_faults.UNCORRECTED, "xid")
+_TICK_MS: Final = 10
+# A node learns the control plane's time over the network, so each moment that it states may be off by so much.
+_EDGE_MS: Final = 250
+
+
+class WitnessedGpus(MemoryGpus):
+    """Notes, by the control plane's clock, what its driver has told bcd and when a slice was opened."""
+
+    def __init__(self, count: int, *, seed: str, now_ms: Callable[[], int]) -> None:
+        super().__init__(count, seed=seed)
+        self.timing = replace(self.timing, health_s=3.0, fabric_s=3.0)
+        self.opened_ms: dict[str, int] = {}
+        self.given_faulty: list[str] = []
+        self.changes: dict[str, list[tuple[int, bool]]] = {one.device_id: [(0, True)] for one in self.devices}
+        """When each GPU became usable or not."""
+        self.down_ms: list[tuple[int, int]] = []
+        self._now_ms = now_ms
+        self._condemned: set[str] = set()
+        self._alive_ms = 0
+
+    def is_usable(self, device_id: str, at_ms: int) -> bool:
+        """Return whether a GPU counted as working at a moment."""
+        is_sound = next(usable for since_ms, usable in reversed(self.changes[device_id]) if since_ms <= at_ms)
+        return is_sound and not any(start_ms <= at_ms < end_ms for start_ms, end_ms in self.down_ms)
+
+    def reboot(self) -> None:
+        """Nothing shows that the machine has run since bcd last said so."""
+        super().reboot()
+        self.down_ms.append((self._alive_ms, self._now_ms()))
+
+    async def write(self, name: str, document: bytes) -> None:
+        """Note each sign of life."""
+        await super().write(name, document)
+        if name == "alive":
+            self._alive_ms = self._now_ms()
+
+    async def examine(self, addresses: Collection[str]) -> Mapping[str, Reading]:
+        """Note what bcd is told."""
+        readings = await super().examine(addresses)
+        for address, reading in readings.items():
+            self._note(address, reading.fault)
+        return readings
+
+    async def xids(self) -> Sequence[Xid]:
+        """Note the fatal one."""
+        found = await super().xids()
+        for xid in (xid for xid in found if xid.number == _FATAL_XID):
+            self._note(xid.address, gpu_faults.XID)
+        return found
+
+    async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
+        """Note the handover."""
+        await super().open_slice(name, limits, files)
+        if name not in self.opened_ms:
+            self.opened_ms[name] = self._now_ms()
+            self.given_faulty += [key for key in self.given(name) if not self.changes[key][-1][1]]
+
+    def given(self, slice_name: str) -> list[str]:
+        """Return the GPUs that a slice admits."""
+        return [name.removeprefix("/dev/") for name in self.slice_files[slice_name]]
+
+    def _note(self, address: str, fault: str) -> None:
+        if fault in gpu_faults.LASTING:
+            self._condemned.add(address)
+        if (usable := not fault and address not in self._condemned) != self.changes[address][-1][1]:
+            self.changes[address].append((self._now_ms(), usable))
+
+
+async def fail_for_ever(context: SimulationContext) -> None:
+    """Let GPUs fail for a while, and let programs make errors of their own."""
+    rng, every_s = context.rng, context.scenario.work.gpu_fault_every_s
+    while every_s:
+        await asyncio.sleep(rng.expovariate(1 / every_s))
+        gpus = context.bookings.nodes[rng.choice(sorted(context.bookings.nodes))]
+        address, fault = rng.choice(gpus.devices).device_id, rng.choice(_FAULTS)
+        context.frames.met["gpu-fault"] += 1
+        gpus.log_xid(address, _FATAL_XID if fault == "xid" else 13)
+        if fault != "xid":
+            gpus.faults[address] = fault
+            asyncio.get_running_loop().call_later(rng.uniform(2, 15), gpus.faults.pop, address, "")
+
+
+async def check_delivered(context: SimulationContext) -> None:
+    """Compare the usage with a count of the moments at which each booked GPU was open to its customer and working."""
+    counted_ms = edges = 0
+    for (allocation_id,), row in context.ledger.rows["allocations"].items():
+        gpus, name = context.bookings.nodes[row["node_id"]], slice_of(allocation_id)
+        assert isinstance(gpus, WitnessedGpus), "the scenario has failing GPUs"
+        for key in gpus.given(name) if name in gpus.opened_ms else ():
+            moments = range(gpus.opened_ms[name], row["ends_at"], _TICK_MS)
+            counted_ms += _TICK_MS * sum(gpus.is_usable(key, at_ms) for at_ms in moments)
+            edges += 1 + sum(moments.start <= at_ms < moments.stop for at_ms, _ in gpus.changes[key])
+        for key in gpus.given_faulty:
+            context.violations.add("no new customer gets a GPU with a fault", f"{row['node_id']} has given {key}")
+    days, _ = await usage.days(context.services.database, EVERYTHING, from_day=date.min, until_day=date.max, days_max=9)
+    booked_ms, delivered_ms = (sum(column) for column in zip((0, 0), *(day.sums for day in days), strict=True))
+    context.frames.met["gpu-seconds-undelivered"] += (booked_ms - delivered_ms) // 1000
+    if abs(delivered_ms - counted_ms) > edges * _EDGE_MS:
+        context.violations.add("delivered is what customers had", f"the usage has {delivered_ms} ms, not {counted_ms}")
