@@ -7,7 +7,7 @@ import { h } from "./dom.js";
 import { address, asked, draw } from "./frame.js";
 import { instances } from "./instances.js";
 import { mark } from "./lists.js";
-import { clock, counted, during, number, timeOfDay, timeZone, weekday } from "./words.js";
+import { clock, counted, during, listed, number, timeOfDay, timeZone, weekday } from "./words.js";
 import { wall } from "./zone.js";
 
 /** @typedef {import("./bookings.js").Hold} Hold */
@@ -20,9 +20,9 @@ import { wall } from "./zone.js";
  * `book`: what a drag does; null if the token may not book.
  * @typedef {{period: Period, rows: Row[], free: number[], total: number, found: Set<Hold> | null, outlines: Outline[], book: ((dragged: Dragged) => void) | null, isStale: boolean}} Wish */
 
-const ROW_PX = 32, LANE_PX = 4, GAP_PX = 6, BEYOND_PX = 200, NOTE_PX = 18, DRAG_MIN_PX = 4;
+const ROW_PX = 32, LANE_MIN_PX = 4, LANE_MAX_PX = 24, GAP_PX = 6, BEYOND_PX = 200, NOTE_PX = 18, DRAG_MIN_PX = 4;
 // A smaller bar has no words.
-const LABEL_HEIGHT_PX = 12, LABEL_WIDTH_PX = 30;
+const LABEL_HEIGHT_PX = 11, LABEL_WIDTH_PX = 30;
 
 /** What was drawn last. @type {Wish | null} */
 let shown = null;
@@ -34,12 +34,17 @@ let pointed = null;
 /** The row that Tab reaches, and the row to scroll to. */
 let tabStop = "", sought = "";
 
-/** Give each row its height and its place. @param {Omit<Row, "top" | "height" | "bottom">[]} rows @returns {Row[]} */
-export function stacked(rows) {
+/** Give each row its height and its place. The lanes of few nodes grow until they fill `room_px`.
+ * @param {Omit<Row, "top" | "height" | "bottom">[]} rows @param {number} room_px @returns {Row[]} */
+export function stacked(rows, room_px) {
+  const notes_px = rows.map((row) => notesOf(row).length * NOTE_PX);
+  const left_px = notes_px.reduce((left, one) => left - one - GAP_PX, room_px);
+  const lanes = rows.reduce((sum, row) => sum + row.lanes.length, 0);
+  const lane_px = Math.max(LANE_MIN_PX, Math.min(LANE_MAX_PX, Math.floor(left_px / lanes)));
   let bottom = 0;
-  return rows.map((row) => {
-    const top = bottom + GAP_PX, height = Math.max(ROW_PX, row.lanes.length * LANE_PX);
-    bottom = top + height + (row.gpus.some((one) => one.not_clean) ? NOTE_PX : 0);
+  return rows.map((row, index) => {
+    const top = bottom + GAP_PX, height = Math.max(ROW_PX, row.lanes.length * lane_px);
+    bottom = top + height + notes_px[index];
     return { ...row, top, height, bottom };
   });
 }
@@ -180,16 +185,16 @@ function head({ period, free, total }, ticks, now) {
 function rowView(row, { period, found }, outlines, isTabStop, width_px) {
   const { host, gpus, lanes, top, height } = row, { node_id, away_since } = host, lane_px = height / lanes.length;
   const now = Date.now(), dirty = gpus.filter(({ not_clean }) => not_clean);
-  /** A box for each run of neighbouring lanes. The highest has the words and the focus.
+  /** A box for each run of neighbouring lanes. The highest has the focus.
    * @param {{from: number, until: number}} time @param {string[]} device_ids
    * @param {(style: any, isMain: boolean, hasRoom: boolean) => any} box */
   const boxes = ({ from, until }, device_ids, box) =>
     until > period.from && from < period.until &&
     runsOf(lanes, device_ids).sort((a, b) => b[1] - a[1]).map(([first, count], index) => {
-      const size = `${count * lane_px}px`;
-      const style = { ...across(period, from, until), top: `${first * lane_px}px`, height: size, lineHeight: size };
+      const size = `${count * lane_px}px`, lineHeight = `${Math.min(count * lane_px, LANE_MAX_PX)}px`;
+      const style = { ...across(period, from, until), top: `${first * lane_px}px`, height: size, lineHeight };
       const hasRoom = count * lane_px >= LABEL_HEIGHT_PX && parseFloat(style.width) / 100 * width_px >= LABEL_WIDTH_PX;
-      return box(style, index === 0, index === 0 && hasRoom);
+      return box(style, index === 0, hasRoom);
     });
   /** @param {Hold} hold */
   const bar = (hold) =>
@@ -249,8 +254,14 @@ function rowView(row, { period, found }, outlines, isTabStop, width_px) {
           { class: "dirty", style: { left: `${share(period, now)}%` } },
           dirty.map((one) => h("span", { style: { top: `${gpus.indexOf(one) * lane_px}px`, height: `${lane_px}px` } })),
         ),
-        dirty.length > 0 &&
-          h("p", { class: "why", title: notClean(host, dirty) }, mark("failed"), notClean(host, dirty)),
+        boxes(
+          { from: now, until: period.until },
+          gpus.filter((one) => one.fault).map((one) => one.device_id),
+          (style) => now < period.until && h("span", { class: "fault", style }),
+        ),
+        notesOf(row).map((note, index) =>
+          h("p", { class: "why", title: note, style: { marginTop: `${index * NOTE_PX}px` } }, mark("failed"), note)
+        ),
         outlines.map((outline) =>
           Object.hasOwn(outline.device_ids, node_id) &&
           boxes(outline, outline.device_ids[node_id], (style, isMain) =>
@@ -277,6 +288,20 @@ export const notClean = (host, [first, ...more]) =>
   `GPU ${host.gpus.indexOf(first)}${
     more.length ? ` and ${more.length} more are` : " is"
   } not clean: ${first.not_clean}`;
+
+/** Which GPUs have a fault, and why. @param {import("./instances.js").Gpu[]} faulty */
+export const offSale = (faulty) =>
+  [...Map.groupBy(faulty, ({ fault, fault_message }) => `(${fault})${fault_message && `: ${fault_message}`}`)]
+    .map(([why, alike]) => {
+      const addresses = [...new Set(alike.map((one) => one.parent_id || one.device_id))];
+      return `${listed(addresses, 2)} ${addresses.length > 1 ? "are" : "is"} off sale ${why}`;
+    }).join("; ");
+
+/** The lines below a row. @param {Pick<Row, "host" | "gpus">} row */
+function notesOf({ host, gpus }) {
+  const faulty = gpus.filter((one) => one.fault), dirty = gpus.filter((one) => one.not_clean);
+  return [...faulty.length ? [offSale(faulty)] : [], ...dirty.length ? [notClean(host, dirty)] : []];
+}
 
 /** @param {Element} place @param {Row} row @param {boolean} [isCentred] if it is out of sight */
 function scrollTo(place, { top, bottom }, isCentred = false) {
@@ -335,7 +360,8 @@ function draggedOutline({ rows, period }) {
   const at = Math.max(begin.at, Date.now());
   const offers = rows.slice(Math.min(first, last), Math.max(first, last) + 1).map(({ host, gpus, closed, holds }) => {
     const held = holds.filter(({ from, until }) => from <= at && at < until).flatMap((hold) => hold.device_ids);
-    const ids = gpus.filter((one) => one.model === model).map((one) => one.device_id);
+    const alike = gpus.filter((one) => one.model === model), sound = alike.filter((one) => !one.fault);
+    const ids = (sound.length ? sound : alike).map((one) => one.device_id);
     const free = ids.filter((id) => !closed.has(id) && !held.includes(id));
     return { node_id: host.node_id, ids: free.length ? free : ids };
   }).filter(({ ids }) => ids.length);

@@ -1,9 +1,10 @@
 // @ts-check
-/** The GPUs: how many are booked in one sentence, and their calendar. A phone and a customer get a list by day. */
+/** The GPUs: how many are booked in one sentence, their calendar, and a list by day. A phone and a customer get only
+ * the list. */
 import { bookPanel, openBook, outlines } from "./booking_create.js";
 import { bookingPanel } from "./booking_panel.js";
 import { holds, period, shortModel, watchHolds, worry } from "./bookings.js";
-import { calendar, caption, notClean, stacked } from "./calendar.js";
+import { calendar, caption, notClean, offSale, stacked } from "./calendar.js";
 import { daysAfter, firstFree, freeSteps, leastFree, midnight, periodAround, SPANS } from "./calendar_times.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
@@ -19,6 +20,9 @@ import { are, clock, counted, day, dayAndTime, during, iso, listed, number, time
 /** What the box asks of a booking. Every other requirement is about its node. */
 const OWN_KEYS = ["owner", "state"];
 const STRIP_PARTS = 336, PHONE_PX = 600;
+// What stands above the calendar's rows, and what they leave to the list below them.
+const ABOVE_PX = 280, LIST_PX = 200;
+const room_px = () => innerHeight - ABOVE_PX - LIST_PX;
 const compare = new Intl.Collator("en", { numeric: true }).compare;
 
 /** @type {ReturnType<typeof count> | null} */
@@ -27,8 +31,8 @@ let view = null;
 /** What is found by the address, counted once for each change. */
 function look() {
   const { from, until } = period(), outlined = outlines().flatMap(({ device_ids }) => Object.keys(device_ids));
-  const key = [holds.version, hosts.version, fleet.version, from, until, asked("model"), asked("find"), outlined]
-    .join();
+  const versions = [holds.version, hosts.version, fleet.version];
+  const key = [versions, from, until, room_px(), asked("model"), asked("find"), outlined].join();
   return view = view?.key === key ? view : count(key, new Set(outlined));
 }
 
@@ -77,9 +81,12 @@ function count(key, outlined) {
       for (const hold of wanted) found.push(hold);
       isNarrowed ||= isAsked && wanted.length > 0;
       if (!host || isAsked && !wanted.length && !isShown) return [];
-      const closed = gpus.filter((one) => !host.enabled || host.away_since || one.not_clean || one.instance_id);
+      const closed = gpus.filter((one) =>
+        !host.enabled || host.away_since || one.not_clean || one.fault || one.instance_id
+      );
       return { host, gpus, lanes, holds: held, closed: new Set(closed.map((one) => one.device_id)) };
     }),
+    room_px(),
   );
   const steps = rows.map((row) => freeSteps(row, now));
   return {
@@ -101,13 +108,16 @@ export function gpusPage() {
   if (unread) return [top("GPUs"), missing(unread)];
   const view = look(),
     { rows, free, total, chosen } = view,
-    isList = customer() || innerWidth <= PHONE_PX || !rows.length && view.found.length > 0;
+    hasCalendar = !customer() && innerWidth > PHONE_PX && (rows.length > 0 || !view.found.length),
+    isList = !hasCalendar || asked("as") === "list";
   const enabled = [...hosts.items.values()].filter((host) => host.enabled);
   const models = [...new Set(enabled.flatMap(({ gpus }) => gpus.map(({ model }) => model)))].sort(compare);
   const book = models.length && !refusal(PROVIDER) ? openBook : null;
   const panel = asked("booking") ? bookingPanel(asked("booking")) : bookPanel(models);
-  const picture = isList ? days(view) : rows.length > 0 &&
-    calendar({ period: period(), rows, free, total, found: chosen, outlines: outlines(), book, isStale });
+  const picture = isList ? days(view) : rows.length > 0 && [
+    calendar({ period: period(), rows, free, total, found: chosen, outlines: outlines(), book, isStale }),
+    rows[rows.length - 1].bottom <= room_px() && days(view),
+  ];
   return [
     top(
       headline(view, models.length > 0),
@@ -123,7 +133,7 @@ export function gpusPage() {
         findProblem(view.problem),
         troubles(view),
         customer() || models.length || rows.length
-          ? [controls(models, isList ? timeZone() : caption() || explanation(book !== null)), picture]
+          ? [controls(models, isList ? timeZone() : caption() || explanation(book !== null), hasCalendar), picture]
           : quiet(withCode("`better-compute capacity enable NODE` offers a node's GPUs for bookings.")),
       ),
       panel,
@@ -176,31 +186,30 @@ function troubles({ rows, found }) {
   /** @param {string} part @param {string} words */
   const narrowing = (part, words) =>
     h("a", { href: address({ find: text.includes(part) ? text : [text.trim(), part].filter(Boolean).join() }) }, words);
-  const dirty = rows.map(({ host, gpus }) => ({ host, gpus: gpus.filter((one) => one.not_clean) }))
-    .filter(({ gpus }) => gpus.length);
+  /** @param {"fault" | "not_clean"} flaw @param {string} words @param {typeof notClean} why */
+  function flawed(flaw, words, why) {
+    const hit = rows.map(({ host, gpus }) => ({ host, gpus: gpus.filter((one) => one[flaw]) }))
+      .filter(({ gpus }) => gpus.length);
+    const node_ids = hit.map(({ host }) => host.node_id);
+    return hit.length > 0 && [
+      mark("failed"),
+      narrowing(`host in (${node_ids.join()})`, `${are(hit.flatMap(({ gpus }) => gpus).length, "GPU")} ${words}`),
+      h("span", { title: why(hit[0].host, hit[0].gpus) }, `on ${listed(node_ids, 2)}`),
+    ];
+  }
   const risks = bookingsIn(found.filter((hold) => hold.at_risk));
   const waits = bookingsIn(found.filter((hold) => hold.state === "waiting"));
   const lines = [
-    dirty.length > 0 && [
-      mark("failed"),
-      narrowing(
-        `host in (${dirty.map(({ host }) => host.node_id).join()})`,
-        `${are(dirty.flatMap(({ gpus }) => gpus).length, "GPU")} not clean`,
-      ),
-      h(
-        "span",
-        { title: notClean(dirty[0].host, dirty[0].gpus) },
-        `on ${listed(dirty.map(({ host }) => host.node_id), 2)}`,
-      ),
-    ],
+    flawed("fault", "off sale", (_, gpus) => offSale(gpus)),
+    flawed("not_clean", "not clean", notClean),
     risks > 0 && [mark("warning"), narrowing("state=at-risk", `${are(risks, "booking")} at risk`)],
     waits > 0 && [h("i", null), narrowing("state=waiting", `${are(waits, "booking")} waiting`)],
   ].filter(Boolean);
   return lines.length > 0 && h("ul", { class: "trouble inline" }, lines.map((line) => h("li", null, line)));
 }
 
-/** @param {string[]} models @param {string} words */
-function controls(models, words) {
+/** @param {string[]} models @param {string} words @param {boolean} hasCalendar */
+function controls(models, words, hasCalendar) {
   const { span, from, until } = period();
   /** @param {string} name @param {string} sign @param {number} by */
   const step = (name, sign, by) => {
@@ -215,6 +224,9 @@ function controls(models, words) {
     });
     return h("a", { href, "aria-current": name === span && "true" }, name);
   };
+  /** @param {string} name @param {string} as */
+  const formLink = (name, as) =>
+    h("a", { href: address({ as, after: "" }), "aria-current": as === asked("as") && "true" }, name);
   return h(
     "div",
     { key: "controls", class: "controls" },
@@ -238,6 +250,8 @@ function controls(models, words) {
       models.map((model) => h("option", { value: model }, shortModel(model))),
     ),
     h("nav", { class: "tabs", "aria-label": "span" }, Object.keys(SPANS).map(spanLink)),
+    hasCalendar &&
+      h("nav", { class: "tabs form", "aria-label": "shown as" }, formLink("calendar", ""), formLink("list", "list")),
   );
 }
 
@@ -258,7 +272,10 @@ function days({ found, steps, total }) {
       { key: hold.booking_id },
       h(
         "a",
-        { href: address({ booking: hold.booking_id, node: "" }) },
+        {
+          href: address({ booking: hold.booking_id, node: "" }),
+          "aria-current": hold.booking_id === asked("booking") && "true",
+        },
         h(
           "b",
           null,
@@ -283,7 +300,8 @@ function days({ found, steps, total }) {
       const time = { from: Math.max(at, first), until: isRunning ? now + 1 : daysAfter(midnight(at), 1) };
       return h(
         "section",
-        { key },
+        // The present moment as a key would make new links at each drawing, which lose clicks and the focus.
+        { key: key === first ? "first" : key },
         h(
           "h2",
           { class: "apart" },
