@@ -2,7 +2,7 @@
 /** What a node's page shows of a host: its column, its room, its guests and its bookings, and how it is drained. */
 import { ask, read } from "./api.js";
 import { bookingAddress, worry } from "./bookings.js";
-import { notClean } from "./calendar.js";
+import { notClean, offSale } from "./calendar.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
@@ -60,7 +60,9 @@ export function guestsView({ node_id, enabled }) {
 
 /** @param {import("./instances.js").Host} host */
 export function bookingsView(host) {
-  const { node_id } = host, dirty = host.gpus.filter((one) => one.not_clean);
+  const { node_id } = host,
+    dirty = host.gpus.filter((one) => one.not_clean),
+    faulty = host.gpus.filter((one) => one.fault);
   /** @param {any[]} bookings */
   const list = (bookings) =>
     table(bookings.toSorted((a, b) => Date.parse(a.starts_at) - Date.parse(b.starts_at)), "booking_id", {
@@ -71,6 +73,7 @@ export function bookingsView(host) {
       state: (one) => [one.at_risk && mark("warning"), one.state, one.at_risk && `, ${worry(one)}`],
     });
   return [
+    faulty.length > 0 && h("p", null, mark("failed"), offSale(faulty)),
     dirty.length > 0 && h("p", null, mark("failed"), notClean(host, dirty)),
     pages(query("/v1/bookings", { node_id }), "No booking is on this node.", list),
     h("div", null, h("a", { class: "button", href: query("/console/gpus", { find: `host=${node_id}` }) }, "Calendar")),

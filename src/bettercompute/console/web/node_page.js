@@ -8,6 +8,7 @@ import { act, frame } from "./frame.js";
 import { isHost } from "./instances.js";
 import { facts, mark, missing, pages, quiet, section, table, tabs, time, timelineLog, top } from "./lists.js";
 import { forgetDialog, labelDialog, lockDialog, revokeDialog, terminalLink, unlockDialog } from "./node_acts.js";
+import { gpusView } from "./node_gpus.js";
 import { bookingsView, drainDialog, drainNote, guestsView, hostOf, roomView } from "./node_guests.js";
 import { recordView } from "./records.js";
 import { runDialog } from "./run_dialog.js";
@@ -24,6 +25,9 @@ const CURES = new Map(Object.entries({
   ClockUnconfirmed: "Set its clock, or run bcd clock reset.",
   NeedsRejoin: "Run bcd rejoin with a new token.",
   IdentityRevoked: "Run bcd rejoin with a new token.",
+  DeviceFault: "Mend the GPU, then put it on sale in the tab GPUs.",
+  DeviceDisabled: "Once the GPU is mended, put it on sale in the tab GPUs.",
+  DeviceSetup: "Mend that, then try a handover with better-compute capacity check.",
 }));
 
 /** @param {string} id */
@@ -40,7 +44,7 @@ export function nodePage(id) {
     overview(detail, host && roomView(host)),
     tabs({
       ...(host && isHost(host) && { Guests: () => guestsView(host) }),
-      ...(host?.gpus.length && { Bookings: () => bookingsView(host) }),
+      ...(host?.gpus.length && { Bookings: () => bookingsView(host), GPUs: () => gpusView(host) }),
       Timeline: () => timeline(id),
       Commands: () => commands(id),
       Inventory: () => inventory(detail),
