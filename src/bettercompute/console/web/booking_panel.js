@@ -8,9 +8,9 @@ import { DAY_MS, HOUR_MS } from "./calendar_times.js";
 import { copyable } from "./copy.js";
 import { field, fields, formDialog, sidePanel } from "./dialog.js";
 import { h } from "./dom.js";
-import { asked, customer, draw, offer, want } from "./frame.js";
+import { asked, customer, draw, go, offer, want } from "./frame.js";
 import { entries, localMoment, moment } from "./inputs.js";
-import { PROVIDER } from "./instance_create.js";
+import { openInBooking, PROVIDER } from "./instance_create.js";
 import { facts, mark, missing, nodeLink, opened, quiet, table, time, withCode } from "./lists.js";
 import { dryRun, losses } from "./preview.js";
 import { counted, during, iso, listed, number, size, timeZone, when } from "./words.js";
@@ -43,6 +43,7 @@ export function bookingPanel(id) {
     isLive(booking) && offer("Extend…", PROVIDER, () => extendDialog(booking)),
     offer("Repair…", PROVIDER, () => repairDialog(booking)),
     offer("End…", PROVIDER, () => endDialog(booking)),
+    takesInstance(booking) && offer("Create instance…", PROVIDER, () => createInstance(booking)),
   ];
   return sidePanel(
     `booking ${id}`,
@@ -60,25 +61,42 @@ export function bookingPanel(id) {
 /** @param {Booking} booking */
 const isLive = ({ state }) => state !== "ending" && state !== "ended";
 
-/** @param {Booking} booking */
-const gpusOf = ({ gpus, node_ids }) => gpus * Math.max(1, node_ids.length);
+/** An instance needs whole GPUs, which have PCI addresses where MIG parts have UUIDs. @param {Booking} booking */
+const takesInstance = (booking) =>
+  isLive(booking) && booking.binding !== "kubernetes" &&
+  /** @type {Booking[]} */ (booking.allocations).flatMap((one) => one.device_ids).every((id) => id.includes(":"));
 
 /** @param {Booking} booking */
-const named = (booking) => counted(gpusOf(booking), "GPU") + (booking.owner && ` of ${booking.owner}`);
+function createInstance(booking) {
+  const node_id = booking.node_ids.includes(asked("node")) ? asked("node") : "";
+  go("/console/instances");
+  openInBooking(booking, node_id);
+}
+
+/** @param {number} seconds */
+const hours = (seconds) => number(Math.round(seconds / 36) / 100);
+
+/** @param {Booking} booking */
+const named = (booking) => counted(booking.total_gpus, "GPU") + (booking.owner && ` of ${booking.owner}`);
 
 /** @param {Booking} booking */
 function details(booking) {
   const { state, at_risk, message, node_ids, vcpus, memory_bytes, binding, created_by } = booking;
+  const { starts_at, ends_at, booked_from, booked_until, booked_seconds, delivered_seconds } = booking;
   const parts = /** @type {Booking[]} */ (booking.allocations).filter((one) => !one.replaced_by);
   const first = parts.find((one) => one.node_id === asked("node")) ?? parts[0];
   return [
     facts({
       state: [
         state,
+        booking.reason === "cancelled" && ", cancelled",
         at_risk && h("b", { class: "note" }, mark("warning"), "at risk"),
         message && quiet(withCode(message)),
       ],
-      time: during(booking.starts_at, booking.ends_at),
+      time: starts_at !== ends_at && during(starts_at, ends_at),
+      booked: booked_until && booked_until !== ends_at && during(booked_from, booked_until),
+      delivered: booked_seconds > 0 &&
+        `${hours(delivered_seconds)} of ${hours(booked_seconds)} GPU-hours${isLive(booking) ? " so far" : ""}`,
       size: `${node_ids.length > 1 ? `${number(node_ids.length)} nodes × ` : ""}${booking.gpus} ${
         shortModel(booking.model)
       }`,
@@ -114,14 +132,23 @@ function details(booking) {
 const standing = ({ risk, state }, booking) =>
   (risk || state !== booking.state) && h("span", { class: "note" }, risk && mark("warning"), risk || state);
 
+/** @param {string[]} device_ids */
+const ids = (device_ids) => h("code", { class: "ids" }, device_ids.map((id) => [h("span", null, id), " "]));
+
 /** @param {Booking} part @param {Booking} booking */
-const allocation = ({ message, device_ids, slice, docker_run, state }, booking) => [
+const allocation = (
+  { message, device_ids, faulty_device_ids, handed_over_at, slice, docker_run, systemd_run, state },
+  booking,
+) => [
   message && message !== booking.message && quiet(withCode(message)),
   facts({
-    GPUs: h("code", { class: "ids" }, device_ids.map((/** @type {string} */ id) => [h("span", null, id), " "])),
+    handover: time(handed_over_at, { seconds: true }),
+    GPUs: ids(device_ids),
+    faulty: faulty_device_ids.length > 0 && [mark("failed"), ids(faulty_device_ids)],
     slice: slice && h("code", null, slice),
   }),
   docker_run && state !== "ended" && [quiet("A container with these GPUs; add its image:"), copyable(docker_run)],
+  systemd_run && state !== "ended" && [quiet("A program with these GPUs; add its command:"), copyable(systemd_run)],
 ];
 
 /** @param {Booking} booking @param {string} verb @param {any} body @param {string} [key] */
@@ -156,7 +183,7 @@ function extendDialog(booking) {
 
 /** @param {Booking} booking */
 function endDialog(booking) {
-  const values = { typed: "" }, count = String(gpusOf(booking)), where = listed(booking.node_ids);
+  const values = { typed: "" }, count = String(booking.total_gpus), where = listed(booking.node_ids);
   formDialog(`End the booking of ${named(booking)}`, {
     button: "End",
     content: () => [
@@ -197,7 +224,7 @@ function repairDialog(booking) {
       plan.view(({ moves, loses }) => [
         table(moves, "from_node_id", {
           from: (one) => one.from_node_id,
-          to: (one) => one.node_id,
+          to: (one) => one.node_id === one.from_node_id ? `other GPUs of ${one.node_id}` : one.node_id,
           takes: (one) => counted(one.device_ids.length, "GPU"),
         }),
         losses(loses),

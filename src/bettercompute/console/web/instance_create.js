@@ -17,7 +17,7 @@ import { createBody, instanceCommand, previewBody, typedOf } from "./instance_re
 import { hosts } from "./instances.js";
 import { withCode } from "./lists.js";
 import { Preview } from "./preview.js";
-import { number } from "./words.js";
+import { counted, during, exactSize, listed, number } from "./words.js";
 
 /** Who may create, change and delete instances. */
 export const PROVIDER = { needs: "operator", provider: true };
@@ -54,6 +54,21 @@ export function openClone(instance, backup) {
   openCreate();
 }
 
+/** Open a form for an instance that gets the GPUs of a booking, and by default all its vCPUs and memory.
+ * @param {Record<string, any>} booking @param {string} node_id */
+export function openInBooking(booking, node_id) {
+  form = new CreateForm();
+  const { booking_id, owner, vcpus, memory_bytes } = booking;
+  Object.assign(
+    form.values,
+    { booking_id, owner },
+    vcpus && { vcpus: String(vcpus) },
+    memory_bytes && { memory_bytes: exactSize(memory_bytes) },
+  );
+  form.booking = booking;
+  openCreate(node_id);
+}
+
 function close() {
   const opener = form?.opener;
   form = null;
@@ -66,12 +81,24 @@ export const createPanel = () => form && sidePanel(form, "Create an instance", c
 /** What the picture shows of the open form. */
 export const proposal = () => form?.proposal ?? null;
 
+/** @param {Record<string, any>} booking */
+const inBooking = ({ gpus, node_ids, starts_at, ends_at }) => [
+  h(
+    "b",
+    { class: "fits" },
+    `gets the booking's ${counted(gpus, "GPU")} on ${node_ids.length > 1 ? "one of " : ""}${listed(node_ids, 3)}`,
+  ),
+  h("span", { class: "quiet" }, `It runs only in the booked time: ${during(starts_at, ends_at)}.`),
+];
+
 class CreateForm {
   /** @type {Record<string, any>} */
   values = { name: "", owner: "", network: "nat", vcpus: "1", memory_bytes: "1GiB" };
   opener = /** @type {HTMLElement | null} */ (document.activeElement);
   /** The sizes of the volumes that the backup brings with it. @type {number[]} */
   clonedVolumes = [];
+  /** The booking that decides its owner, its hosts and its GPUs. @type {Record<string, any> | null} */
+  booking = null;
   /** @type {Preview<Placement>} */
   #preview = new Preview(() => this.#question(), async (body) => {
     const { vcpus = 1, memory_bytes = GIB, disk_bytes = 10 * GIB, volumes = [] } = body;
@@ -108,20 +135,26 @@ class CreateForm {
   }
 
   #content() {
-    const { values } = this;
-    this.#preview.watch(String(hosts.version));
+    const { values, booking } = this;
+    // The preview knows nothing of bookings, and would count their room as taken.
+    if (!booking) this.#preview.watch(String(hosts.version));
     const networks = read("/v1/networks?limit=500").value?.items.map((/** @type {any} */ one) => one.name) ?? ["nat"];
     if (networks.length && !networks.includes(values.network)) values.network = networks[0];
     return [
       fields(
         field("Name", values, "name", { required: true, maxlength: 63, placeholder: "e.g. web-1" }),
-        field("Owner", values, "owner", { placeholder: "a customer, or none" }),
+        field("Owner", values, "owner", {
+          placeholder: booking ? "none" : "a customer, or none",
+          disabled: booking !== null,
+        }),
       ),
       fields(imageChoice(values, values.owner.trim()), choice("Network", values, "network", networks)),
       sizeFields(values),
-      gpuFields(values),
-      field("Host", values, "node_id", { placeholder: "any that has room; or click on one" }),
-      h("p", { class: "placement", "aria-live": "polite" }, this.#placement()),
+      !booking && gpuFields(values),
+      field("Host", values, "node_id", {
+        placeholder: booking ? "any of the booking" : "any that has room; or click on one",
+      }),
+      h("p", { class: "placement", "aria-live": "polite" }, booking ? inBooking(booking) : this.#placement()),
       keysField(values, "ssh-ed25519 AAAA…, one on each line"),
       h(
         "div",
@@ -134,7 +167,7 @@ class CreateForm {
         fold("Firewall and limits", ruleFields(values), limitFields(values)),
         fold(
           "Placement and protection",
-          field("Only hosts with", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
+          !booking && field("Only hosts with", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
           checkbox("Processors of its own", values, "dedicated"),
           checkbox("Memory in huge pages", values, "huge_pages"),
           checkbox("Protected from delete and rebuild", values, "protected"),

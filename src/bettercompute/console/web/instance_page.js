@@ -8,7 +8,20 @@ import { backupsView, workflowNote } from "./instance_backups.js";
 import { LIMITS } from "./instance_request.js";
 import { usageView } from "./instance_usage.js";
 import { ownerLink } from "./instances_page.js";
-import { facts, mark, missing, nodeLink, pages, quiet, tabs, time, timelineLog, top, withCode } from "./lists.js";
+import {
+  facts,
+  mark,
+  missing,
+  nodeLink,
+  pages,
+  query,
+  quiet,
+  tabs,
+  time,
+  timelineLog,
+  top,
+  withCode,
+} from "./lists.js";
 import { consoleRefusal, serialConsole } from "./serial_console.js";
 import { clock, counted, size } from "./words.js";
 
@@ -81,6 +94,12 @@ function overview(one) {
       ),
       disks: joined(`root ${size(one.disk_bytes)}`, ...volumes),
       GPUs: one.device_ids.join(", "),
+      booking: one.booking_id &&
+        h(
+          "a",
+          { class: "link wraps", href: query("/console/gpus", { booking: one.booking_id }) },
+          h("code", null, one.booking_id),
+        ),
       image: one.image,
       firewall: [
         one.allow.length && `allows ${one.allow.join(", ")}`,

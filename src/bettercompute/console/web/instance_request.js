@@ -78,6 +78,7 @@ const TEXTS = {
   node_id: "--node",
   selector: "--selector",
   gpu_model: "--gpu-model",
+  booking_id: "--booking",
 };
 const RULES = ["allow", "deny_out"];
 const SWITCHES = ["ssh_host_only", "dedicated", "huge_pages", "protected", "suspended"];
