@@ -224,7 +224,7 @@ function repairDialog(booking) {
       plan.view(({ moves, loses }) => [
         table(moves, "from_node_id", {
           from: (one) => one.from_node_id,
-          to: (one) => one.node_id === one.from_node_id ? `other GPUs of ${one.node_id}` : one.node_id,
+          to: (one) => one.node_id === one.from_node_id ? "the same node" : one.node_id,
           takes: (one) => counted(one.device_ids.length, "GPU"),
         }),
         losses(loses),
