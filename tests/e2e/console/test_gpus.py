@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime, timedelta, timezone
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect
@@ -120,18 +121,88 @@ def test_a_drag_books_gpus_and_one_that_does_not_fit_moves_to_the_next_free_time
     assert [one["owner"] for one in bookings(stack)] == ["globex"]
 
 
+def test_few_nodes_get_high_lanes_with_owners_and_a_list_below_them(stack, page):
+    book(stack, None, 1, gpus=1, node_ids=["node-1"], owner="initech")
+    sign_in(page, stack, view="gpus")
+    bar, entry = row(page, "node-1").locator(".hold:not(.ended)"), page.locator(".agenda a")
+    expect(bar).to_have_text("initech")
+    assert bar.bounding_box()["height"] == 24
+    entry.focus()
+    page.set_viewport_size({"width": 1440, "height": 700})
+    expect(bar).to_have_css("height", "13px")
+    page.keyboard.press("Enter")
+    expect(panel(page).get_by_role("heading", level=2)).to_have_text("1 GPU of initech")
+
+    # Rows that need the whole page leave the list to its tab.
+    page.set_viewport_size({"width": 1440, "height": 500})
+    expect(entry).to_have_count(0)
+    link(page, "list").click()
+    expect(entry).to_contain_text("initech: 1 GPU")
+    expect(page.get_by_role("region", name="calendar")).to_have_count(0)
+
+
+def test_a_gpu_with_a_fault_is_not_free_until_it_is_put_on_sale(stack, page):
+    first, second = [gpu["device_id"] for gpu in stack.client.get("/v1/capacity/node-1")["gpus"][:2]]
+    fault = Path(stack.ready["state_dir"], "nodes/node-1/state/pretended-gpus/gpus", first, "remap-failed")
+    fault.touch()
+    sign_in(in_tokyo(page), stack, view="nodes/node-1?tab=gpus")
+    gpus = [page.get_by_role("row").filter(has_text=address) for address in (first, second)]
+    button(gpus[1], "Take off sale…").click()
+    submit(page, "Take off sale", {"Why": "fan rattles"})
+    expect(gpus[0]).to_contain_text("remap-failed")
+    expect(gpus[1]).to_contain_text("fan rattles")
+
+    show(page, week())
+    expect(row(page, "node-1")).to_contain_text(f"{second} is off sale (disabled): fan rattles")
+    expect(page.get_by_role("img", name="14 to 14 of 16 GPUs are free")).to_be_visible()
+    marked, lanes = (row(page, "node-1").locator(part).bounding_box() for part in (".fault", ".lanes"))
+    assert marked == pytest.approx(lanes | {"height": lanes["height"] / 4}, abs=1)
+    drag(page, ("node-1", 2), ("node-1", 4))
+    expect(panel(page).get_by_label("GPUs on each")).to_have_value("6")
+    button(panel(page), "Close").click()
+
+    fault.unlink()
+    show(page, "nodes/node-1?tab=gpus")
+    button(gpus[0], "Put on sale…").click()
+    submit(page, "Put on sale")
+    button(gpus[1], "Put on sale…").click()
+    run_as_command(stack, page.get_by_role("dialog"))
+    expect(button(page, "Take off sale…")).to_have_count(8)
+
+
+def test_a_booking_shows_what_it_delivers_and_takes_an_instance(stack, page):
+    booking = book(stack, None, 1, gpus=2, node_ids=["node-2"], owner="initech")
+    address = booking["allocations"][0]["device_ids"][0]
+    sign_in(page, stack, view=f"gpus?booking={booking['booking_id']}")
+    expect(panel(page)).to_contain_text(re.compile(r"delivered[\d.]+ of [\d.]+ GPU-hours so far.*handover\d"))
+    button(page, "Create instance…").click()
+    panel(page).get_by_label("Name").fill("train")
+    expect(panel(page)).to_contain_text("gets the booking's 2 GPUs on node-2")
+    button(panel(page), "Create").click()
+    expect(headline(page)).to_contain_text("train running")
+
+    stack.client.post("/v1/capacity/node-2/gpus/disable", {"gpus": [address], "why": "fan rattles"})
+    link(page, booking["booking_id"]).click()
+    expect(panel(page)).to_contain_text(f"faulty{address}")
+    stack.client.post("/v1/capacity/node-2/gpus/enable", {"gpus": [address]})
+    stack.run("instances", "delete", "train", "--wait", "60s")
+
+
 def test_texts_of_nodes_and_people_stay_text(stack, page):
     booking = book(stack, 0, 7, node_ids=["node-1"], owner="acme")
 
     # The API refuses such an owner, but the page must not depend on that. A node may say anything.
     def with_markup(route):
         text = route.fetch().text().replace('"acme"', f'"{MARKUP}"')
-        route.fulfill(body=re.sub(r'"(not_clean|model|message)":"[^"]*"', rf'"\1":"{MARKUP}"', text))
+        route.fulfill(
+            body=re.sub(r'"(not_clean|fault|fault_message|model|message)":"[^"]*"', rf'"\1":"{MARKUP}"', text)
+        )
 
     page.route(re.compile(r"/v1/(booking-table|bookings/|capacity\?|capacity$)"), with_markup)
     sign_in(page, stack, view=f"{week()}&booking={booking['booking_id']}")
     expect(row(page, "node-1").locator(".hold")).to_have_text(MARKUP)
     expect(row(page, "node-1")).to_contain_text(f"not clean: {MARKUP}")
+    expect(row(page, "node-1")).to_contain_text(f"off sale ({MARKUP}): {MARKUP}")
     expect(page.get_by_role("link", name="16 GPUs are not clean")).to_be_visible()
     expect(panel(page).get_by_role("heading", level=2)).to_have_text(f"8 GPUs of {MARKUP}")
     expect(page.locator("img")).to_have_count(0)
@@ -154,7 +225,7 @@ def test_copied_commands_book_extend_repair_and_end(stack, page):
     assert (made["gpus"], made["vcpus"], made["memory_bytes"], times_of(made)) == (2, 2, 3 << 29, (day(1), day(2)))
 
     dialog = page.get_by_role("dialog")
-    page.get_by_role("link", name="lab: 2 GPUs").click()
+    row(page, "node-1").get_by_role("link", name="lab: 2 GPUs").click()
     button(page, "Extend…").click()
     button(dialog, "+ 1 day").click()
     run_as_command(stack, dialog)
@@ -189,7 +260,7 @@ def test_a_customer_and_a_viewer_see_bookings_and_change_none(stack, page, new_p
     expect(headline(page)).to_have_text("1 booking in this month; 8 GPUs are held now")
     page.locator(".agenda a").click()
     expect(panel(page)).to_contain_text(own["allocations"][0]["slice"])
-    expect(page.get_by_role("main").get_by_role("button")).to_have_text(["Close", "Copy"])
+    expect(page.get_by_role("main").get_by_role("button")).to_have_text(["Close", "Copy", "Copy"])
     assert refused == []
     show(page, f"gpus?booking={theirs['booking_id']}")
     expect(page.get_by_role("main")).not_to_contain_text("globex")
@@ -200,7 +271,7 @@ def test_a_customer_and_a_viewer_see_bookings_and_change_none(stack, page, new_p
     show(viewer, "nodes/node-2?tab=bookings")
     viewer.get_by_role("row").filter(has_text="globex").get_by_role("link").click()
     expect(headline(viewer)).to_contain_text("16 of 16")
-    expect(viewer.get_by_role("main").get_by_role("button")).to_have_text(["Close", "Copy"])
+    expect(viewer.get_by_role("main").get_by_role("button")).to_have_text(["Close", "Copy", "Copy"])
     button(viewer, "Close").click()
     expect(panel(viewer)).to_have_count(0)
 

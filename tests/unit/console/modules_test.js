@@ -137,6 +137,13 @@ Deno.test("the command of a create quotes its keys and pipes its user data", () 
   );
 });
 
+Deno.test("the command of a create names its booking", () => {
+  equal(
+    instanceCommand("create", "a", createBody({ image: "d", booking_id: "0199c2f4" })),
+    "better-compute instances create a --image d --booking 0199c2f4",
+  );
+});
+
 Deno.test("a change sends only what was changed", () => {
   const volumes = [{ volume_id: "v1", size_bytes: GIB + 512 }, { volume_id: "v2", size_bytes: GIB }];
   const instance = {
