@@ -58,6 +58,7 @@ ROWS = {
     "placement": {"place_ms", "place_cpu_ms", "selector_ms", "dedicated_ms", "refusal_ms"},
     "booking_room": {"nodes", "bookings"},
     "bcd_idle": {"rss_mb", "cpu_percent"},
+    "bcd_gpus": {"rss_mb", "cpu_percent", "gpus"},
     "deploy_image": {"image_mib", "mb_per_s", "rss_mb"},
     "bmc_status": {"machines", "all_s", "failed", "rss_mb"},
     "site_agent": {"machines", "rss_mb", "script_p99_ms", "mb_per_s"},
@@ -141,6 +142,13 @@ def test_journal(printed: Printed) -> None:
 def test_bcd_idle(running: BenchStack, printed: Printed) -> None:
     uvloop.run(bcd_idle.measure(running, bcd_idle.QUICK))
     assert printed()["bcd_idle"]["rss_mb"] > 0
+
+
+@pytest.mark.long
+def test_bcd_with_gpus(printed: Printed) -> None:
+    with stack(roles=("gateway", "api", "worker")) as running:
+        uvloop.run(bcd_idle.measure_gpus(running, bcd_idle.QUICK))
+    assert printed()["bcd_gpus"]["gpus"] == 8
 
 
 @pytest.mark.long
