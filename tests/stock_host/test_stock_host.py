@@ -11,7 +11,7 @@ import pytest
 
 from bettercompute import __version__
 from bettercompute.daemon.instances.runtime import cpu_weight
-from tests.stock_host import builds, small_linux
+from tests.stock_host import builds, gpus, small_linux
 from tests.stock_host.lab import WAIT, until
 from tests.stock_host.system import NAME
 
@@ -184,3 +184,29 @@ def test_ended_by_itself_it_stays_off(lab, private):
     private.run("(sleep 1; poweroff -f) >/dev/null 2>&1 </dev/null &")
     until(lambda: private.show()["state"] == "off", what="the state off")
     assert not private.qemu()
+
+
+def test_slices_admit_only_their_own_gpus(lab):
+    assert lab.ssh("stat --file-system --format %T /sys/fs/cgroup") == "cgroup2fs"
+    gpus.install(lab)
+    asked = ("bookings", "create", "--gpus", "1", "--until", "1h", "--vcpus", "1", *WAIT, "--owner")
+    bookings = [lab.read(*asked, owner)[0] for owner in ("acme", "zeta")]
+    acme, zeta = (booking["allocations"][0] for booking in bookings)
+    files = [gpus.file_of(one["device_ids"][0]) for one in (acme, zeta)]
+
+    def opens(allocation, file):
+        """No driver is behind the files, so the kernel answers an admitted open with ENXIO."""
+        said = lab.ssh(f"{allocation['systemd_run']} --quiet --wait --pipe cat {file} 2>&1", check=False)
+        return {"No such device or address": True, "Operation not permitted": False}[said.rpartition(": ")[2]]
+
+    def admitted():
+        return [[opens(one, file) for file in (*files, "/dev/nvidiactl")] for one in (acme, zeta)]
+
+    assert admitted() == [[True, False, True], [False, True, True]]
+    lab.ssh("systemctl daemon-reload")
+    assert admitted() == [[True, False, True], [False, True, True]]
+
+    lab.ssh(f"{acme['systemd_run']} --unit job sleep 1h; {zeta['systemd_run']} --unit neighbour sleep 1h")
+    lab.run("bookings", "end", bookings[0]["booking_id"], *WAIT)
+    assert lab.ssh("systemctl is-active job neighbour").split() == ["inactive", "active"]
+    assert lab.ssh(f"cat {gpus.FOLDER}/resets") == acme["device_ids"][0]
