@@ -242,6 +242,21 @@ tests:
           - labels: '{alertname="BetterComputeHostDiskLow"}'
             value: 1
 
+  - name: a GPU that stays off sale, but not one whose fault passes
+    interval: 1m
+    input_series:
+      - series: better_compute_gpus{job="better-compute", instance="a", state="fault"}
+        values: 0 1 0x10 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - labels: '{alertname="BetterComputeGpuFault"}'
+            value: 1
+
   - name: a forgotten pause, but not a short one
     interval: 1m
     input_series:

@@ -133,7 +133,8 @@ POWERS: Mapping[str, Power] = MappingProxyType(
             _command(SNAPSHOT_KIND, "uploads a disk of an instance to the backup store", host_keys="`[logs]`"),
             _command(
                 CHECK_KIND,
-                "boots a fixed guest and sends test packets, where `instances.host` is allowed",
+                "boots a fixed guest and sends test packets where `instances.host` is allowed, and resets a free GPU "
+                "where `devices` is",
                 host_keys="`[instances] runtime`",
             ),
             _command("diag.dcgm", "puts GPUs under load with NVIDIA's diagnostics"),

@@ -67,7 +67,7 @@ EXCEPTIONS = {
     ("commands.md", "--follow --grep"): "needs a running systemd journal",
     ("customers.md", "ssh debian@web-1 -i"): _NEEDS_A_GUEST,
     ("customers.md", "rsync"): _NEEDS_A_GUEST,
-    ("gpu-nodes.md", "diag.dcgm"): "needs a GPU and DCGM",
+    ("gpu-health.md", "diag.dcgm"): "needs a GPU and DCGM",
     ("install.md", "compileall"): "writes into the host's Python",
     ("instances.md", "create train-1"): "needs a host with GPUs and 128 GiB",
     ("integrations.md", "ansible-playbook"): "needs an SSH server; test_integrations.py has one",

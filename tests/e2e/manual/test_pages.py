@@ -143,6 +143,24 @@ def test_bookings(page):
     page.run("bookings end", answer=("[y/N]", "y"))
 
 
+@plays("booked-instances.md", commands=2)
+def test_booked_instances(page):
+    page.start_stack("--nodes", "1", "--gpus", "8", "--runtime", "files")
+    page.run("bookings create")
+    page.instead["BOOKING"] = page.stack.client.get("/v1/bookings")["items"][0]["booking_id"]
+
+
+@plays("gpu-health.md", commands=2)
+def test_gpu_health(page):
+    page.start_stack("--nodes", "1", "--gpus", "8")
+    page.instead["0000:3b:00.0"] = page.stack.client.get("/v1/capacity/node-1")["gpus"][0]["device_id"]
+
+
+@plays("gpu-usage.md", commands=2)
+def test_gpu_usage(page):
+    page.start_stack("--nodes", "1", "--gpus", "8")
+
+
 @plays("moves.md", commands=3)
 def test_moves(page):
     stack = page.start_stack("--nodes", "2", "--runtime", "files")
