@@ -50,6 +50,12 @@ async def test_udev_may_give_the_probes_tap_another_address(bench, monkeypatch):
     assert await bench.network.forwarding_blocked() == ""
 
 
+async def test_a_guest_that_has_ended_is_no_sign_of_a_firewall(bench):
+    guest = await bench.start(entry(A))
+    guest.turn_off()
+    assert await bench.network.forwarding_blocked() == ""
+
+
 async def test_a_nat_guest_needs_only_its_replies(bench):
     guest = await bench.start(entry(NAT_A, "fd00:213::1:1/112", nat=True))
     firewall(bench, 'policy drop; iifname "bcvm*" accept; ct state established accept')

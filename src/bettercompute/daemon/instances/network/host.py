@@ -167,9 +167,11 @@ class HostNetwork:
             routing = await self._look()
             # A firewall may admit guests by their addresses, so one running guest of each kind lends its own.
             senders: dict[tuple[int, bool], Card] = {}
-            for card in sorted(self._cards.values(), key=lambda card: card.tap not in routing.interfaces):
+            # The kernel hands no packet to a tap that no guest holds.
+            held = {name for name, interface in routing.interfaces.items() if interface.carrier}
+            for card in sorted(self._cards.values(), key=lambda card: card.tap not in held):
                 for address in card.addresses:
-                    if routing.routes.get(ip_network(address)) == card.tap:
+                    if card.tap in held and routing.routes.get(ip_network(address)) == card.tap:
                         senders.setdefault((address.version, card.nat), card)
                     elif not senders.keys() & {(address.version, False), (address.version, True)}:
                         senders[address.version, card.nat] = replace(STAND_IN, nat=card.nat)
