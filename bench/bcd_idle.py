@@ -1,8 +1,8 @@
 """An idle `bcd`: a real process with a real session, whose inventory has been sent and who has nothing to do.
 
 What it holds and what share of one core it takes over a window of heartbeats: without a runtime, as the host of 200
-running instances of the runtime `files`, and while it checks the health of 8 GPUs. A real runtime's own programs, such as
-virsh, come on top. So does the time that NVIDIA's library takes: NVML is the tests' stand-in, in a process as ever.
+running instances of the runtime `files`, and while it checks the health of 8 GPUs. A real runtime's own programs,
+such as virsh, come on top. So does the time of NVIDIA's library: the child process loads the tests' stand-in.
 """
 
 from __future__ import annotations

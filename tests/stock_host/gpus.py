@@ -1,4 +1,4 @@
-"""Give the stock host two GPUs: NVML, `nvidia-smi` and the bus are those of `hgx`, and systemd and the kernel are real."""
+"""Give the stock host two GPUs. NVML, `nvidia-smi` and the bus are those of `hgx`; systemd and the kernel are real."""
 
 from pathlib import Path
 
@@ -17,7 +17,10 @@ echo 'import sys; sys.path.insert(0, "{FOLDER}/modules")' >"$(echo $python/lib/*
 ln -s libc.so.6 /usr/lib/x86_64-linux-gnu/libnvidia-ml.so.1
 mknod /dev/nvidia0 c 195 0; mknod /dev/nvidia1 c 195 1; mknod /dev/nvidiactl c 195 255
 mkdir -p /etc/systemd/system/bcd.service.d
-printf '[Service]\\nBindPaths={FOLDER}/sys/bus/pci/devices:/sys/bus/pci/devices\\n' >/etc/systemd/system/bcd.service.d/hgx.conf
+cat >/etc/systemd/system/bcd.service.d/hgx.conf <<END
+[Service]
+BindPaths={FOLDER}/sys/bus/pci/devices:/sys/bus/pci/devices
+END
 systemctl daemon-reload
 systemctl restart bcd
 """

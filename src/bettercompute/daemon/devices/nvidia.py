@@ -26,6 +26,7 @@ from bettercompute.daemon.instances import passthrough
 from bettercompute.daemon.inventory import gpus
 from bettercompute.daemon.inventory.findings import Findings
 from bettercompute.daemon.inventory.host import NO_DRIVER, HostRoot
+from bettercompute.daemon.inventory.open_files import open_files
 from bettercompute.daemon.inventory.places import PCI
 from bettercompute.errors import Unavailable
 from bettercompute.protocol import limits, messages
@@ -186,7 +187,7 @@ class NvidiaGpus:
                     minor = nvml.nvmlDeviceGetMinorNumber(nvml.nvmlDeviceGetHandleByPciBusId(device.device_id))
                     files[str(root.folder / f"dev/nvidia{minor}")] = device.device_id
         found: dict[str, list[Process]] = {}
-        for pid, target in sorted(set(passthrough.open_files(HostRoot.live(), files))):
+        for pid, target in sorted(set(open_files(HostRoot.live(), files))):
             found.setdefault(files[target], []).append(_process(pid))
         return found
 

@@ -34,6 +34,7 @@ from bettercompute.daemon.handlers._nvml import (
 )
 from bettercompute.daemon.inventory.gpus import MAX_GPUS, MAX_NVLINKS
 from bettercompute.daemon.inventory.host import HostRoot
+from bettercompute.daemon.inventory.open_files import open_files
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, encode_result
 
@@ -197,8 +198,6 @@ def _nvlink_addresses(nvml: Any) -> dict[str, frozenset[str]]:
 
 def pids_with_device_open(nvml: Any, handle: Any, *, root: Path = Path("/")) -> set[int]:
     """Return the processes that have the GPU's device file open. Even an idle one prevents a reset."""
-    from bettercompute.daemon.instances.passthrough import open_files  # an idle bcd does not load it
-
     try:
         device = str(root / f"dev/nvidia{nvml.nvmlDeviceGetMinorNumber(handle)}")
     except nvml.NVMLError:

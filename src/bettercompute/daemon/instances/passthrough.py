@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
@@ -11,11 +9,12 @@ from dataclasses import dataclass
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.inventory.findings import Findings
 from bettercompute.daemon.inventory.gpus import NVIDIA, is_gpu
-from bettercompute.daemon.inventory.host import HostRoot, Unreadable
+from bettercompute.daemon.inventory.host import HostRoot
+from bettercompute.daemon.inventory.open_files import open_files
 from bettercompute.daemon.inventory.places import PCI, pci_address
 from bettercompute.text.quoting import printable
 
-__all__ = ["Card", "cards_of", "isolation_of", "lacks_nvswitches", "nvswitches", "open_files", "why_no_passthrough"]
+__all__ = ["Card", "cards_of", "isolation_of", "lacks_nvswitches", "nvswitches", "why_no_passthrough"]
 
 # Audio, and the USB controller of a USB-C port with its UCSI. Any other function in a GPU's slot stays with the host.
 _COMPANION_CLASSES = (0x0403, 0x0C03, 0x0C80)
@@ -83,21 +82,6 @@ def isolation_of(root: HostRoot, address: str) -> tuple[str, str]:
     except InstanceFailed as failure:
         return "", failure.message
     return _group(sysfs, address) if gpus[1:] else "", ""
-
-
-def open_files(root: HostRoot, files: Collection[str]) -> Iterator[tuple[int, str]]:
-    """Yield the processes that have one of these files open. bcd and its reader of NVML do only for a moment."""
-    for pid in map(int, filter(str.isdecimal, root.entries("proc"))) if files else ():
-        with contextlib.suppress(Unreadable):
-            targets = {root.link_target(f"proc/{pid}/fd/{name}") for name in root.entries(f"proc/{pid}/fd")}
-            if (found := targets.intersection(files)) and not _is_ours(root, pid):
-                yield from ((pid, target) for target in sorted(found))
-
-
-def _is_ours(root: HostRoot, pid: int) -> bool:
-    sysfs = Findings(root)
-    is_child = f"\nPPid:\t{os.getpid()}\n" in sysfs.optional(f"proc/{pid}/status")
-    return pid == os.getpid() or (is_child and sysfs.optional(f"proc/{pid}/cmdline").endswith("nvml_child.py"))
 
 
 def _of_nvidia(sysfs: Findings, is_wanted: Callable[[Findings, str], bool]) -> list[str]:
