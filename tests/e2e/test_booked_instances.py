@@ -112,3 +112,19 @@ def test_a_fault_shows_everywhere_until_an_admin_clears_it(stack):
     assert "off sale" not in stack.run(*enable, address, "--gpu", other).stdout
     becomes(stack, f"bookings/{booking['booking_id']}", at_risk=False)
     assert read(stack, "capacity", "check", "node-1")["checks"][-1]["message"].endswith("was handed over and reset")
+
+
+def test_a_repair_names_the_instance_that_it_leaves_behind_and_a_move_follows_the_booking():
+    with dev_stack("--nodes", "3", "--gpus", "2", "--runtime", "files") as stack:
+        made = read(stack, "bookings", "create", "--gpus", "2", "--until", "1h", "--node", "node-1", *WAIT)
+        create = ("instances", "create", "--image", "demo", "--booking", made["booking_id"], *WAIT)
+        stack.run(*create, "train")
+        said = stack.run("bookings", "repair", made["booking_id"], "--replace", "node-1", "--node", "node-3", *WAIT)
+        assert "instances move train" in " ".join(said.stdout.split())
+        becomes(stack, "instances/train", state="stopped", device_ids=[])
+
+        stack.run(*create, "second")
+        assert "second has the GPUs" in refusal(stack, "instances", "move", "train", "--node", "node-3")
+        stack.run("instances", "delete", "second", *WAIT)
+        stack.run("instances", "move", "train", *WAIT)
+        assert len(becomes(stack, "instances/train", state="running", node_id="node-3")["device_ids"]) == 2

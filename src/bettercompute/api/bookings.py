@@ -204,7 +204,7 @@ async def list_booking_usage(
 ) -> Page[BookingUsageShape]:
     """List booked and delivered GPU-seconds by day, owner and model. A page may be empty, and still have a `next`."""
     if from_day is not None and until is not None and until <= from_day:
-        raise refuse(Reason.BAD_REQUEST, f"until ({until}) is the day after the last one: give one after {from_day}")
+        raise refuse(Reason.BAD_REQUEST, f"until ({until}) must be after from ({from_day}): its day does not count")
     if (scope := narrowed(caller, owner)) is None:
         return Page(items=[], next=None)
     found, following = await usage.days(
@@ -315,7 +315,7 @@ def _allocation_shape(one: Allocation, host: Host | None, *, now_ms: int, is_pro
         replaced_by=one.replaced_by,
         starts_at=rfc3339(one.starts_at_ms),
         ends_at=rfc3339(one.ends_at_ms),
-        device_ids=list(one.devices),
+        device_ids=sorted(one.devices),
         slice=unit,
         cdi_names=names,
         docker_run=" ".join(words) if has_lines and not any(device.stale_cdi for device in devices) else None,

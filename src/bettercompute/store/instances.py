@@ -34,6 +34,7 @@ __all__ = [
     "lock_name",
     "mark_out_of_step",
     "named",
+    "of_booking",
     "of_host",
     "put",
     "put_usage",
@@ -185,6 +186,12 @@ async def of_host(queries: Queries, node_id: str, *, statuses: Sequence[messages
         allocation_ids=[status.allocation_id for status in statuses],
     )
     return await get_many(queries, [row["instance_id"] for row in rows])
+
+
+async def of_booking(queries: Queries, booking_id: str, *, node_id: str) -> list[Instance]:
+    """Return the instances that a booking has on a host, unless they are being deleted."""
+    found = (one for one in await of_host(queries, node_id, statuses=()) if one.entry.booking_id == booking_id)
+    return [one for one in found if one.entry.state != messages.INSTANCE_STATE_DELETED]
 
 
 async def has_allocation(queries: Queries, allocation_id: str) -> bool:

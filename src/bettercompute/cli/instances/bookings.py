@@ -29,6 +29,7 @@ app = typer.Typer(no_args_is_help=True, help="GPUs that are booked for a time.")
 _Booking = Mapping[str, Any]
 _Id = Annotated[str, typer.Argument(help="A booking's id, or its beginning.")]
 _NODES_SHOWN = 3
+_REPAIR_HINT = "yes; an operator finds other GPUs with `better-compute bookings repair --dry-run`"
 _SECONDS = ("booked_seconds", "delivered_seconds")
 
 
@@ -156,7 +157,7 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
         {
             "id": found["booking_id"],
             "state": f"{found['state']} since {_dated(found['state_since'])}",
-            "at risk": "`better-compute bookings repair --dry-run` shows other nodes" if found["at_risk"] else "",
+            "at risk": _REPAIR_HINT if found["at_risk"] else "",
             "owner": found["owner"],
             "from": _dated(found["starts_at"]),
             "until": _dated(_end(found)),
@@ -180,6 +181,7 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
                 "devices": ", ".join(one["device_ids"]),
                 "off sale": ", ".join(one.get("faulty_device_ids", ())),
                 "handed over": one.get("handed_over_at") and _dated(one["handed_over_at"]),
+                "outages": "; ".join(_outage(each, one) for each in one.get("outages", ())),
                 "slice": one["slice"] or "none: its daemon is too old to enforce a booking",
             }
         )
@@ -359,10 +361,12 @@ def _conclude(
 
 def _summary(booking: _Booking) -> str:
     owner = f" for {booking['owner']}" if booking["owner"] else ""
-    start, until = booking["starts_at"], _end(booking)
+    state, start, until = booking["state"], booking["starts_at"], _end(booking)
+    if booking["reason"] == "cancelled":
+        state, start, until = "cancelled", booking["booked_from"], booking["booked_until"]
     first_zone, zone = (datetime.fromisoformat(moment).astimezone().tzname() for moment in (start, until))
     return (
-        f"{booking['booking_id']}: {booking['state']}, {_gpus(booking)} on {_nodes(booking)}{owner}, "
+        f"{booking['booking_id']}: {state}, {_gpus(booking)} on {_nodes(booking)}{owner}, "
         f"{local(start)}{'' if first_zone == zone else f' {first_zone}'} to {local(until)} {zone}"
     )
 
@@ -413,6 +417,12 @@ def _as_booked(booking: _Booking) -> str:
 def _delivered(booking: _Booking) -> str:
     booked_s, delivered_s = (booking.get(name, 0) for name in _SECONDS)
     return f"{delivered_s:,} of {booked_s:,} GPU-seconds" if booked_s else ""
+
+
+def _outage(outage: _Booking, allocation: _Booking) -> str:
+    until = outage["until"] or (allocation["ends_at"] if allocation["state"] in {"ending", "ended"} else None)
+    span = f"from {local(outage['since'])} to {_zoned(until)}" if until else f"since {_zoned(outage['since'])}"
+    return f"{outage['device_id'] or 'all GPUs'} {span}"
 
 
 def _nodes(booking: _Booking) -> str:

@@ -28,7 +28,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.bookings import rows
 from bettercompute.services.capacity import calendar, room
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import bookings, capacity, controller_runs
+from bettercompute.store import bookings, capacity, controller_runs, instances
 from bettercompute.store.bookings import Booking, Filter
 from bettercompute.store.database import Database, Queries, Transaction
 from bettercompute.store.errors import Conflict
@@ -122,7 +122,7 @@ async def extend(
             Reason.CONFLICT,
             f"node {lost[0]} of this booking was declared lost: run `better-compute bookings repair {booking_id}`",
         )
-    rearrange = partial(rows.rearrange, context, transaction, reason="gave-way")
+    rearrange = partial(rows.rearrange, context, reason="gave-way")
     await calendar.extend(transaction, booking_id, until_ms, scope=scope, rearrange=rearrange)
     [booking] = await rows.settle(context, transaction, [booking_id])
     if booking.ends_at_ms != before.ends_at_ms:
@@ -193,17 +193,20 @@ async def repair(
     ]
     await bookings.set_allocations(transaction, ends_now, before={one.allocation_id: one for one in staying})
     # This takes further locks out of order. Repairs are rare, and a deadlock repeats the transaction.
-    book = partial(calendar.book, transaction, booking_id=booking_id, new_id=context.world.ids.uuid7)
+    book = partial(calendar.book, booking_id=booking_id, new_id=context.world.ids.uuid7)
     booked: list[calendar.Booked] = []
     if node_id is None and len(staying) == len(old):
         with contextlib.suppress(Refused):
-            booked = await book(replace(demand, node_ids=tuple(may_stay)))
-    booked = booked or await book(demand)
+            booked = await book(transaction, replace(demand, node_ids=tuple(may_stay)))
+    booked = booked or await book(transaction, demand)
     old.sort(key=lambda one: (one.node_id not in {new.node_id for new in booked}, one.node_id))
     booked.sort(key=lambda new: (new.node_id not in may_stay, new.node_id))
     pairs = list(zip(old, booked, strict=True))
     moves = [Move(from_node_id=one.node_id, node_id=new.node_id, device_ids=new.device_ids) for one, new in pairs]
     loses = [_loss(one) for one in old if one.entry is not None and one.risk != NOT_CLEAN]
+    for move in moves:
+        found = await instances.of_booking(transaction, booking_id, node_id=move.from_node_id)
+        loses += [_loss_of_instance(instance.entry.name, move) for instance in found]
     await capacity.end_attempt(transaction, keep=not dry_run)
     if dry_run:
         return Repair(booking=before, moves=moves, loses=loses)
@@ -268,7 +271,16 @@ async def _to_leave(queries: Queries, booking: Booking, named: Collection[str]) 
 def _loss(one: Allocation) -> str:
     if one.is_plain_hold:
         return f"nothing moves from {one.node_id}, and its daemon is too old to stop the customer's processes there"
-    return f"the customer's processes on {one.node_id} are killed as soon as it is connected, and no files move"
+    return f"the customer's processes on {one.node_id} are killed, at once or when it is back, and no files move"
+
+
+def _loss_of_instance(name: str, move: Move) -> str:
+    if move.node_id == move.from_node_id:
+        return f"instance {name} restarts with the new GPUs"
+    return (
+        f"instance {name} stays on {move.from_node_id} without GPUs: `better-compute instances move {name}` takes it "
+        "to them, or `instances repair` if that node is gone"
+    )
 
 
 async def _record(

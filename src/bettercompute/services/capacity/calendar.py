@@ -87,7 +87,7 @@ async def extend(
     until_ms: int,
     *,
     scope: Sequence[Requirement] = (),
-    rearrange: Callable[[str, Moves, Sequence[Slot]], Awaitable[None]] | None = None,
+    rearrange: Callable[[Transaction, str, Moves, Sequence[Slot]], Awaitable[None]] | None = None,
 ) -> list[str]:
     """Let a booking keep its GPUs until a later time. Return its nodes, which are locked and marked.
 
@@ -120,7 +120,7 @@ async def extend(
         moves = await _check_extension(transaction, more, held, slots, may_move=rearrange is not None)
         for node_id, its in moves.items():
             if rearrange is not None:
-                await rearrange(node_id, its, slots[node_id])
+                await rearrange(transaction, node_id, its, slots[node_id])
         await capacity_gpus.extend(transaction, booking_id=booking_id, ends_at_ms=until_ms)
         if asked.vcpus or asked.memory_bytes:
             await room.settle(transaction, list(held), with_gpus=False)

@@ -15,7 +15,7 @@ from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import networks, rows
+from bettercompute.services.instances import booked, networks, rows
 from bettercompute.store import capacity, instances
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
@@ -49,7 +49,7 @@ async def demand(
     queries: Queries, entry: messages.InstanceSpec, destination: Destination, *, avoid: Sequence[str]
 ) -> Demand:
     """Return what an instance needs of its next host."""
-    return replace(
+    needed = replace(
         await room.demand_like(queries, entry),
         node_id=destination.node_id,
         selector=destination.selector,
@@ -57,6 +57,7 @@ async def demand(
         network=await networks.requirements(queries, entry.networks[0].name),
         avoid=tuple(avoid),
     )
+    return await booked.steer(queries, entry, needed)
 
 
 async def choose(queries: Queries, entry: messages.InstanceSpec, needed: Demand) -> str:

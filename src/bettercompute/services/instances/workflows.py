@@ -125,6 +125,8 @@ async def end(
     """End a workflow and cancel its upload. Its files are deleted, unless an image or an unmade instance has them."""
     await copies.stop(context, transaction, workflow)
     ended = await instance_workflows.update(transaction, replace(workflow, state=state, reason=reason, message=message))
+    if workflow.node_ids[1:]:  # an instance gets the GPUs of its booking only when its move is over
+        await capacity.mark(transaction, node_ids=workflow.node_ids)
     await _announce(context, transaction, ended)
     return ended
 
