@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import date
@@ -35,20 +36,23 @@ class WitnessedGpus(MemoryGpus):
         self.given_faulty: list[str] = []
         self.changes: dict[str, list[tuple[int, bool]]] = {one.device_id: [(0, True)] for one in self.devices}
         """When each GPU became usable or not."""
-        self.down_ms: list[tuple[int, int]] = []
+        self.down_ms: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
+        """For each slice, the times that a boot has cost it."""
+        self._open: set[str] = set()
         self._now_ms = now_ms
         self._condemned: set[str] = set()
         self._alive_ms = 0
 
-    def is_usable(self, device_id: str, at_ms: int) -> bool:
-        """Return whether a GPU counted as working at a moment."""
+    def is_usable(self, slice_name: str, device_id: str, at_ms: int) -> bool:
+        """Return whether a slice's GPU counted as working at a moment."""
         is_sound = next(usable for since_ms, usable in reversed(self.changes[device_id]) if since_ms <= at_ms)
-        return is_sound and not any(start_ms <= at_ms < end_ms for start_ms, end_ms in self.down_ms)
+        return is_sound and not any(start_ms <= at_ms < end_ms for start_ms, end_ms in self.down_ms[slice_name])
 
     def reboot(self) -> None:
         """Nothing shows that the machine has run since bcd last said so."""
         super().reboot()
-        self.down_ms.append((self._alive_ms, self._now_ms()))
+        for name in self._open:
+            self.down_ms[name].append((self._alive_ms, self._now_ms()))
 
     async def write(self, name: str, document: bytes) -> None:
         """Note each sign of life."""
@@ -73,9 +77,15 @@ class WitnessedGpus(MemoryGpus):
     async def open_slice(self, name: str, limits: messages.ResourceLimits, files: Sequence[str] = ()) -> None:
         """Note the handover."""
         await super().open_slice(name, limits, files)
+        self._open.add(name)
         if name not in self.opened_ms:
             self.opened_ms[name] = self._now_ms()
             self.given_faulty += [key for key in self.given(name) if not self.changes[key][-1][1]]
+
+    async def close_slice(self, name: str) -> None:
+        """A later boot takes nothing from a booking that has ended."""
+        self._open.discard(name)
+        await super().close_slice(name)
 
     def given(self, slice_name: str) -> list[str]:
         """Return the GPUs that a slice admits."""
@@ -110,7 +120,7 @@ async def check_delivered(context: SimulationContext) -> None:
         assert isinstance(gpus, WitnessedGpus), "the scenario has failing GPUs"
         for key in gpus.given(name) if name in gpus.opened_ms else ():
             moments = range(gpus.opened_ms[name], row["ends_at"], _TICK_MS)
-            counted_ms += _TICK_MS * sum(gpus.is_usable(key, at_ms) for at_ms in moments)
+            counted_ms += _TICK_MS * sum(gpus.is_usable(name, key, at_ms) for at_ms in moments)
             edges += 1 + sum(moments.start <= at_ms < moments.stop for at_ms, _ in gpus.changes[key])
         for key in gpus.given_faulty:
             context.violations.add("no new customer gets a GPU with a fault", f"{row['node_id']} has given {key}")
