@@ -318,9 +318,11 @@ class DevicesPart:
                 host.allocations[name] = Allocation(host, record)
             else:
                 _log.warning("the record of an assignment is damaged: its spec counts", name=name)
-        for allocation in host.bookings() if down_since_ms else ():
+        if down_since_ms:
             with contextlib.suppress(OSError):
-                await allocation.count_outages(down_since_ms=max(down_since_ms, allocation.record.handed_over_ms))
+                for one in host.bookings():
+                    await one.count_outages(down_since_ms=max(down_since_ms, one.record.handed_over_ms))
+                await self._watch.note_alive()  # or the next start of bcd would count the same boot again
         await self._describe()
 
     async def _look(self) -> None:

@@ -55,6 +55,10 @@ class Watch:
         boot_id, _, at_ms = documents.pop(_ALIVE, b"").decode(errors="replace").rpartition(" ")
         return int(at_ms) if boot_id != self._boot_id and at_ms.isascii() and at_ms.isdigit() else 0
 
+    async def note_alive(self) -> None:
+        """Store that the machine runs now, in this boot."""
+        await self._host.ports.records.write(_ALIVE, f"{self._boot_id} {self._host.now_ms()}".encode())
+
     def look_soon(self) -> None:
         """List the GPUs again."""
         self._is_look_due = True
@@ -168,4 +172,4 @@ class Watch:
         for allocation in host.bookings():
             await allocation.count_outages()
         if host.bookings():
-            await host.ports.records.write(_ALIVE, f"{self._boot_id} {host.now_ms()}".encode())
+            await self.note_alive()
