@@ -48,6 +48,15 @@ def await_daemons(stack, version):
     until(lambda: "not-connected" not in stack.run("capacity", "show", NODE, "--json").stdout, what="the host")
 
 
+def as_released(holdings):
+    """Leave out what allocations have gained since: fields, and an option in the line for Docker."""
+    for allocation in (one for booking in holdings["bookings"] for one in booking["allocations"]):
+        for name in ("faulty_device_ids", "handed_over_at", "outages", "systemd_run"):
+            del allocation[name]
+        allocation["docker_run"] = allocation["docker_run"].partition(" --shm-size ")[0]
+    return holdings
+
+
 @pytest.mark.parametrize("earlier", samples.RELEASES, indirect=True)
 def test_customers_keep_everything_while_control_plane_and_then_daemons_are_upgraded(earlier):
     def volume(name):
@@ -65,7 +74,7 @@ def test_customers_keep_everything_while_control_plane_and_then_daemons_are_upgr
     with dev_stack(*options, program=(sys.executable, "-c", WITH_EARLIER_NODES, str(earlier.source))) as stack:
         await_daemons(stack, version)
         assert stack.client.get("/v1/doctor", check="db.migrations")["release"] == __version__
-        assert samples.holdings(partial(earlier.run, stack)) == sold
+        assert as_released(samples.holdings(partial(earlier.run, stack))) == sold
         assert earlier.run(stack, "-c", PANEL, program=[sys.executable]).strip() == version
         assert volume("clone").read_text().startswith(samples.WRITTEN)
         earlier.run(stack, "instances", "backup", "web", "--name", "later", "--keep", "1", *WAIT)

@@ -14,6 +14,7 @@ import signal
 import threading
 from collections.abc import Callable, Coroutine
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -56,8 +57,8 @@ def run_bcd(folder: Path, life: Life) -> None:
     path = {"PATH": f"{folder / 'programs'}:/usr/bin:/bin"}
     gpu_reset._ENVIRONMENT.update(path)
     _journalctl.ENVIRONMENT.update(path)
-    for handler in (gpu_reset.HANDLER, diag_nvml.HANDLER):
-        handler._load = lambda: AnyGpu(RecordedGpu())  # type: ignore[attr-defined]
+    diag_nvml.HANDLER._load = lambda: AnyGpu(RecordedGpu())  # type: ignore[attr-defined]
+    gpu_reset.GpuReset = partial(gpu_reset.GpuReset, load=diag_nvml.HANDLER._load)  # type: ignore[attr-defined]
     passed = _make_mortal(life.boundary, told=os.open(folder / PROMISED, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600))
     code = bcd.run(["node", "--config", str(folder / "bcd.toml")])
     (folder / PASSED).write_text(str(passed.count))
