@@ -18,10 +18,12 @@ IPMI_PORT: Final = 623
 _PORTS: Final = {REDFISH: 443, IPMI: IPMI_PORT}
 # Suppliers' lists give the address of the BMC's web page.
 _PROTOCOLS: Final = {"": REDFISH, "https": REDFISH, "redfish": REDFISH, REDFISH: REDFISH, IPMI: IPMI}
+# Metal3 names the vendor and the way to boot in the scheme. Its path of the system is not needed: we find the system.
+_OF_METAL3: Final = re.compile(r"(redfish|idrac|ilo5)-(redfish|virtualmedia|uefihttp)(\+https)?")
 _ADDRESS: Final = re.compile(
-    r"(?:(?P<scheme>[a-z+]+)://)?"
+    r"(?:(?P<scheme>[a-z0-9+-]+)://)?"
     r"(?:\[(?P<ipv6>[0-9a-f.]*:[0-9a-f:.]+)\]|(?P<host>[a-z0-9._-]+))(?::(?P<port>[0-9]{1,5}))?"
-    r"(?:/redfish/v1)?/?"
+    r"(?:/redfish/v1(?:/systems(?:/[a-z0-9._:-]+)?)?)?/?"
 )
 
 
@@ -43,13 +45,17 @@ def parse(text: str) -> BmcAddress:
     """Read an address; a bare host means Redfish. Raises ValueError with a sentence for the user."""
     plain = text.strip().lower() if text.isascii() else ""
     parts = _ADDRESS.fullmatch(f"[{plain}]" if ":" in plain and is_host(plain) else plain)
-    if parts and (protocol := _PROTOCOLS.get(parts["scheme"] or "")) and is_host(parts["ipv6"] or parts["host"]):
+    if parts and (protocol := _protocol(parts["scheme"] or "")) and is_host(parts["ipv6"] or parts["host"]):
         port = int(parts["port"] or _PORTS[protocol])
         if 1 <= port <= PORT_MAX:
             return BmcAddress(protocol, _ip(parts["ipv6"]) if parts["ipv6"] else plain_host(parts["host"]), port)
     # What stands before an @ may be a password.
     named = "an address with a login" if "@" in text else shown(text)
     raise ValueError(f"{named} is no address of a BMC: write HOST, {REDFISH}://HOST[:PORT] or {IPMI}://HOST[:PORT]")
+
+
+def _protocol(scheme: str) -> str | None:
+    return REDFISH if _OF_METAL3.fullmatch(scheme) else _PROTOCOLS.get(scheme)
 
 
 def _ip(text: str) -> str:

@@ -31,23 +31,25 @@ class BmcIdentity:
 
     uuids: tuple[str, ...] = ()
     uuids_may_be_its_own: bool = False
-    """Whether they may be the BMC's and not the host's, as with IPMI. Then a serial that matches outweighs them."""
+    """Whether they may be the BMC's and not the host's, as with IPMI. Then one that differs proves nothing."""
     serials: tuple[str, ...] = ()
     aliases: tuple[str, ...] = ()
     """Values that may be the serial or something else, such as `SKU`. One that differs proves nothing."""
     mac_addresses: tuple[str, ...] = ()
 
 
-def recognize(machine: messages.MachineGuard, said: BmcIdentity) -> str:
+def recognize(
+    machine: messages.MachineGuard, said: BmcIdentity, *, other_serials: Iterable[str] = (), guid: str = ""
+) -> str:
     """Return `uuid`, `serial` or `mac`, or "" if there is nothing to compare. Raises `WrongMachine`.
 
     A hardware address counts even if the serial differs, because a supplier's list may have another of the machine's
     serials. BMCs omit some network cards, so a missing address proves nothing. A serial does not count against
-    another UUID, because the nodes of a chassis may share it.
+    another UUID, because the nodes of a chassis may share it. `guid` is the one that the BMC is known to have.
     """
     uuids, their_uuids = _uuids([machine.uuid]), _uuids(said.uuids)
-    serials, their_serials = _serials([machine.serial]), _serials(said.serials)
-    if uuids & their_uuids:
+    serials, their_serials = _serials([machine.serial, *other_serials]), _serials(said.serials)
+    if (uuids | _uuids([guid])) & their_uuids:
         return "uuid"
     same_serial = serials & (their_serials | _serials(said.aliases))
     if same_serial and (said.uuids_may_be_its_own or not (uuids and their_uuids)):
@@ -57,9 +59,9 @@ def recognize(machine: messages.MachineGuard, said: BmcIdentity) -> str:
     if serials and their_serials and not same_serial:
         theirs = next(serial for serial in said.serials if _serials([serial]))
         raise WrongMachine(f"its machine has the serial {shown(theirs)}, and this one has {shown(machine.serial)}")
-    if uuids and their_uuids:
+    if their_uuids and (_uuids([guid]) if said.uuids_may_be_its_own else uuids):
         theirs = next(uuid for uuid in said.uuids if _uuids([uuid]))
-        raise WrongMachine(f"its machine has the UUID {shown(theirs)}, and this one has {shown(machine.uuid)}")
+        raise WrongMachine(f"its machine has the UUID {shown(theirs)}, and this one has {shown(guid or machine.uuid)}")
     return ""
 
 

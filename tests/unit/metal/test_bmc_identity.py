@@ -45,6 +45,17 @@ def test_nodes_that_share_a_serial_differ_by_their_uuids(serials):
     assert recognize(messages.MachineGuard(serial="SN-17"), said) == "serial"
 
 
+def test_knowing_more_of_a_machine_never_makes_its_ipmi_bmc_a_stranger():
+    said = BmcIdentity(uuids=(OTHER,), uuids_may_be_its_own=True, aliases=("BOARD-17",))
+    assert [recognize(MACHINE, said, **known) for known in ({}, {"other_serials": ["board-17"]}, {"guid": OTHER})] == [
+        "",
+        "serial",
+        "uuid",
+    ]
+    with pytest.raises(WrongMachine):
+        recognize(MACHINE, said, guid="1234" * 8)
+
+
 def test_placeholders_neither_match_nor_differ():
     uuids = [str(UUID(int=0)), "F" * 32, "03000200-0400-0500-0006-000700080009", "00020003-0004-0005-0006-000700080009"]
     serials = ["To Be Filled By O.E.M.", "Default string", "0123456789", "Not Specified", "N/A", "0000000", "...."]

@@ -14,7 +14,8 @@ from bettercompute.pki import durable_files
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.testing.rack.bmc import new_certificate
 from bettercompute.testing.rack.hardware import PretendMachine
-from bettercompute.testing.rack.redfish import Redfish
+from bettercompute.testing.rack.quirks import quirks_named
+from bettercompute.testing.rack.redfish import Answer, Redfish, Request
 from bettercompute.testing.rack.redfish_trees import Shape, tree_of
 
 __all__ = ["MachineBmc"]
@@ -48,6 +49,14 @@ class MachineBmc(Redfish):
                 raise
         finally:
             self._boot = None
+
+    def answer(self, request: Request) -> Answer:
+        """Answer with the quirks that the file `quirks` names now. `factory-password` holds until a rotation."""
+        with contextlib.suppress(FileNotFoundError):
+            names = (self._folder / "quirks").read_text(encoding="utf-8-sig", errors="replace").split()
+            self.quirks = quirks_named(names)
+            self.quirks.factory_password = self.first_password if "factory-password" in names else ""
+        return super().answer(request)
 
     def is_on(self) -> bool:
         """Return whether the machine runs, or is about to."""

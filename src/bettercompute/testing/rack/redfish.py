@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import json
 import time
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -12,12 +13,14 @@ from typing import Any, Final
 
 from bettercompute.testing.rack.redfish_trees import ROOT, Tree
 
-__all__ = ["CUT_OFF", "HTML", "HUGE", "Answer", "Quirks", "Redfish", "Request", "redirect"]
+__all__ = ["CUT_OFF", "HTML", "HUGE", "Answer", "Quirks", "Redfish", "Request", "error", "redirect"]
 
 _RESET: Final = "#ComputerSystem.Reset"
 _ENABLED: Final = "BootSourceOverrideEnabled"
 _TARGET: Final = "BootSourceOverrideTarget"
 _ETAG: Final = "@odata.etag"
+_MODE: Final = "BootSourceOverrideMode"
+_DARK_BOARD: Final = f"{ROOT}/Systems/HGX_Baseboard_0"
 # The states that each reset type goes through.
 _POWER_STEPS: Final = {
     "On": (True,),
@@ -85,6 +88,23 @@ class Quirks:
     stale_readings: int = 0
     # The system ignores its power button.
     ignores_button: bool = False
+    # A PATCH with any If-Match is 412.
+    refuses_any_etag: bool = False
+    # While the machine is off, a second system is listed that answers 503.
+    board_needs_power: bool = False
+    # After the power is cut, `On` is 409 so many times.
+    conflicts_after_off: int = 0
+    # After the power is cut, so many requests are 500, or have no power state.
+    errors_after_off: int = 0
+    blanks_after_off: int = 0
+    # A write of the override needs its mode, makes it `Legacy` unless it names one, or finds no such field.
+    demands_mode: bool = False
+    forgets_mode: bool = False
+    lacks_mode: bool = False
+    # An override without a target cannot be written.
+    demands_target: bool = False
+    # With this password, only the account can be read and written.
+    factory_password: str = ""
     # What these paths answer instead, whatever the method.
     answers: dict[str, Answer] = field(default_factory=dict)
 
@@ -109,6 +129,7 @@ class Redfish:
         self._refused_in_a_row = 0
         self._first_write_s: float | None = None
         self._stale: list[bool] = []
+        self._since_off: Counter[str] | None = None
 
     @property
     def writes(self) -> list[Request]:
@@ -123,7 +144,8 @@ class Redfish:
 
     def take_override(self) -> bool:
         """Return whether this boot is from the network, and use the override up."""
-        network, boot = self.override == "Pxe", self.tree[self.override_path]["Boot"]
+        boot = self.tree[self.override_path]["Boot"]
+        network = self.override == "Pxe" and not (self.quirks.forgets_mode and boot.get(_MODE) == "Legacy")
         if boot[_ENABLED] == "Once" and not self.quirks.keeps_override:
             boot[_ENABLED] = "Disabled"
         return network
@@ -152,16 +174,35 @@ class Redfish:
         if path in self.quirks.answers:
             return self.quirks.answers[path]
         if path != ROOT and not self._log_in(request):
-            return _error(HTTPStatus.UNAUTHORIZED)
-        if request.method != "GET" and self._is_busy():
-            return _error(HTTPStatus.SERVICE_UNAVAILABLE)
+            return error(HTTPStatus.UNAUTHORIZED)
+        if obstacle := self._obstacle(path, request):
+            return obstacle
         if request.method == "POST" and path == self._reset_action()["target"]:
             return self._reset(request.body.get("ResetType"))
         if path not in self.tree:
-            return _error(HTTPStatus.NOT_FOUND)
+            return error(HTTPStatus.NOT_FOUND)
         if request.method == "PATCH":
             return self._patch(path, request)
-        return self._get(path) if request.method == "GET" else _error(HTTPStatus.METHOD_NOT_ALLOWED)
+        return self._get(path) if request.method == "GET" else error(HTTPStatus.METHOD_NOT_ALLOWED)
+
+    def _obstacle(self, path: str, request: Request) -> Answer | None:
+        quirks = self.quirks
+        account = next((each for each, body in self.tree.items() if body.get("UserName") == self.user), "")
+        if self.password == quirks.factory_password and path not in {ROOT, account}:
+            return error(HTTPStatus.FORBIDDEN, "PasswordChangeRequired", account)
+        if self._is_soon_after_off("request", quirks.errors_after_off):
+            return error(HTTPStatus.INTERNAL_SERVER_ERROR)
+        if request.body.get("ResetType") == "On" and self._is_soon_after_off("on", quirks.conflicts_after_off):
+            return error(HTTPStatus.CONFLICT, "ActionParameterValueConflict")
+        if (request.method != "GET" and self._is_busy()) or path == _DARK_BOARD:
+            return error(HTTPStatus.SERVICE_UNAVAILABLE)
+        return None
+
+    def _is_soon_after_off(self, what: str, times: int) -> bool:
+        if self._since_off is None:
+            return False
+        self._since_off[what] += 1
+        return self._since_off[what] <= times
 
     def _log_in(self, request: Request) -> bool:
         threshold = self.tree.get(f"{ROOT}/AccountService", {}).get("AccountLockoutThreshold")
@@ -188,7 +229,13 @@ class Redfish:
         # A test may have put something else in the tree.
         if path == self.system_path and body.get("PowerState") in {"On", "Off"}:
             body = body | {"PowerState": "On" if (self._stale.pop() if self._stale else self.is_on()) else "Off"}
-        if self.quirks.demands_etag and _ETAG not in body:
+        if path == self.system_path and self._is_soon_after_off("reading", self.quirks.blanks_after_off):
+            body = body | {"PowerState": None}
+        if self.quirks.lacks_mode and "Boot" in body:
+            body = body | {"Boot": {name: value for name, value in body["Boot"].items() if name != _MODE}}
+        if path == f"{ROOT}/Systems" and self.quirks.board_needs_power and not self.is_on():
+            body = body | {"Members": [{"@odata.id": _DARK_BOARD}, *body["Members"]]}
+        if (self.quirks.demands_etag or self.quirks.refuses_any_etag) and _ETAG not in body:
             headers["ETag"] = self._etag(path)
         return Answer(body=json.dumps(body).encode(), headers=headers)
 
@@ -205,45 +252,56 @@ class Redfish:
             allowed = info["Parameters"][0]["AllowableValues"]
         steps = _POWER_STEPS.get(str(reset_type))
         if not steps or reset_type not in allowed:
-            return _error(HTTPStatus.BAD_REQUEST)
+            return error(HTTPStatus.BAD_REQUEST)
         if self.quirks.conflicts and steps == (self.is_on(),):
-            return _error(HTTPStatus.CONFLICT)
+            return error(HTTPStatus.CONFLICT)
         self._stale = [self.is_on()] * self.quirks.stale_readings
         for on in steps:
             if on and not self.is_on():
                 self.switch_on()
             elif not on and self.is_on():
                 self.switch_off(gracefully=reset_type == "GracefulShutdown")
+                self._since_off = Counter()
         return Answer(status=HTTPStatus.NO_CONTENT)
 
     def _patch(self, path: str, request: Request) -> Answer:
+        if self.quirks.refuses_any_etag and request.if_match is not None:
+            return error(HTTPStatus.PRECONDITION_FAILED)
         if self.quirks.demands_etag or self.quirks.refuses_own_etag:
             if request.if_match is None:
-                return _error(HTTPStatus.PRECONDITION_REQUIRED)
+                return error(HTTPStatus.PRECONDITION_REQUIRED)
             if request.if_match != "*" and (self.quirks.refuses_own_etag or request.if_match != self._etag(path)):
-                return _error(HTTPStatus.PRECONDITION_FAILED)
+                return error(HTTPStatus.PRECONDITION_FAILED)
         if path == self.override_path and set(request.body) == {"Boot"}:
             return self._write_override(request.body["Boot"])
         if self.tree[path].get("UserName") == self.user and set(request.body) == {"Password"}:
             return self._write_password(str(request.body["Password"]))
-        return _error(HTTPStatus.BAD_REQUEST)
+        return error(HTTPStatus.BAD_REQUEST)
 
     def _write_override(self, boot: dict[str, str]) -> Answer:
-        # The mode is read-only.
-        if set(boot) - {_ENABLED, _TARGET} or (self.quirks.override_needs_off and self.is_on()):
-            return _error(HTTPStatus.BAD_REQUEST)
-        if not self.quirks.drops_override:
-            self.tree[self.override_path]["Boot"] |= boot
+        quirks = self.quirks
+        if quirks.override_needs_off and self.is_on():
+            return error(HTTPStatus.BAD_REQUEST, "UnableToModifyDuringSystemPOST")
+        if set(boot) - {_ENABLED, _TARGET, *([_MODE] if quirks.demands_mode or quirks.forgets_mode else [])}:
+            return error(HTTPStatus.BAD_REQUEST, "PropertyUnknown" if quirks.lacks_mode else "UnsupportedOperation")
+        if quirks.demands_mode and _MODE not in boot:
+            return error(HTTPStatus.BAD_REQUEST, "PropertyMissing", _MODE)
+        if quirks.demands_target and boot.get(_TARGET) == "None":
+            return error(HTTPStatus.BAD_REQUEST)
+        if not quirks.drops_override:
+            self.tree[self.override_path]["Boot"] |= ({_MODE: "Legacy"} if quirks.forgets_mode else {}) | boot
         return Answer(body=b"{}")
 
     def _write_password(self, password: str) -> Answer:
         if len(password) > self.tree[f"{ROOT}/AccountService"].get("MaxPasswordLength", len(password)):
-            return _error(HTTPStatus.BAD_REQUEST)
+            return error(HTTPStatus.BAD_REQUEST)
         if not self.quirks.drops_password:
             self.set_password(password)
         return Answer(status=HTTPStatus.NO_CONTENT)
 
 
-def _error(status: HTTPStatus) -> Answer:
-    error = {"code": "Base.1.0.GeneralError", "message": status.phrase}
-    return Answer(status=status, body=json.dumps({"error": error}).encode())
+def error(status: HTTPStatus, name: str = "", *arguments: str) -> Answer:
+    """Return a refusal, with the message of this name if one is given."""
+    details = {"@Message.ExtendedInfo": [{"MessageId": f"Base.1.12.{name}", "MessageArgs": arguments}]} if name else {}
+    body = {"error": {"code": "Base.1.12.GeneralError", "message": status.phrase, **details}}
+    return Answer(status=status, body=json.dumps(body).encode())

@@ -46,8 +46,10 @@ COMMANDS = {
     "soft-off": ("bmc.power", {"action": "POWER_ACTION_SOFT_OFF"}),
     "cycle": ("bmc.power", {"action": "POWER_ACTION_CYCLE"}),
     "boot": ("bmc.power", {"action": "POWER_ACTION_CYCLE", "network_boot": True}),
+    "boot-uefi": ("bmc.power", {"action": "POWER_ACTION_CYCLE", "network_boot": True, "uefi": True}),
     "clean-up": ("boot.cleanUp", {}),
     "rotate": ("bmc.rotate", {}),
+    "rotate-factory": ("bmc.rotate", {"factory_password": True}),
     "console": ("bmc.console", {}),
 }
 
@@ -75,7 +77,7 @@ class Agent:
     def start(self, command, bmc, *, timeout_ms=30_000, **target):
         kind, fields = COMMANDS[command]
         usual = {"url": bmc.url, "user": bmc.redfish.user, "password_ref": "secret://old", "machine": MACHINE}
-        if command == "rotate":
+        if kind == "bmc.rotate":
             usual["next_password_ref"] = "secret://new"
         payload = KINDS[kind].payload(bmc=messages.site.BmcTarget(**usual | target), **fields)
         self.bench.start(kind, payload, command_id=f"c{next(self.numbers)}", timeout_ms=timeout_ms)
@@ -105,7 +107,8 @@ def strangers_tree():
 
 
 @pytest.fixture
-async def agent(tmp_path):
+async def agent(tmp_path, monkeypatch):
+    monkeypatch.setattr(redfish_http, "_READ_PAUSE_S", 0)
     site = SimpleNamespace(bmcs=BmcControl(PACE))
     handlers = [
         lambda dependencies, module=module: module.create_handler(replace(dependencies, site=lambda: site))
@@ -361,7 +364,7 @@ async def test_a_web_server_that_is_no_bmc_gets_no_password(agent):
     for answer in (HTML, Answer(body=b"{}")):
         bmc = agent.bmc(answers={ROOT: answer})
         assert (await agent.run("status", bmc)).reason == "bmc-bad-answer"
-        assert [request.login for request in bmc.redfish.requests] == [None]
+        assert {request.login for request in bmc.redfish.requests} == {None}
 
 
 async def test_no_link_redirect_or_proxy_leads_to_another_host(agent, monkeypatch):

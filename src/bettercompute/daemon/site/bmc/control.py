@@ -17,10 +17,20 @@ from weakref import WeakValueDictionary
 
 from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed
 from bettercompute.daemon.site.bmc.ipmi import IpmiBmc
-from bettercompute.daemon.site.bmc.port import AUTH, BUSY, NOT_RECOGNIZED, REFUSED, UNREACHABLE, Bmc, Switch
+from bettercompute.daemon.site.bmc.port import (
+    AUTH,
+    BAD_ANSWER,
+    BUSY,
+    NEW_PASSWORD_NEEDED,
+    NOT_RECOGNIZED,
+    REFUSED,
+    UNREACHABLE,
+    Bmc,
+    Switch,
+)
 from bettercompute.daemon.site.bmc.redfish import RedfishBmc
 from bettercompute.metal import bmc_address
-from bettercompute.metal.bmc_identity import WrongMachine, recognize
+from bettercompute.metal.bmc_identity import BmcIdentity, WrongMachine, recognize
 from bettercompute.protocol import messages
 
 __all__ = ["BmcControl", "Pace"]
@@ -28,6 +38,9 @@ __all__ = ["BmcControl", "Pace"]
 _T = TypeVar("_T")
 # A command ends this long before its timeout, so that its result can say what was learned.
 _MARGIN_S: Final = 2.0
+# A BMC may answer with empty values once, as while it collects its inventory.
+_BAD_ANSWERS_MAX: Final = 2
+_WRONG_MACHINE: Final = "wrong-machine"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +51,7 @@ class Pace:
     """Between two tries, and between two readings."""
     busy_s: float = 30.0
     power_s: float = 60.0
+    """Until a change of power is accepted, and again until it shows. After one, a BMC may refuse the next for 45 s."""
     shutdown_s: float = 20.0
     """A system may take longer, or ignore the button. The result then says that it is still on."""
     setting_s: float = 4.0
@@ -109,8 +123,10 @@ class BmcControl:
         """Give the account its next password, unless an earlier try has."""
         if not payload.bmc.next_password_ref:
             raise HandlerFailed("invalid-payload", "the command names no new password")
-        async with self._visit(context, payload.bmc, result.contact, old_password_first=True) as visit:
-            if result.contact.password_reference != payload.bmc.next_password_ref:
+        async with self._visit(context, payload.bmc, result.contact, rotation=payload) as visit:
+            if visit.needs_new_password:
+                await visit.change_factory_password()
+            elif result.contact.password_reference != payload.bmc.next_password_ref:
                 await visit.change_password()
 
     async def console(
@@ -128,7 +144,7 @@ class BmcControl:
         target: messages.site.BmcTarget,
         contact: messages.site.BmcContact,
         *,
-        old_password_first: bool = False,
+        rotation: messages.site.BmcRotatePayload | None = None,
     ) -> AsyncIterator[_Visit]:
         """Wait for the BMC's turn, log in, and refuse another machine's."""
         try:
@@ -141,15 +157,20 @@ class BmcControl:
         seconds = max(context.timeout_ms / 1000 - _MARGIN_S, _MARGIN_S)
         try:
             async with asyncio.timeout(seconds), self._turn(address.url):
-                await visit.log_in(references[::-1] if old_password_first else references)
-                await visit.compare()
+                try:
+                    await visit.log_in(references[::-1] if rotation else references)
+                    await visit.compare()
+                except HandlerFailed:
+                    if not (rotation and rotation.factory_password and visit.needs_new_password):
+                        raise
                 if context.cancelled.is_set():
                     raise HandlerCancelled
                 yield visit
         except TimeoutError:
-            raise HandlerFailed(
-                BUSY, f"{address.url} was too slow, or in use by other commands, for {seconds:.0f} s: try again"
-            ) from None
+            message = f"{address.url} was too slow, or in use by other commands, for {seconds:.0f} s: try again"
+            raise HandlerFailed(BUSY, message + visit.aftermath()) from None
+        except HandlerFailed as failure:
+            raise HandlerFailed(failure.reason, failure.message + visit.aftermath()) from None
         finally:
             contact.certificate_sha256 = visit.bmc.certificate_sha256
             contact.secure_boot = visit.bmc.secure_boot
@@ -171,13 +192,13 @@ class BmcControl:
 
     async def _cycle(self, visit: _Visit, payload: messages.site.BmcPowerPayload, *, was_on: bool) -> None:
         """Not every BMC has a power cycle of its own, and some take no override during the self-test."""
-        if was_on:
-            await visit.switch_off(Switch.OFF)
         try:
+            if was_on:
+                await visit.switch_off(Switch.OFF, for_cycle=True)
             if payload.network_boot:
-                await visit.set_network_boot(bios=payload.bios)
+                await visit.set_network_boot(bios=payload.bios, uefi=payload.uefi)
         except HandlerFailed as failure:
-            if was_on and failure.reason not in {AUTH, UNREACHABLE}:
+            if visit.owes_power and failure.reason != AUTH:
                 with contextlib.suppress(HandlerFailed):
                     await self._switch_on(visit)
             raise
@@ -205,6 +226,9 @@ class _Visit:
         pace: Pace,
     ) -> None:
         self.contact = contact
+        self.needs_new_password = False
+        self.owes_power = False
+        """Whether it has cut the power of a machine that must run again."""
         self.bmc: Bmc = (
             IpmiBmc(context, address, user=target.user)
             if address.protocol == bmc_address.IPMI
@@ -222,28 +246,38 @@ class _Visit:
             try:
                 await self._patiently(partial(self.bmc.log_in, await self._password(reference)))
             except HandlerFailed as failure:
+                self.needs_new_password = failure.reason == NEW_PASSWORD_NEEDED
+                if self.needs_new_password:
+                    self.contact.password_reference = reference
                 if failure.reason not in {AUTH, "secret-not-found"}:
                     raise
                 refusal = failure if refusal is None or failure.reason == AUTH else refusal
             else:
-                self.contact.password_reference = reference
+                self.contact.password_reference, self.needs_new_password = reference, False
                 return
         raise refusal or HandlerFailed(AUTH, "the BMC has no stored password: give it with `machines add`")
 
     async def compare(self) -> None:
         """Raise `wrong-machine` for another machine's BMC."""
-        machine, said = self._target.machine, await self._patiently(self.bmc.identity)
+        said = await self._patiently(self.bmc.identity)
         with contextlib.suppress(WrongMachine):
-            self.contact.recognized_by = recognize(machine, said)
+            self.contact.recognized_by = self._recognize(said)
         if self.contact.recognized_by:
             return
         said = replace(said, mac_addresses=said.mac_addresses + await self._patiently(self.bmc.mac_addresses))
         try:
-            self.contact.recognized_by = recognize(machine, said)
+            self.contact.recognized_by = self._recognize(said)
         except WrongMachine as difference:
             raise HandlerFailed(
-                "wrong-machine", f"{self._target.url} is another machine's BMC: {difference}. Correct the address"
+                _WRONG_MACHINE, f"{self._target.url} is another machine's BMC: {difference}. Correct the address"
             ) from None
+        if said.uuids_may_be_its_own and said.uuids:
+            self.contact.guid = said.uuids[0]
+
+    def aftermath(self) -> str:
+        """Return the end of a failure's message: what has become of the power."""
+        is_left_off = self.owes_power and self.contact.power != "on"
+        return ". The machine is left off: run `machines power NAME on`" if is_left_off else ""
 
     async def is_on(self) -> bool:
         """Read the power state."""
@@ -251,9 +285,10 @@ class _Visit:
         self.contact.power = "on" if is_on else "off"
         return is_on
 
-    async def switch_off(self, how: Switch) -> None:
+    async def switch_off(self, how: Switch, *, for_cycle: bool = False) -> None:
         """Switch off a machine that was recognized."""
         self._require_recognized("switch off")
+        self.owes_power = for_cycle
         await self.switch(how)
 
     async def switch(self, to: Switch) -> None:
@@ -265,8 +300,10 @@ class _Visit:
         async def ask() -> None:
             if not await reached():
                 await self.bmc.switch(to)
+                if to is Switch.OFF:
+                    self.contact.power = "off"  # unless a reading says otherwise
 
-        await self._patiently(ask)
+        await self._patiently(ask, at_least_s=self._pace.power_s)
         if to is Switch.SOFT_OFF:
             await self._until(reached, self._pace.shutdown_s)
         elif not await self._until(reached, self._pace.power_s):
@@ -276,9 +313,9 @@ class _Visit:
                 "see the BMC's event log",
             )
 
-    async def set_network_boot(self, *, bios: bool) -> None:
+    async def set_network_boot(self, *, bios: bool, uefi: bool = False) -> None:
         """Make the next boot one from the network."""
-        await self._patiently(partial(self.bmc.set_network_boot, bios=bios))
+        await self._patiently(partial(self.bmc.set_network_boot, bios=bios, uefi=uefi))
         if not await self._until(self._boots_from_network, self._pace.setting_s):
             raise HandlerFailed(
                 "override-ignored",
@@ -291,7 +328,8 @@ class _Visit:
         async def cleared() -> bool:
             return not await self._boots_from_network()
 
-        if await cleared():
+        # One answer with empty values must not leave the machine to boot from the network for ever.
+        if await cleared() and await cleared():
             return
         await self._patiently(self.bmc.clear_boot_override)
         if not await self._until(cleared, self._pace.setting_s):
@@ -300,7 +338,26 @@ class _Visit:
     async def change_password(self) -> None:
         """Set the next password. Whatever the BMC answers, the one that logs in afterwards counts."""
         self._require_recognized("change its password")
+        await self._replace_password(self._target.password_ref, self._target.next_password_ref)
+
+    async def change_factory_password(self) -> None:
+        """Set the next password, and only then learn whose BMC it is. Another machine's gets its password back."""
         old, new = self._target.password_ref, self._target.next_password_ref
+        await self._replace_password(old, new)
+        await self.log_in([new])
+        try:
+            await self.compare()
+        except HandlerFailed as failure:
+            if failure.reason != _WRONG_MACHINE:
+                raise
+            try:
+                await self._replace_password(new, old)
+            except HandlerFailed:
+                loss = ". It does not take its factory password back: reset that BMC"
+                raise HandlerFailed(_WRONG_MACHINE, failure.message + loss) from None
+            raise
+
+    async def _replace_password(self, old: str, new: str) -> None:
         password = await self._password(new)
         refusal = HandlerFailed(REFUSED, "the BMC has accepted the new password, but still takes only the old one")
         seconds = self._pace.password_s
@@ -341,6 +398,10 @@ class _Visit:
         await ipmi.log_in(await self._password(self.contact.password_reference))
         return ipmi
 
+    def _recognize(self, said: BmcIdentity) -> str:
+        target = self._target
+        return recognize(target.machine, said, other_serials=target.other_serials, guid=target.guid)
+
     def _require_recognized(self, action: str) -> None:
         if not self.contact.recognized_by:
             raise HandlerFailed(
@@ -354,9 +415,9 @@ class _Visit:
         try:
             await self.log_in([reference])
         except HandlerFailed as failure:
-            if failure.reason != AUTH:
+            if failure.reason not in {AUTH, NEW_PASSWORD_NEEDED}:
                 raise
-            return True
+            return failure.reason == AUTH
         return False
 
     async def _boots_from_network(self) -> bool:
@@ -367,14 +428,22 @@ class _Visit:
             self._passwords[reference] = (await self._context.secret(reference)).rstrip(b"\r\n")
         return self._passwords[reference]
 
-    async def _patiently(self, call: Callable[[], Awaitable[_T]]) -> _T:
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + self._pace.busy_s
+    async def _patiently(self, call: Callable[[], Awaitable[_T]], *, at_least_s: float = 0) -> _T:
+        """Repeat a call after a passing fault. While a machine is off that must run again, so is a BMC's silence."""
+        clock, bad_answers = asyncio.get_running_loop().time, 0
+        deadline = clock() + max(self._pace.busy_s, at_least_s)
         while True:
             try:
                 return await call()
             except HandlerFailed as failure:
-                if failure.reason != BUSY or clock() >= deadline:
+                bad_answers += failure.reason == BAD_ANSWER
+                is_urgent = self.owes_power and self.contact.power != "on"
+                may_pass = {
+                    BUSY: True,
+                    BAD_ANSWER: is_urgent or bad_answers <= _BAD_ANSWERS_MAX,
+                    UNREACHABLE: is_urgent,
+                }
+                if not may_pass.get(failure.reason) or clock() >= deadline:
                     raise
             await asyncio.sleep(self._pace.pause_s)
 

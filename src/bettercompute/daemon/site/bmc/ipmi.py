@@ -123,8 +123,9 @@ class IpmiBmc:
         """Ask for a change of power."""
         await self._request(_CHASSIS_CONTROL, _CONTROLS[to])
 
-    async def set_network_boot(self, *, bios: bool) -> None:
+    async def set_network_boot(self, *, bios: bool, uefi: bool = False) -> None:
         """Set the override, as `chassis bootdev pxe` does, with `options=efiboot` unless `bios`."""
+        del uefi
         # Otherwise the BMC forgets it if the power does not come within a minute.
         with _unless_refused():
             await self._request(_SET_BOOT_OPTION, _FLAGS_EXPIRY, _NEVER_BY_TIMEOUT)

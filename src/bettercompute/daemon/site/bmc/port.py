@@ -11,12 +11,25 @@ from typing import Final, Protocol
 
 from bettercompute.metal.bmc_identity import BmcIdentity
 
-__all__ = ["AUTH", "BAD_ANSWER", "BUSY", "NOT_RECOGNIZED", "REFUSED", "SILENCE_S", "UNREACHABLE", "Bmc", "Switch"]
+__all__ = [
+    "AUTH",
+    "BAD_ANSWER",
+    "BUSY",
+    "NEW_PASSWORD_NEEDED",
+    "NOT_RECOGNIZED",
+    "REFUSED",
+    "SILENCE_S",
+    "UNREACHABLE",
+    "Bmc",
+    "Switch",
+]
 
 SILENCE_S: Final = 15.0
 
 AUTH: Final = "bmc-auth"
 """The login was refused. A client never repeats it, because three wrong ones may lock the account."""
+NEW_PASSWORD_NEEDED: Final = "bmc-needs-new-password"  # noqa: S105 - a reason
+"""The login is right, and allows nothing but `set_password`."""
 UNREACHABLE: Final = "bmc-unreachable"
 BAD_ANSWER: Final = "bmc-bad-answer"
 REFUSED: Final = "bmc-refused"
@@ -67,8 +80,8 @@ class Bmc(Protocol):
         """Ask for a change of power, and return without waiting for it."""
         ...
 
-    async def set_network_boot(self, *, bios: bool) -> None:
-        """Ask that the next boot, and only that, is from the network."""
+    async def set_network_boot(self, *, bios: bool, uefi: bool = False) -> None:
+        """Ask that the next boot, and only that, is from the network. Neither flag: the firmware is not known."""
         ...
 
     async def boots_from_network(self) -> bool:

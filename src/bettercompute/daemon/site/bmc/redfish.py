@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.site.bmc.port import AUTH, BAD_ANSWER, BUSY, NOT_RECOGNIZED, REFUSED, Switch
-from bettercompute.daemon.site.bmc.redfish_http import RedfishHttp, Resource
+from bettercompute.daemon.site.bmc.redfish_http import BodyRefused, PasswordExpired, RedfishHttp, Resource
 from bettercompute.metal.bmc_address import IPMI, IPMI_PORT, BmcAddress
 from bettercompute.metal.bmc_identity import BmcIdentity, WrongMachine, recognize
 from bettercompute.protocol import messages
@@ -22,6 +22,9 @@ _ROOT: Final = "/redfish/v1"
 _MEMBERS_MAX: Final = 64
 _TARGET: Final = "BootSourceOverrideTarget"
 _ENABLED: Final = "BootSourceOverrideEnabled"
+_MODE: Final = "BootSourceOverrideMode"
+# A resource that a command can do without may fail in these ways.
+_DISPENSABLE: Final = (REFUSED, BUSY, BAD_ANSWER)
 _ON_STATES: Final = frozenset({"On", "PoweringOn", "PoweringOff", "Paused"})
 # The first that the BMC lists is taken.
 _RESET_TYPES: Final = {
@@ -41,6 +44,7 @@ class RedfishBmc:
         self._http = RedfishHttp(address, pin=target.certificate_sha256)
         self._root = self._system = Resource({})
         self._system_is_fresh = False
+        self._expired_account = ""
 
     @property
     def certificate_sha256(self) -> bytes:
@@ -52,19 +56,24 @@ class RedfishBmc:
         if not self._root.path:
             # The root is public. So a web server that is no BMC gets no password, and a wrong one is sent only once.
             with _ignoring(AUTH):
-                self._root = await self._http.get(_ROOT, logging_in=True)
-                _required(self._root, "Systems")
+                await self._read_root()
         self._http.authorize(self._target.user, password)
-        if not self._root.path:
-            self._root = await self._http.get(_ROOT, logging_in=True)
-        if self._system.path:
-            self._system = await self._http.get(self._system.path, logging_in=True)
-        else:
-            self._system = await self._find_system()
+        try:
+            if not self._root.path:
+                await self._read_root()
+            if self._system.path:
+                self._system = await self._http.get(self._system.path, logging_in=True)
+            else:
+                self._system = await self._find_system()
+        except PasswordExpired as expired:
+            self._expired_account = expired.account
+            raise
         self._system_is_fresh = True
 
     async def identity(self) -> BmcIdentity:
-        """Return what the system says of itself."""
+        """Return what the system says of itself. A BMC that collects its inventory says nothing for a moment."""
+        if not (self._system.text("UUID") or self._system.text("SerialNumber")):
+            await self._read_system()
         return _identity(self._system)
 
     async def mac_addresses(self) -> tuple[str, ...]:
@@ -74,7 +83,7 @@ class RedfishBmc:
     async def is_on(self) -> bool:
         """Read the power state. The first call takes it from the login, which saves a slow request."""
         if not self._system_is_fresh:
-            self._system = await self._http.get(self._system.path)
+            await self._read_system()
         self._system_is_fresh = False
         state = self._system.text("PowerState")
         if state != "Off" and state not in _ON_STATES:
@@ -84,22 +93,29 @@ class RedfishBmc:
     async def switch(self, to: Switch) -> None:
         """Run the reset action."""
         action = _reset_action(self._system)
+        if not action.text("target"):
+            raise HandlerFailed(BAD_ANSWER, "the BMC's system has no action that switches it")
         allowed = action.texts("ResetType@Redfish.AllowableValues")
         if not allowed and (link := action.text("@Redfish.ActionInfo")):
-            with _ignoring(REFUSED):
+            with _ignoring(*_DISPENSABLE):
                 for parameter in (await self._http.get(link)).parts("Parameters"):
                     if parameter.text("Name") == "ResetType":
                         allowed = parameter.texts("AllowableValues")
         reset_type = next((each for each in _RESET_TYPES[to] if each in allowed), _RESET_TYPES[to][0])
         await self._http.post(action.text("target"), {"ResetType": reset_type}, owner=self._system)
 
-    async def set_network_boot(self, *, bios: bool) -> None:
-        """Set the override. Its mode may be read-only, so that stays as it is."""
-        del bios
+    async def set_network_boot(self, *, bios: bool, uefi: bool = False) -> None:
+        """Set the override, in the machine's own mode."""
         if link := self._system.link("SecureBoot"):
-            with _ignoring(REFUSED, BAD_ANSWER):
+            with _ignoring(*_DISPENSABLE):
                 self.secure_boot = (await self._http.get(link)).body.get("SecureBootEnable") is True
-        await self._override("Pxe", "Once")
+        holders = await self._override_holders()
+        mode = "Legacy" if bios else "UEFI" if uefi else _mode(holders)
+        await self._override(holders, ["Pxe"], "Once", mode=mode)
+        # Some BMCs fall back to `Legacy` with every write that names no mode.
+        if mode and _mode(holders := await self._override_holders()) not in {"", mode}:
+            with contextlib.suppress(BodyRefused):
+                await self._override(holders, ["Pxe"], "Once", mode=mode)
 
     async def boots_from_network(self) -> bool:
         """Read the override, whether it is pending or applied."""
@@ -107,31 +123,26 @@ class RedfishBmc:
         return any(boot.text(_TARGET) == "Pxe" and boot.text(_ENABLED) != "Disabled" for boot in boots)
 
     async def clear_boot_override(self) -> None:
-        """Disable the override."""
-        if self._system.part("Boot").text(_ENABLED) != "Continuous":
-            await self._override("None", "Disabled")
-            return
+        """Disable the override. Some BMCs do that only while it has a target."""
+        holders = await self._override_holders()
         # A BMC that has made `Once` permanent may know no override at all, but only a first boot device.
-        with _ignoring(REFUSED, BUSY):
-            await self._override("None", "Disabled")
-        if await self.boots_from_network():
-            await self._override("Hdd", "Once")
+        is_permanent = self._system.part("Boot").text(_ENABLED) == "Continuous"
+        with _ignoring(REFUSED, BUSY) if is_permanent else contextlib.nullcontext():
+            await self._override(holders, ["None", "Pxe"], "Disabled", mode=_mode(holders))
+        if is_permanent and await self.boots_from_network():
+            await self._override(await self._override_holders(), ["Hdd"], "Once", mode=_mode(holders))
 
     async def set_password(self, password: bytes) -> None:
         """Change the password of the account with our user name."""
         text = password.decode(errors="replace")
         self._http.conceal(text)
-        service = await self._http.get(_required(self._root, "AccountService"))
-        async for account in self._members(await self._http.get(_required(service, "Accounts"))):
-            if account.text("UserName") == self._target.user:
-                return await self._http.patch(account, {"Password": text})
-        raise HandlerFailed(REFUSED, f"the BMC lists no account {shown(self._target.user)}: is it a local one?")
+        await self._http.patch(await self._find_account(), {"Password": text})
 
     async def ipmi_address(self) -> BmcAddress | None:
         """Return where the system's manager speaks IPMI, or None unless it says that it does."""
         managers = [each.text("@odata.id") for each in self._system.part("Links").parts("ManagedBy")]
         for manager in managers[:_MEMBERS_MAX]:
-            with _ignoring(REFUSED):
+            with _ignoring(*_DISPENSABLE):
                 link = (await self._http.get(manager)).link("NetworkProtocol")
                 ipmi = (await self._http.get(link)).part("IPMI").body if link else {}
                 if ipmi.get("ProtocolEnabled") is True:
@@ -140,20 +151,48 @@ class RedfishBmc:
                     return BmcAddress(IPMI, self._address.host, port)
         return None
 
+    async def _read_root(self) -> None:
+        root = await self._http.get(_ROOT, logging_in=True)
+        _required(root, "Systems")
+        self._root = root
+
+    async def _read_system(self) -> None:
+        self._system = await self._http.get(self._system.path)
+
+    async def _find_account(self) -> Resource:
+        if self._expired_account:
+            return await self._http.get(self._expired_account)
+        if not self._root.link("AccountService"):
+            await self._read_root()
+        service = await self._http.get(_required(self._root, "AccountService"))
+        unread: list[HandlerFailed] = []
+        async for account in self._members(await self._http.get(_required(service, "Accounts")), unread):
+            if account.text("UserName") == self._target.user:
+                return account
+        problem = f"the BMC lists no account {shown(self._target.user)}: is it a local one?"
+        raise next((each for each in unread if each.reason == BUSY), HandlerFailed(BAD_ANSWER, problem))
+
     async def _find_system(self) -> Resource:
         """A GPU server lists its baseboard too, which has no reset action. A chassis lists several machines."""
-        listed = self._members(await self._http.get(_required(self._root, "Systems"), logging_in=True))
-        systems = [system async for system in listed if _reset_action(system).text("target")]
+        collection = await self._http.get(_required(self._root, "Systems"), logging_in=True)
+        systems, unread = list[Resource](), list[HandlerFailed]()
+        async for system in self._members(collection, unread):
+            if _reset_action(system).text("target"):
+                if self._match(_identity(system)) == "uuid":
+                    return system
+                systems.append(system)
         if not systems:
-            raise HandlerFailed(BAD_ANSWER, "the BMC lists no system that can be switched")
-        if len(systems) == 1:
+            raise next(iter(unread), HandlerFailed(BAD_ANSWER, "the BMC lists no system that can be switched"))
+        if len(systems) == 1 and not unread:
             return systems[0]
         found: dict[str, list[Resource]] = {"uuid": [], "serial": [], "mac": [], "": []}
         for system in systems:
             said = replace(_identity(system), mac_addresses=await self._mac_addresses(system))
-            with contextlib.suppress(WrongMachine):
-                found[recognize(self._target.machine, said)].append(system)
+            if (match := self._match(said)) is not None:
+                found[match].append(system)
         if not any(found.values()):
+            if busy := [each for each in unread if each.reason == BUSY]:
+                raise busy[0]  # that may be the machine's
             return systems[0]  # the caller's check says how it differs
         for matches in found.values():
             if len(matches) == 1:
@@ -162,40 +201,65 @@ class RedfishBmc:
             NOT_RECOGNIZED, f"the BMC has {len(systems)} systems: add the machine with its serial, to tell which it is"
         )
 
+    def _match(self, said: BmcIdentity) -> str | None:
+        """Return by what a system is the machine's. None: it is another's."""
+        try:
+            return recognize(self._target.machine, said, other_serials=self._target.other_serials)
+        except WrongMachine:
+            return None
+
     async def _mac_addresses(self, system: Resource) -> tuple[str, ...]:
         addresses: list[str] = []
         if link := system.link("EthernetInterfaces"):
-            with _ignoring(REFUSED):
-                async for interface in self._members(await self._http.get(link)):
+            with _ignoring(*_DISPENSABLE):
+                async for interface in self._members(await self._http.get(link), []):
                     addresses += interface.text("MACAddress"), interface.text("PermanentMACAddress")
         return tuple(addresses)
 
-    async def _members(self, collection: Resource) -> AsyncIterator[Resource]:
-        """Skip a member that cannot be read, such as a baseboard without power, unless none can."""
+    async def _members(self, collection: Resource, unread: list[HandlerFailed]) -> AsyncIterator[Resource]:
+        """Skip a member that cannot be read, such as a baseboard without power, and add its failure to `unread`."""
         links = [member.text("@odata.id") for member in collection.parts("Members")]
-        links = [each for each in dict.fromkeys(links) if each][:_MEMBERS_MAX]
-        refused = 0
-        for each in links:
+        for link in [each for each in dict.fromkeys(links) if each][:_MEMBERS_MAX]:
             try:
-                yield await self._http.get(each)
+                member = await self._http.get(link)
             except HandlerFailed as failure:
-                refused += 1
-                if failure.reason != REFUSED or refused == len(links):
+                if failure.reason not in _DISPENSABLE:
                     raise
+                unread.append(failure)
+            else:
+                yield member
 
     async def _override_holders(self) -> list[Resource]:
         """Return the objects that have the override. The last is the one to write to."""
-        self._system = await self._http.get(self._system.path)
+        await self._read_system()
         if link := self._system.part("@Redfish.Settings").link("SettingsObject"):
-            with _ignoring(REFUSED):
+            with _ignoring(*_DISPENSABLE):
                 settings = await self._http.get(link)
                 if _TARGET in settings.part("Boot").body:
                     return [self._system, settings]
         return [self._system]
 
-    async def _override(self, target: str, enabled: str) -> None:
-        holders = await self._override_holders()
-        await self._http.patch(holders[-1], {"Boot": {_TARGET: target, _ENABLED: enabled}})
+    async def _override(self, holders: Sequence[Resource], targets: Sequence[str], enabled: str, *, mode: str) -> None:
+        """Write the first form that the BMC takes.
+
+        The mode is left out where it need not change: one BMC refuses it, and another starts a job for it. A third
+        demands it.
+        """
+        modes = [{}, {_MODE: mode}] if mode else [{}]
+        if _mode(holders) not in {"", mode}:
+            modes.reverse()
+        refusals = []
+        for boot in ({_TARGET: target, _ENABLED: enabled, **more} for target in targets for more in modes):
+            try:
+                return await self._http.patch(holders[-1], {"Boot": boot})
+            except BodyRefused as refusal:
+                refusals.append(refusal)
+        raise min(refusals, key=lambda refusal: refusal.reason != BUSY)
+
+
+def _mode(holders: Sequence[Resource]) -> str:
+    """Return the override's mode, a pending one first. Empty: the BMC has none."""
+    return next(filter(None, (holder.part("Boot").text(_MODE) for holder in reversed(holders))), "")
 
 
 def _identity(system: Resource) -> BmcIdentity:

@@ -12,7 +12,7 @@ import hashlib
 import json
 import os
 import ssl
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Final
@@ -20,12 +20,20 @@ from typing import Any, Final
 import httpx
 
 from bettercompute.daemon.handlers import HandlerFailed
-from bettercompute.daemon.site.bmc.port import AUTH, BAD_ANSWER, BUSY, REFUSED, SILENCE_S, UNREACHABLE
+from bettercompute.daemon.site.bmc.port import (
+    AUTH,
+    BAD_ANSWER,
+    BUSY,
+    NEW_PASSWORD_NEEDED,
+    REFUSED,
+    SILENCE_S,
+    UNREACHABLE,
+)
 from bettercompute.metal.bmc_address import BmcAddress
 from bettercompute.protocol.addresses import authority_of
 from bettercompute.text.quoting import printable, shown
 
-__all__ = ["RedfishHttp", "Resource"]
+__all__ = ["BodyRefused", "PasswordExpired", "RedfishHttp", "Resource"]
 
 _ANSWER_BYTES_MAX: Final = 1 << 20
 _EXPLANATION_CHARACTERS_MAX: Final = 200
@@ -36,9 +44,13 @@ _READ_TRIES: Final = 3
 # A slow failure, as of a name server, is not repeated. With `SILENCE_S`, a read ends within 20 s.
 _RETRIES_WITHIN_S: Final = 3.0
 _STALE: Final = frozenset({HTTPStatus.PRECONDITION_FAILED, HTTPStatus.PRECONDITION_REQUIRED})
-_BUSY: Final = frozenset({HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE})
-# BMCs also refuse writes with these during the machine's self-test, and while its power changes.
-_BUSY_WRITING: Final = _BUSY | {HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT}
+_READ_PAUSE_S: Final = 0.2
+_PASSING: Final = frozenset({409, 429, 500, 502, 503, 504})
+_BAD_BODY: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.UNPROCESSABLE_ENTITY})
+# Without one of these messages, the status 400 may only mean that the machine is in its self-test.
+_NEVER: Final = frozenset(
+    {"PropertyMissing", "PropertyNotWritable", "PropertyUnknown", "PropertyValueNotInList", "UnsupportedOperation"}
+)
 _OP_LEGACY_SERVER_CONNECT: Final = 0x4  # `ssl` names it from Python 3.12 on
 
 
@@ -83,6 +95,27 @@ class _Answer:
     headers: httpx.Headers
     content: bytes
 
+    @property
+    def details(self) -> list[Resource]:
+        """Return the messages of an error. Some BMCs put them at the top."""
+        body = Resource(_object(self.content) or {})
+        return [each for holder in (body.part("error"), body) for each in holder.parts("@Message.ExtendedInfo")]
+
+    def detail(self, names: Collection[str]) -> Resource | None:
+        """Return the first message with one of these names, in any version of its registry."""
+        return next((each for each in self.details if each.text("MessageId").rpartition(".")[2] in names), None)
+
+
+class BodyRefused(HandlerFailed):
+    """A write was refused for what it says. Other fields may do."""
+
+
+class PasswordExpired(HandlerFailed):
+    """The BMC demands a new password."""
+
+    account = ""
+    """The link to the account, if it has given one."""
+
 
 class _Dropped(HandlerFailed):
     """The connection ended before the answer did."""
@@ -116,7 +149,7 @@ class RedfishHttp:
         answer = await self._read(link)
         if logging_in and answer.status == HTTPStatus.FORBIDDEN:
             raise self._login_refused(answer)
-        self._check(answer, f"GET {shown(link)}", busy=_BUSY)
+        self._check(answer, f"GET {shown(link)}")
         body = _object(answer.content)
         if body is None:
             raise HandlerFailed(
@@ -134,15 +167,20 @@ class RedfishHttp:
         await self._write("POST", link, parameters, etag="", owner=owner.path)
 
     async def _read(self, link: str) -> _Answer:
+        """Ask again at once after a passing fault, so that callers can do without a resource that keeps failing."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + _RETRIES_WITHIN_S
         for _ in range(_READ_TRIES - 1):
             try:
-                return await self._follow("GET", link)
+                answer = await self._follow("GET", link)
             except _Dropped:
                 if clock() > deadline:
                     raise
-                await asyncio.sleep(0.2)
+            else:
+                is_empty = httpx.codes.is_success(answer.status) and answer.content.strip() in {b"", b"{}", b"null"}
+                if not (is_empty or answer.status in _PASSING) or clock() > deadline:
+                    return answer
+            await asyncio.sleep(_READ_PAUSE_S)
         return await self._follow("GET", link)
 
     async def _write(self, method: str, link: str, body: Mapping[str, Any], *, etag: str, owner: str) -> None:
@@ -151,23 +189,37 @@ class RedfishHttp:
             if answer.status in _STALE:
                 fresh = (await self.get(owner)).etag
                 # A weak ETag never matches by the rules of HTTP, so some BMCs want it without its mark.
-                for retry in filter(None, dict.fromkeys([fresh, fresh.removeprefix("W/"), "*"])):
+                tags = filter(None, dict.fromkeys([fresh, fresh.removeprefix("W/"), "*"]))
+                for retry in (*tags, *([""] if etag else [])):
                     answer = await self._follow(method, link, body, retry)
                     if answer.status not in _STALE:
                         break
         except _Dropped as dropped:  # it may have acted, so the caller reads before it writes again
             raise HandlerFailed(BUSY, dropped.message) from None
-        self._check(answer, f"{method} {shown(link)}", busy=_BUSY_WRITING)
+        request = f"{method} {shown(link)}"
+        if answer.status in _BAD_BODY:
+            may_pass = answer.status == HTTPStatus.BAD_REQUEST and not answer.detail(_NEVER)
+            raise BodyRefused(BUSY if may_pass else REFUSED, self._said(answer, request))
+        self._check(answer, request)
 
-    def _check(self, answer: _Answer, request: str, *, busy: frozenset[HTTPStatus]) -> None:
-        if httpx.codes.is_success(answer.status):
-            return
+    def _check(self, answer: _Answer, request: str) -> None:
         if answer.status == HTTPStatus.UNAUTHORIZED:
             raise self._login_refused(answer)
-        said = f"{self._name} has answered {request} with status {answer.status}{self._explanation(answer)}"
-        raise HandlerFailed(BUSY if answer.status in busy else REFUSED, said)
+        if not httpx.codes.is_success(answer.status):
+            raise HandlerFailed(BUSY if answer.status in _PASSING else REFUSED, self._said(answer, request))
+
+    def _said(self, answer: _Answer, request: str) -> str:
+        return f"{self._name} has answered {request} with status {answer.status}{self._explanation(answer)}"
 
     def _login_refused(self, answer: _Answer) -> HandlerFailed:
+        if self._authorization and (detail := answer.detail({"PasswordChangeRequired"})):
+            expired = PasswordExpired(
+                NEW_PASSWORD_NEEDED,
+                f"{self._name} demands a new password, and does not say before that whose BMC it is: check the "
+                "address, and run `machines rotate NAME --factory-password`",
+            )
+            expired.account = next(iter(detail.texts("MessageArgs")), "")
+            return expired
         return HandlerFailed(
             AUTH,
             f"{self._name} has refused the login{self._explanation(answer)}: correct user and password with "
@@ -176,7 +228,7 @@ class RedfishHttp:
 
     def _explanation(self, answer: _Answer) -> str:
         error = Resource(_object(answer.content) or {}).part("error")
-        details = [each.text("Message") or each.text("MessageId") for each in error.parts("@Message.ExtendedInfo")]
+        details = [each.text("Message") or each.text("MessageId") for each in answer.details]
         text = self._quoted(" ".join(details).strip() or error.text("message"))
         return f" ({text})" if text else ""
 

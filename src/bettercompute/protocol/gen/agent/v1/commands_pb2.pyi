@@ -62,6 +62,8 @@ class _WipeLevelEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WipeLevel.V
     """All that the disk gives out."""
     WIPE_LEVEL_PURGE: _WipeLevel.ValueType  # 3
     """Also what a laboratory finds."""
+    WIPE_LEVEL_BEST: _WipeLevel.ValueType  # 4
+    """`purge` for each disk that has a method for it, and `clear` for the others. Only a payload has this level."""
 
 class WipeLevel(_WipeLevel, metaclass=_WipeLevelEnumTypeWrapper):
     """How thoroughly a disk is wiped. `clear` and `purge` are the terms of NIST SP 800-88."""
@@ -74,6 +76,8 @@ WIPE_LEVEL_CLEAR: WipeLevel.ValueType  # 2
 """All that the disk gives out."""
 WIPE_LEVEL_PURGE: WipeLevel.ValueType  # 3
 """Also what a laboratory finds."""
+WIPE_LEVEL_BEST: WipeLevel.ValueType  # 4
+"""`purge` for each disk that has a method for it, and `clear` for the others. Only a payload has this level."""
 Global___WipeLevel: _TypeAlias = WipeLevel  # noqa: Y015
 
 class _LeaveMethod:
@@ -1303,7 +1307,7 @@ class DiskTarget(_message.Message):
     WWN_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     serial: _builtins.str
-    """Serial number; empty: `wwn` names the disk."""
+    """Serial number; empty: `wwn` names the disk. Without both, it is a built-in disk of this size that has neither."""
     wwn: _builtins.str
     """World wide name; empty: `serial` names the disk."""
     size_bytes: _builtins.int
@@ -1340,7 +1344,7 @@ class DiskWipePayload(_message.Message):
 
     @_builtins.property
     def disks(self) -> _containers.RepeatedCompositeFieldContainer[Global___DiskTarget]:
-        """The disks, at least one. No other disk is written."""
+        """The disks, at least one. No other disk is written. Disks that nothing tells apart are all listed, or none."""
 
     def __init__(
         self,

@@ -291,6 +291,8 @@ class ImageFacts(_message.Message):
     BOOTS_BY_BIOS_FIELD_NUMBER: _builtins.int
     BOOTS_BY_UEFI_FIELD_NUMBER: _builtins.int
     PARTITION_UUIDS_FIELD_NUMBER: _builtins.int
+    ADAPTS_TO_LARGE_SECTORS_FIELD_NUMBER: _builtins.int
+    WHY_NOT_ADAPTED_FIELD_NUMBER: _builtins.int
     flaw: _builtins.str
     """Why no machine could boot it, with the cure; empty: its partition table is sound."""
     sector_bytes: _builtins.int
@@ -299,6 +301,10 @@ class ImageFacts(_message.Message):
     """True if its first sector has boot code."""
     boots_by_uefi: _builtins.bool
     """True if an EFI system partition has the default loader."""
+    adapts_to_large_sectors: _builtins.bool
+    """True if a ramdisk can adapt it from sectors of 512 bytes to those of 4,096, for UEFI."""
+    why_not_adapted: _builtins.str
+    """If not: why; empty: it is not known."""
     @_builtins.property
     def partition_uuids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The UUIDs of its first 128 partitions."""
@@ -311,10 +317,12 @@ class ImageFacts(_message.Message):
         boots_by_bios: _builtins.bool = ...,
         boots_by_uefi: _builtins.bool = ...,
         partition_uuids: _abc.Iterable[_builtins.str] | None = ...,
+        adapts_to_large_sectors: _builtins.bool = ...,
+        why_not_adapted: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boots_by_bios", b"boots_by_bios", "boots_by_uefi", b"boots_by_uefi", "flaw", b"flaw", "partition_uuids", b"partition_uuids", "sector_bytes", b"sector_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapts_to_large_sectors", b"adapts_to_large_sectors", "boots_by_bios", b"boots_by_bios", "boots_by_uefi", b"boots_by_uefi", "flaw", b"flaw", "partition_uuids", b"partition_uuids", "sector_bytes", b"sector_bytes", "why_not_adapted", b"why_not_adapted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -406,6 +414,8 @@ class BmcTarget(_message.Message):
     CERTIFICATE_SHA256_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
     NEXT_PASSWORD_REF_FIELD_NUMBER: _builtins.int
+    OTHER_SERIALS_FIELD_NUMBER: _builtins.int
+    GUID_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """`redfish+https://HOST[:PORT]` or `ipmi://HOST[:PORT]`."""
     user: _builtins.str
@@ -416,9 +426,15 @@ class BmcTarget(_message.Message):
     """SHA-256 of the BMC's certificate, as DER; empty: any is taken, and the result names it."""
     next_password_ref: _builtins.str
     """The reference of the password that a rotation may have set; empty: none is open."""
+    guid: _builtins.str
+    """The GUID that the BMC had when it booted the machine's ramdisk; empty: not known."""
     @_builtins.property
     def machine(self) -> _commands_pb2.MachineGuard:
         """All that is known of the machine. The BMC must name some of it."""
+
+    @_builtins.property
+    def other_serials(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Further serials by which the BMC may know the machine: that of the supplier's list, and the board's."""
 
     def __init__(
         self,
@@ -429,10 +445,12 @@ class BmcTarget(_message.Message):
         certificate_sha256: _builtins.bytes = ...,
         machine: _commands_pb2.MachineGuard | None = ...,
         next_password_ref: _builtins.str = ...,
+        other_serials: _abc.Iterable[_builtins.str] | None = ...,
+        guid: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["machine", b"machine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_sha256", b"certificate_sha256", "machine", b"machine", "next_password_ref", b"next_password_ref", "password_ref", b"password_ref", "url", b"url", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_sha256", b"certificate_sha256", "guid", b"guid", "machine", b"machine", "next_password_ref", b"next_password_ref", "other_serials", b"other_serials", "password_ref", b"password_ref", "url", b"url", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -449,6 +467,7 @@ class BmcContact(_message.Message):
     POWER_FIELD_NUMBER: _builtins.int
     RECOGNIZED_BY_FIELD_NUMBER: _builtins.int
     SECURE_BOOT_FIELD_NUMBER: _builtins.int
+    GUID_FIELD_NUMBER: _builtins.int
     certificate_sha256: _builtins.bytes
     """SHA-256 of the certificate that it showed; empty: IPMI."""
     password_reference: _builtins.str
@@ -459,6 +478,8 @@ class BmcContact(_message.Message):
     """What it named of the machine: `uuid`, `serial` or `mac`; empty: there was nothing to compare."""
     secure_boot: _builtins.bool
     """Whether it reports Secure Boot as on."""
+    guid: _builtins.str
+    """The GUID that it gave by IPMI, if it named nothing of the machine. It may be the BMC's own."""
     def __init__(
         self,
         *,
@@ -467,10 +488,11 @@ class BmcContact(_message.Message):
         power: _builtins.str = ...,
         recognized_by: _builtins.str = ...,
         secure_boot: _builtins.bool = ...,
+        guid: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_sha256", b"certificate_sha256", "password_reference", b"password_reference", "power", b"power", "recognized_by", b"recognized_by", "secure_boot", b"secure_boot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_sha256", b"certificate_sha256", "guid", b"guid", "password_reference", b"password_reference", "power", b"power", "recognized_by", b"recognized_by", "secure_boot", b"secure_boot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -534,12 +556,15 @@ class BmcPowerPayload(_message.Message):
     ACTION_FIELD_NUMBER: _builtins.int
     NETWORK_BOOT_FIELD_NUMBER: _builtins.int
     BIOS_FIELD_NUMBER: _builtins.int
+    UEFI_FIELD_NUMBER: _builtins.int
     action: Global___PowerAction.ValueType
     """What to do."""
     network_boot: _builtins.bool
     """With POWER_ACTION_CYCLE: boot from the network once."""
     bios: _builtins.bool
     """True if the machine was inspected under BIOS. IPMI's override must say which firmware is meant."""
+    uefi: _builtins.bool
+    """True if the machine was inspected under UEFI. With neither, a Redfish BMC keeps the mode that it has."""
     @_builtins.property
     def bmc(self) -> Global___BmcTarget:
         """The BMC."""
@@ -551,10 +576,11 @@ class BmcPowerPayload(_message.Message):
         action: Global___PowerAction.ValueType = ...,
         network_boot: _builtins.bool = ...,
         bios: _builtins.bool = ...,
+        uefi: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "bios", b"bios", "bmc", b"bmc", "network_boot", b"network_boot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "bios", b"bios", "bmc", b"bmc", "network_boot", b"network_boot", "uefi", b"uefi"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -643,6 +669,9 @@ class BmcRotatePayload(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     BMC_FIELD_NUMBER: _builtins.int
+    FACTORY_PASSWORD_FIELD_NUMBER: _builtins.int
+    factory_password: _builtins.bool
+    """Also if the BMC demands a new password, and names its machine only after that."""
     @_builtins.property
     def bmc(self) -> Global___BmcTarget:
         """The BMC."""
@@ -651,10 +680,11 @@ class BmcRotatePayload(_message.Message):
         self,
         *,
         bmc: Global___BmcTarget | None = ...,
+        factory_password: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bmc", b"bmc", "factory_password", b"factory_password"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
