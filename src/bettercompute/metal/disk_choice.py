@@ -1,10 +1,12 @@
 """Choose the disks of a deployment or a wipe, and find them again at a later boot.
 
 Disks are named by serial or WWN, and size. The kernel's names depend on the order in which controllers answer.
+Disks that these do not tell apart get no image, and are wiped only all together.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
@@ -16,14 +18,18 @@ __all__ = [
     "ALL",
     "MIRROR",
     "SMALLEST",
+    "UNNAMED",
     "DiskRefused",
     "built_in",
     "describe",
     "find",
+    "find_all",
     "for_image",
     "for_wipe",
     "local",
     "on_usb",
+    "other_paths",
+    "physical",
     "target_of",
     "writable",
 ]
@@ -31,9 +37,12 @@ __all__ = [
 SMALLEST: Final = "smallest"
 MIRROR: Final = "mirror"
 ALL: Final = "all"
+UNNAMED: Final = "unnamed"
 
 # A BMC's virtual media and a technician's stick come and go, and a volume on the network may be another machine's too.
 _VISITORS: Final = frozenset({"usb", "iscsi", "fc", "nvme-tcp", "nvme-rdma", "nvme-fc"})
+# A backplane or a fabric may offer several ways to one disk. A RAID controller's disks have no transport.
+_MULTIPATH: Final = frozenset({"sas", "fc", "iscsi", ""})
 _LISTED_MAX: Final = 8
 
 
@@ -46,12 +55,27 @@ class DiskRefused(Exception):
         self.message = message
 
 
+def physical(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
+    """Return each disk once, by its first path, and no software array."""
+    found: dict[object, messages.Disk] = {}
+    for number, disk in enumerate(disks):
+        if disk.transport != "md":
+            found.setdefault(_identity(disk) or number, disk)
+    return list(found.values())
+
+
+def other_paths(disks: Sequence[messages.Disk], disk: messages.Disk) -> list[messages.Disk]:
+    """Return the devices that claim to be further ways to a disk."""
+    identity = _identity(disk)
+    return [other for other in disks if identity and other.name != disk.name and _identity(other) == identity]
+
+
 def built_in(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     """Return the disks that count without being named: the smallest first, and the lower serial among equals."""
     # `removable` alone tells nothing: aacraid sets it on RAID volumes, and AHCI on disks in hot-plug bays.
     fixed = [
         disk
-        for disk in _physical(disks)
+        for disk in physical(disks)
         if disk.transport not in _VISITORS
         and not _is_optical(disk)
         and not (disk.removable and (disk.read_only or not (disk.serial or disk.wwn)))
@@ -61,7 +85,7 @@ def built_in(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
 
 def writable(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
     """Return the disks that a system on the machine can write, however they are attached."""
-    return [disk for disk in _physical(disks) if not disk.read_only and not _is_optical(disk)]
+    return [disk for disk in physical(disks) if not disk.read_only and not _is_optical(disk)]
 
 
 def on_usb(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
@@ -94,10 +118,13 @@ def for_wipe(disks: Sequence[messages.Disk], wanted: Sequence[str]) -> list[mess
     # A worn-out SSD turns read-only and still holds data, so it is kept in and fails the wipe.
     fixed = built_in(disks)
     if fixed and not wanted:
-        return _distinguishable(disks, fixed)
-    if list(wanted) == [ALL] and local(disks):
-        return _distinguishable(disks, local(disks))
-    return _choose(disks, wanted or [SMALLEST], candidates=_for_rules(fixed))
+        return _findable(disks, fixed)
+    if list(wanted) == [ALL] and (named := [*fixed, *(disk for disk in on_usb(disks) if disk.serial or disk.wwn)]):
+        return _findable(disks, named)
+    if not wanted or list(wanted) in ([SMALLEST], [MIRROR]):
+        return _choose(disks, wanted or [SMALLEST], candidates=_for_rules(fixed))
+    times = Counter(name.strip().casefold() for name in wanted)
+    return _findable(disks, _once([disk for name, count in times.items() for disk in _named(disks, name, count)]))
 
 
 def target_of(disk: messages.Disk) -> messages.DiskTarget:
@@ -107,14 +134,22 @@ def target_of(disk: messages.Disk) -> messages.DiskTarget:
 
 def find(disks: Sequence[messages.Disk], target: messages.DiskTarget) -> messages.Disk:
     """Return the one disk that has all that `target` says of it."""
-    matches = _matches(disks, target)
-    if len(matches) != 1:
-        raise DiskRefused(
-            "wrong-disk",
-            f"{len(matches) or 'no'} disks are {describe(target)}; the machine has {_listed(_physical(disks))}: "
-            "inspect it again",
-        )
-    return matches[0]
+    return find_all(disks, [target])[0]
+
+
+def find_all(disks: Sequence[messages.Disk], targets: Sequence[messages.DiskTarget]) -> list[messages.Disk]:
+    """Return a disk for each target. One that is given several times must fit just so many disks."""
+    found = []
+    for number, target in enumerate(targets):
+        matches = _matches(disks, target)
+        if len(matches) != list(targets).count(target):
+            raise DiskRefused(
+                "wrong-disk",
+                f"{len(matches) or 'no'} disks are {describe(target)}; the machine has {_listed(physical(disks))}: "
+                "inspect it again",
+            )
+        found.append(matches[list(targets[:number]).count(target)])
+    return found
 
 
 def describe(disk: messages.Disk | messages.DiskTarget) -> str:
@@ -122,8 +157,12 @@ def describe(disk: messages.Disk | messages.DiskTarget) -> str:
     return f"{printable(disk.serial or disk.wwn) or 'without a serial'} ({format_size(disk.size_bytes)})"
 
 
-def _physical(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
-    return [disk for disk in disks if disk.transport != "md"]
+def _identity(disk: messages.Disk) -> tuple[str, str, int] | None:
+    return (disk.wwn, disk.serial, disk.size_bytes) if disk.wwn and disk.transport in _MULTIPATH else None
+
+
+def _nameless(disks: Sequence[messages.Disk]) -> list[messages.Disk]:
+    return [disk for disk in built_in(disks) if not (disk.serial or disk.wwn)]
 
 
 def _is_optical(disk: messages.Disk) -> bool:
@@ -138,11 +177,8 @@ def _for_rules(disks: Sequence[messages.Disk]) -> Sequence[messages.Disk]:
 def _matches(disks: Sequence[messages.Disk], target: messages.DiskTarget) -> list[messages.Disk]:
     return [
         disk
-        for disk in _physical(disks)
-        if (target.serial or target.wwn)
-        and target.serial in {"", disk.serial}
-        and target.wwn in {"", disk.wwn}
-        and target.size_bytes == disk.size_bytes
+        for disk in (physical(disks) if target.serial or target.wwn else _nameless(disks))
+        if target.serial in {"", disk.serial} and target.wwn in {"", disk.wwn} and target.size_bytes == disk.size_bytes
     ]
 
 
@@ -151,9 +187,7 @@ def _choose(
 ) -> list[messages.Disk]:
     count = {SMALLEST: 1, MIRROR: 2}.get(wanted[0]) if len(wanted) == 1 else None
     if count is None:
-        chosen = [_named(disks, name) for name in wanted]
-        if len({disk.name for disk in chosen}) < len(chosen):
-            raise DiskRefused("which-disk", "one disk is named twice: name each once")
+        chosen = _once([disk for name in wanted for disk in _named(disks, name, 1)])
     elif len(candidates) < count:
         raise DiskRefused(
             "which-disk",
@@ -165,21 +199,38 @@ def _choose(
     return _distinguishable(disks, chosen)
 
 
-def _named(disks: Sequence[messages.Disk], name: str) -> messages.Disk:
+def _named(disks: Sequence[messages.Disk], name: str, times: int) -> list[messages.Disk]:
+    """Return the disks of a name that was given so many times."""
     wanted = name.strip().casefold()
-    found = [disk for disk in _physical(disks) if wanted and wanted in {disk.serial.casefold(), disk.wwn.casefold()}]
+    found = [disk for disk in physical(disks) if wanted and wanted in {disk.serial.casefold(), disk.wwn.casefold()}]
+    found = found or (_nameless(disks) if wanted == UNNAMED else [])
     if not found:
         raise DiskRefused(
-            "wrong-disk", f"it has no disk {shown(name)}, but {_listed(_physical(disks))}: name one of their serials"
+            "wrong-disk", f"it has no disk {shown(name)}, but {_listed(physical(disks))}: name one of their serials"
         )
-    if len(found) > 1:  # the namespaces of an NVMe drive share its serial
-        raise DiskRefused("wrong-disk", f"{len(found)} of its disks are {shown(name)}: name one by its WWN")
-    return found[0]
+    if len(found) > times:  # the namespaces of an NVMe drive share its serial
+        cure = "name one by its WWN" if len({disk.wwn for disk in found}) > 1 else "wipe all disks of the machine"
+        raise DiskRefused("wrong-disk", f"{len(found)} of its disks are {shown(name)}: {cure}")
+    return [*found, *found[: times - len(found)]]
+
+
+def _once(chosen: list[messages.Disk]) -> list[messages.Disk]:
+    if len({disk.name for disk in chosen}) < len(chosen):
+        raise DiskRefused("which-disk", "one disk is named twice: name each once")
+    return chosen
+
+
+def _findable(disks: Sequence[messages.Disk], chosen: list[messages.Disk]) -> list[messages.Disk]:
+    """Refuse a disk that a later boot could confuse with one that is to be spared."""
+    targets = list(map(target_of, chosen))
+    unsafe = [disk for disk in chosen if len(_matches(disks, target_of(disk))) != targets.count(target_of(disk))]
+    _distinguishable(disks, unsafe)
+    return chosen
 
 
 def _distinguishable(disks: Sequence[messages.Disk], chosen: list[messages.Disk]) -> list[messages.Disk]:
     for disk in chosen:
-        if len(_matches(disks, target_of(disk))) != 1:
+        if not (disk.serial or disk.wwn) or len(_matches(disks, target_of(disk))) != 1:
             raise DiskRefused(
                 "wrong-disk",
                 f"the disk {describe(disk)} has no serial or WWN of its own, so no later boot could find it safely: "

@@ -6,17 +6,17 @@ a disk.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from bettercompute.metal.disk_choice import DiskRefused, describe
 from bettercompute.metal.image_manifest import ImageManifest
-from bettercompute.metal.partitions import has_free_entry, read_table
+from bettercompute.metal.partitions import LARGE_SECTOR_BYTES, has_free_entry, read_table
 from bettercompute.metal.volumes import CIDATA, EFI_LOADER
 from bettercompute.protocol import messages
 from bettercompute.text.quoting import printable, shown
 
-__all__ = ["check_bootable", "check_sectors", "check_unique", "facts_of"]
+__all__ = ["check_bootable", "check_sectors", "check_unique", "facts_of", "must_adapt"]
 
 _PARTITIONS_MAX: Final = 128
 
@@ -35,6 +35,8 @@ def facts_of(head: bytes, manifest: ImageManifest) -> messages.site.ImageFacts:
             sector_bytes=table.sector_bytes,
             boots_by_bios=table.has_boot_code,
             boots_by_uefi=manifest.efi_loader,
+            adapts_to_large_sectors=manifest.why_small_sectors == "",
+            why_not_adapted=manifest.why_small_sectors or "",
             partition_uuids=[partition.uuid for partition in table.partitions[:_PARTITIONS_MAX] if partition.uuid],
         )
     return messages.site.ImageFacts(flaw=flaw)
@@ -51,6 +53,22 @@ def check_bootable(image: messages.site.ImageFacts, *, uefi: bool) -> None:
     else:
         return
     raise DiskRefused("not-bootable", f"the image would not boot, because {problem}")
+
+
+def must_adapt(image: messages.site.ImageFacts, disks: Sequence[messages.Disk], *, uefi: bool) -> bool:
+    """Return whether an image gets the large sectors of these disks. Refuses disks whose sectors it cannot have."""
+    if image.sector_bytes == LARGE_SECTOR_BYTES or {disk.logical_block_bytes for disk in disks} != {LARGE_SECTOR_BYTES}:
+        check_sectors(image.sector_bytes, disks)
+        return False
+    if uefi and image.adapts_to_large_sectors:
+        return True
+    unknown = "an older site agent has prepared it (upgrade that, and empty its `[boot] cache_dir`)"
+    why = printable(image.why_not_adapted) or unknown if uefi else "a BIOS does not boot from such a disk"
+    raise DiskRefused(
+        "sector-size",
+        f"the disk {describe(disks[0])} has sectors of 4096 bytes, and the image cannot be adapted to them, because "
+        f"{why}: choose another disk or image, or format the disk with sectors of 512 bytes",
+    )
 
 
 def check_sectors(image_sector_bytes: int, disks: Iterable[messages.Disk]) -> None:

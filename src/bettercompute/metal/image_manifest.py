@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Final
 
 from bettercompute.metal.partitions import Read
-from bettercompute.metal.volumes import loader_partition, volume_names
+from bettercompute.metal.volumes import loader_partition, volume_names, why_small_sectors
 
 __all__ = ["MANIFEST_BYTES_MAX", "ImageManifest"]
 
@@ -27,6 +27,8 @@ class ImageManifest:
     """See `volumes.volume_names`."""
     efi_loader: bool
     """Whether UEFI finds a program to start."""
+    why_small_sectors: str | None = None
+    """See `volumes.why_small_sectors`. None: an older site agent has not looked."""
 
     @classmethod
     def of(cls, read: Read, *, sha256: str, raw_sha256: str, raw_bytes: int) -> ImageManifest:
@@ -37,6 +39,7 @@ class ImageManifest:
             raw_bytes=raw_bytes,
             volumes=tuple(sorted(volume_names(read))),
             efi_loader=loader_partition(read) is not None,
+            why_small_sectors=why_small_sectors(read),
         )
 
     def encode(self) -> bytes:
@@ -46,7 +49,7 @@ class ImageManifest:
     @classmethod
     def decode(cls, data: bytes) -> ImageManifest:
         """Parse it. Fields of a later release are ignored. Raises ValueError."""
-        match json.loads(data):
+        match values := json.loads(data):
             case {
                 "sha256": str(sha256),
                 "raw_sha256": str(raw_sha256),
@@ -60,5 +63,6 @@ class ImageManifest:
                     raw_bytes=raw_bytes,
                     volumes=tuple(map(str, volumes)),
                     efi_loader=efi_loader,
+                    why_small_sectors=why if isinstance(why := values.get("why_small_sectors"), str) else None,
                 )
         raise ValueError("a field is missing or wrong")

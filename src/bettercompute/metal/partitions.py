@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 __all__ = [
+    "LARGE_SECTOR_BYTES",
     "MIB",
     "DiskFull",
     "Layout",
@@ -24,12 +25,14 @@ __all__ = [
     "lay_out",
     "read_table",
     "uuid_text",
+    "with_large_sectors",
 ]
 
 Read: TypeAlias = Callable[[int, int], bytes]
 """Returns so many bytes from an offset, or fewer at the end of the disk."""
 
 MIB: Final = 1 << 20
+LARGE_SECTOR_BYTES: Final = 4_096
 
 _MBR_BYTES: Final = 512
 _MBR_SLOTS: Final = range(446, 510, 16)
@@ -43,6 +46,7 @@ _MBR_FAT: Final = 0x0E
 
 _GPT_ENTRY: Final = struct.Struct("<16s16sQQQ72s")  # type, id, first sector, last sector, flags, name
 _GPT_EFI_SYSTEM: Final = bytes.fromhex("28732ac11ff8d211ba4b00a0c93ec93b")
+_GPT_BIOS_BOOT: Final = b"Hah!IdontNeedEFI"
 _GPT_LINUX_DATA: Final = bytes.fromhex("af3dc60f838472478e793d69d8477de4")
 _GPT_ENTRIES_BYTES_MAX: Final = MIB // 2
 
@@ -69,6 +73,8 @@ class Partition:
     uuid: str
     """As Linux writes it in `root=PARTUUID=`."""
     efi_system: bool
+    bios_boot: bool = False
+    """It holds the rest of a BIOS's loader, and no file system."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,6 +156,34 @@ def lay_out(head: bytes, *, image_bytes: int, disk_bytes: int, added_bytes: int,
     return Layout(head=bytes(changed), backup=backup, added_start_bytes=start_bytes)
 
 
+def with_large_sectors(head: bytes) -> bytes:
+    """Return an image's first MiB with a GPT that counts in sectors of 4,096 bytes, for `lay_out`.
+
+    No partition moves. What only a BIOS needs is left out, because that counts in small sectors. Raises ValueError
+    with the reason.
+    """
+    gpt = _read_gpt(lambda offset, length: head[offset : offset + length]) if _is_protective(head) else None
+    if gpt is None or gpt.sector_bytes != _MBR_BYTES:
+        raise ValueError("it has no GPT")
+    ratio, entries = LARGE_SECTOR_BYTES // _MBR_BYTES, bytearray(gpt.entries)
+    for number, slot in enumerate(gpt.slots(), 1):
+        kind, _, first, last, _, _ = _GPT_ENTRY.unpack_from(entries, slot)
+        if kind == _GPT_BIOS_BOOT:
+            entries[slot : slot + gpt.entry_bytes] = bytes(gpt.entry_bytes)
+        elif any(kind) and (first % ratio or first * _MBR_BYTES < MIB or last + 1 < first + ratio):
+            raise ValueError(f"its partition {number} is not aligned")
+        elif any(kind):
+            struct.pack_into("<QQ", entries, slot + 32, first // ratio, (last + 1) // ratio - 1)
+    header = bytearray(gpt.header)
+    struct.pack_into("<Q", header, 40, 2 + -(-len(entries) // LARGE_SECTOR_BYTES))  # the first usable sector
+    struct.pack_into("<Q", header, 72, 2)
+    struct.pack_into("<I", header, 88, zlib.crc32(entries))
+    protective = _MBR_ENTRY.pack(0, b"\0\2\0", _PROTECTIVE, _BEYOND_CHS, 1, _MBR_SECTORS_MAX)
+    mbr = (bytes(_MBR_SLOTS.start) + protective).ljust(_MBR_SLOTS.stop, b"\0") + b"\x55\xaa"
+    sectors = (part.ljust(LARGE_SECTOR_BYTES, b"\0") for part in (mbr, _with_checksum(bytes(header))))
+    return b"".join([*sectors, entries]).ljust(MIB, b"\0")
+
+
 def uuid_text(data: bytes) -> str:
     """Return 16 bytes in the usual groups."""
     return "-".join(data[start:end].hex() for start, end in ((0, 4), (4, 6), (6, 8), (8, 10), (10, 16)))
@@ -188,6 +222,7 @@ def _gpt_partitions(gpt: _Gpt) -> tuple[Partition, ...]:
             size_bytes=(last + 1 - first) * gpt.sector_bytes,
             uuid=_guid_text(guid),
             efi_system=kind == _GPT_EFI_SYSTEM,
+            bios_boot=kind == _GPT_BIOS_BOOT,
         )
         for number, (kind, guid, first, last, _, _) in enumerate(entries, 1)
         if any(kind) and first <= last and last * gpt.sector_bytes < 1 << 62

@@ -11,9 +11,17 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from bettercompute.metal.partitions import Partition, Read, read_table, uuid_text
+from bettercompute.metal.partitions import (
+    LARGE_SECTOR_BYTES,
+    MIB,
+    Partition,
+    Read,
+    read_table,
+    uuid_text,
+    with_large_sectors,
+)
 
-__all__ = ["CIDATA", "EFI_LOADER", "loader_partition", "volume_names"]
+__all__ = ["CIDATA", "EFI_LOADER", "loader_partition", "volume_names", "why_small_sectors"]
 
 CIDATA: Final = "CIDATA"
 EFI_LOADER: Final = r"\EFI\BOOT\BOOTX64.EFI"
@@ -60,6 +68,39 @@ def loader_partition(read: Read) -> Partition | None:
         if partition.efi_system and _fat_has(_within(read, partition.start_bytes), EFI_LOADER):
             return partition
     return None
+
+
+def why_small_sectors(read: Read) -> str:
+    """Return why an image cannot be adapted to sectors of 4,096 bytes. Empty: it can.
+
+    Its table and its EFI system partitions are made anew. Every other volume must do as it is.
+    """
+    try:
+        with_large_sectors(read(0, MIB).ljust(MIB, b"\0"))
+    except ValueError as error:
+        return str(error)
+    table = read_table(read)
+    for partition in table.partitions if table else ():
+        if not (partition.efi_system or partition.bios_boot):
+            unit_bytes = _smallest_unit(_within(read, partition.start_bytes))
+            if unit_bytes is None:
+                return f"its partition {partition.number} has neither ext4, XFS, Btrfs nor swap"
+            if unit_bytes < LARGE_SECTOR_BYTES:
+                return f"the file system of its partition {partition.number} counts in {unit_bytes:,} bytes"
+    return ""
+
+
+def _smallest_unit(read: Read) -> int | None:
+    """Return the least that a volume reads or writes at once. None: its kind is not known."""
+    ext, xfs, btrfs = (read(one.magic_at, len(one.magic)) == one.magic for one in _SUPERBLOCKS)
+    if ext:
+        return 1_024 << min(int.from_bytes(read(0x418, 4), "little"), 6)
+    if xfs:
+        return int.from_bytes(read(102, 2))
+    if btrfs:
+        return int.from_bytes(read(0x10090, 4), "little")
+    is_unused = not any(read(0, MIB))  # as Fedora's partition for PowerPC
+    return LARGE_SECTOR_BYTES if is_unused or read(4_086, 10) == b"SWAPSPACE2" else None
 
 
 def _within(read: Read, start_bytes: int) -> Read:

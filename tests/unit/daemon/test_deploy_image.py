@@ -373,6 +373,40 @@ async def test_sector_size_writes_nothing(host):
     assert await host.refusal("B") == "sector-size"
 
 
+def cloud_image(path, *, block_bytes):
+    """As Debian's: what a BIOS needs, an EFI system partition of 512-byte sectors, and the root."""
+    path.write_bytes(bytes(17 * MIB))
+    partitions = ("--new=14:34:2047", "--typecode=14:ef02", "--new=15:1M:+3M", "--typecode=15:ef00", "--new=1:4M:+12M")
+    tool("sgdisk", "--set-alignment=1", *partitions, path)
+    tool("mkfs.vfat", "-n", "UEFI", "-i", "c0ffee42", "--offset=2048", path, "3072")
+    add_loader(f"{path}@@1M")
+    tool("mkfs.ext4", "-b", str(block_bytes), "-L", "cloud-root", "-E", f"offset={4 * MIB},nodiscard", path, "12M")
+    return path.read_bytes()
+
+
+@pytest.mark.skipif(not shutil.which("fdisk", path=PATH), reason="needs fdisk")
+async def test_an_image_is_adapted_to_large_sectors_where_its_file_systems_allow_it(host, tmp_path):
+    host.add("A", sector_bytes=4096)
+    host.write("sys/firmware/efi/runtime", "")
+    host.agent.offer(cloud_image(tmp_path / "small-blocks", block_bytes=1024))
+    assert "partition 1 counts in 1,024 bytes" in (await host.deploy("A")).message
+    host.agent.offer(raw := cloud_image(tmp_path / "raw", block_bytes=4096))
+    await host.succeed("A")
+
+    # fdisk complains of a damaged GPT on its standard error.
+    listing = tool("sh", "-c", 'fdisk -b 4096 -l -o Start,Sectors,UUID "$0" 2>&1', host.disk("A")).decode()
+    before = {one.number: one.uuid.upper() for one in read_table(reader(raw)).partitions}
+    rows = [line.split() for line in listing.splitlines()]
+    assert (["1024", "3072", before[1]] in rows, ["256", "768", before[15]] in rows) == (True, True)
+    assert (listing.startswith("Disk "), "corrupt" in listing) == (True, False)
+    volume = tool("blkid", "-p", "-O", str(MIB), "-o", "export", host.disk("A")).decode().split()
+    assert {"LABEL=UEFI", "UUID=C0FF-EE42", "BLOCK_SIZE=4096"} <= set(volume)
+    loader = tool("mtype", "-i", f"{host.disk('A')}@@1M", "::EFI/BOOT/BOOTX64.EFI")
+    assert loader == tool("cat", __file__)
+    assert host.disk("A").read_bytes()[4 * MIB : 16 * MIB] == raw[4 * MIB : 16 * MIB]
+    assert "meta-data" in host.cidata("A")
+
+
 async def test_duplicate_root_writes_nothing(host, image):
     host.put("B", 0, image[:MIB])  # only the partitions' ids
     assert await host.refusal("A") == "duplicate-root"

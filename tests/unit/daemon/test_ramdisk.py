@@ -100,6 +100,14 @@ def test_new_entries_go_first_but_behind_the_network(order, current, wanted):
     assert ",".join(BootEntries.parse(text).order_with(["N"])) == wanted
 
 
+def test_the_entry_that_has_booted_the_ramdisk_stays_first_whatever_its_name_and_what_a_boot_passes_over():
+    entries = "Boot0001  Old\tHD(1)\nBoot0002* Hard Disk\tVenHw(1)\n"
+    entries += "Boot0003* Network\tVenHw(5)\nBoot0005* Setup\tFvFile(7)\n"
+    for order, wanted in (("0003,0002", "0003,N,0002"), ("0005,0001,0003,0002", "0005,0001,0003,N,0002")):
+        text = f"BootCurrent: 0003\nBootOrder: {order}\n{entries}"
+        assert ",".join(BootEntries.parse(text).order_with(["N"])) == wanted
+
+
 def files(folder, contents):
     for name, text in contents.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bettercompute.metal.disk_choice import DiskRefused, find, for_image, for_wipe, target_of
+from bettercompute.metal.disk_choice import DiskRefused, find, find_all, for_image, for_wipe, target_of
 from bettercompute.protocol import messages
 
 GIB = 1 << 30
@@ -63,9 +63,13 @@ def test_a_wipe_takes_every_built_in_disk_even_one_that_no_image_could_go_to():
 
 
 @pytest.mark.parametrize("odd", [disk("sdf", "", 480), disk("sdf", "B2", 480)])
-def test_a_wipe_of_all_disks_is_refused_rather_than_leave_out_one_that_cannot_be_named(odd):
+def test_a_disk_without_a_name_of_its_own_is_wiped_with_all_others_and_gets_no_image(odd):
+    disks = [*DISKS, odd]
+    chosen = for_wipe(disks, [])
+    assert odd in chosen
+    assert find_all(disks, list(map(target_of, chosen))) == chosen
     with pytest.raises(DiskRefused, match="wrong-disk"):
-        for_wipe([*DISKS, odd], [])
+        for_image(disks, [odd.serial or "unnamed"])
 
 
 def test_namespaces_of_one_drive_are_told_apart_by_wwn():

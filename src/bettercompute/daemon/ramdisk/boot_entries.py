@@ -6,6 +6,7 @@ import contextlib
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -21,6 +22,8 @@ _ENTRY: Final = re.compile(r"^Boot([0-9A-F]{4})[* ] (.*)", re.MULTILINE)
 _PARTITION: Final = re.compile(r"HD\((\d+),(?:GPT,([0-9a-f-]{36})|MBR,0x([0-9a-f]{1,8})),", re.IGNORECASE)
 # Some firmware hides the device behind a path of its own, and says PXE only in the label.
 _NETWORK: Final = re.compile(r"MAC\(|IPv[46]\(|BBS\(Network|PXE")
+# The firmware's own programs, such as its setup, are hidden entries that a boot passes over.
+_OF_FIRMWARE: Final = re.compile(r"FvFile\(")
 _SHIM_FALLBACK: Final = "::/efi/boot/fbx64.efi"
 _SHIM_LIST: Final = re.compile(r"::/efi/(?!boot/)[\w.-]+/bootx64\.csv")
 # Loader, label, arguments. A loader that needs arguments is left to the fallback.
@@ -36,6 +39,7 @@ class BootEntries:
     order: tuple[str, ...]
     current: str
     """The entry that has booted this ramdisk."""
+    inactive: frozenset[str] = frozenset()
 
     @classmethod
     def parse(cls, text: str) -> BootEntries:
@@ -45,6 +49,7 @@ class BootEntries:
             entries=dict(_ENTRY.findall(text)),
             order=tuple(filter(None, values.get("BootOrder", "").split(","))),
             current=values.get("BootCurrent", ""),
+            inactive=frozenset(re.findall(r"^Boot([0-9A-F]{4}) ", text, re.MULTILINE)),
         )
 
     def stale(self, kept_volumes: Collection[str]) -> list[str]:
@@ -64,9 +69,18 @@ class BootEntries:
         If this boot came from a later one of the leading network entries, that one stays ahead too.
         """
         order = [entry for entry in self.order if entry in self.entries and entry not in added]
-        leading = next((at for at, entry in enumerate(order) if not _NETWORK.search(self.entries[entry])), len(order))
-        ahead = order.index(self.current) + 1 if self.current in order[:leading] else min(leading, 1)
+        leading = list(takewhile(lambda entry: self._is_network(entry) or self._is_passed_over(entry), order))
+        networks = list(filter(self._is_network, leading))
+        ahead = order.index(self.current if self.current in networks else networks[0]) + 1 if networks else 0
         return [*order[:ahead], *added, *order[ahead:]]
+
+    def _is_network(self, entry: str) -> bool:
+        """The entry that has booted the ramdisk is one, whatever its name."""
+        return entry == self.current or (entry not in self.inactive and bool(_NETWORK.search(self.entries[entry])))
+
+    def _is_passed_over(self, entry: str) -> bool:
+        text = self.entries[entry]
+        return entry in self.inactive or bool(_OF_FIRMWARE.search(text) and "shell" not in text.lower())
 
 
 async def find_loader(context: HandlerContext, disk: Path, partition: Partition) -> str:

@@ -19,7 +19,7 @@ import structlog
 
 from bettercompute.daemon.blocking import run_blocking
 from bettercompute.daemon.handlers import HandlerCancelled, HandlerContext, HandlerFailed
-from bettercompute.daemon.ramdisk import image_checks, kexec
+from bettercompute.daemon.ramdisk import efi_partition, image_checks, kexec
 from bettercompute.daemon.ramdisk.boot_entries import set_boot_entries
 from bettercompute.daemon.ramdisk.disk_writer import DiskWriter, reading
 from bettercompute.daemon.ramdisk.first_boot import first_boot_files, largest_file_system_bytes, make_file_system
@@ -27,7 +27,7 @@ from bettercompute.daemon.ramdisk.image_stream import ImageStream, fetch_manifes
 from bettercompute.daemon.ramdisk.machine import FoundDisk, Machine
 from bettercompute.daemon.ramdisk.mirror import make_mirror, usable_bytes
 from bettercompute.metal.image_manifest import ImageManifest
-from bettercompute.metal.partitions import MIB, Layout, Table
+from bettercompute.metal.partitions import MIB, Layout, Partition, Table, read_table
 from bettercompute.metal.volumes import loader_partition, volume_names
 from bettercompute.pki.join_token import SECRET_BYTES
 from bettercompute.protocol import messages
@@ -48,6 +48,8 @@ class _Plan:
     sector_bytes: int
     layout: Layout
     cidata: Path
+    remade: Sequence[Partition] = ()
+    """The EFI system partitions that are made anew for the disks' sectors."""
 
 
 async def deploy(
@@ -64,8 +66,8 @@ async def deploy(
     other_disks = await _other_volumes(machine, disks)
     with tempfile.TemporaryDirectory(dir=context.state_dir) as scratch:
         async with open_image(machine.boot.image_url, manifest) as image:
-            head = bytes(await image.read(MIB)).ljust(MIB, b"\0")
-            table = _checked_table(machine, head, manifest, disks, other_disks)
+            original = bytes(await image.read(MIB)).ljust(MIB, b"\0")
+            head, table = _checked_table(machine, original, manifest, disks, other_disks)
             cidata = Path(scratch, "cidata")
             cidata_bytes = await make_file_system(context, files, sector_bytes=table.sector_bytes, to=cidata)
             layout = image_checks.fitting_layout(
@@ -78,6 +80,7 @@ async def deploy(
                 sector_bytes=table.sector_bytes,
                 layout=layout,
                 cidata=cidata,
+                remade=[one for one in table.partitions if one.efi_system and head != original],
             )
             await _write(context, machine, plan)
     kexec.note_deployed(context.state_dir, payload.disks[0])
@@ -95,7 +98,7 @@ async def check_image(machine: Machine, targets: Sequence[messages.DiskTarget]) 
     manifest = await fetch_manifest(machine.boot.image_url)
     async with open_image(machine.boot.image_url, manifest) as image:
         head = bytes(await image.read(MIB)).ljust(MIB, b"\0")
-    _checked_table(machine, head, manifest, disks, await _other_volumes(machine, disks))
+    head, _ = _checked_table(machine, head, manifest, disks, await _other_volumes(machine, disks))
     image_checks.fitting_layout(head, manifest, disks, cidata_bytes=largest_file_system_bytes(machine), guid=bytes(16))
 
 
@@ -105,11 +108,14 @@ def _checked_table(
     manifest: ImageManifest,
     disks: Sequence[FoundDisk],
     other_disks: Mapping[str, set[str]],
-) -> Table:
-    table = image_checks.bootable_table(head, manifest, uefi=machine.uefi)
-    image_checks.check_sectors(table, disks)
+) -> tuple[bytes, Table]:
+    """Return the first MiB as these disks need it, and its table."""
+    image_checks.bootable_table(head, manifest, uefi=machine.uefi)
+    head = image_checks.adapted_head(head, manifest, disks, uefi=machine.uefi)
     image_checks.check_unique(manifest, other_disks)
-    return table
+    table = read_table(lambda offset, length: head[offset : offset + length])
+    assert table is not None, "the image is bootable"
+    return head, table
 
 
 async def _other_volumes(machine: Machine, disks: Sequence[FoundDisk]) -> dict[str, set[str]]:
@@ -168,15 +174,22 @@ async def _fill(context: HandlerContext, writer: DiskWriter, plan: _Plan) -> Non
         offset += len(piece)
         if percent != (percent := 100 * offset // plan.image_bytes):
             await context.progress("writing the image", percent)
-    offset = plan.layout.added_start_bytes
-    with plan.cidata.open("rb") as cidata:
-        while data := cidata.read(_CIDATA_PIECE_BYTES):
-            await run_blocking(partial(writer.write_checked, offset, data))
-            offset += len(data)
+    for partition in plan.remade:
+        file = plan.cidata.with_name("efi")
+        await efi_partition.remake(context, plan.disks[0], partition, sector_bytes=plan.sector_bytes, to=file)
+        await _copy(file, writer, to=partition.start_bytes)
+        file.unlink()
+    await _copy(plan.cidata, writer, to=plan.layout.added_start_bytes)
     _check_cancelled(context)
     await run_blocking(
         lambda: writer.make_bootable(plan.layout, sector_bytes=plan.sector_bytes, end_bytes=usable_bytes(plan.disks))
     )
+
+
+async def _copy(path: Path, writer: DiskWriter, *, to: int) -> None:
+    with await run_blocking(lambda: path.open("rb")) as file:
+        while data := file.read(_CIDATA_PIECE_BYTES):
+            await run_blocking(partial(writer.write_checked, to + file.tell() - len(data), data))
 
 
 async def _set_boot_entries(

@@ -1,4 +1,4 @@
-"""The methods by which a disk is erased, and the choice of one for a level. A weaker one is never chosen."""
+"""The methods by which a disk is erased, and the choice of one for a level. Only `best` takes a weaker one."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
@@ -17,7 +18,7 @@ from bettercompute.daemon.ramdisk.machine import FoundDisk, Machine
 from bettercompute.daemon.ramdisk.tools import run_tool
 from bettercompute.protocol import messages
 
-__all__ = ["Method", "choose_method"]
+__all__ = ["Method", "choose_method", "clearing"]
 
 # Bits of Identify Controller, and states in the Sanitize Status log (NVM Express Base Specification 2.0, 5.17.2.1 and
 # 5.16.1.25).
@@ -31,8 +32,16 @@ _SSTAT_RUNNING: Final = 2
 _SSTAT_DONE: Final = (1, 4)
 _SANITIZE_POLL_S: Final = 2
 
-# Word 128 of IDENTIFY DEVICE is the state of an ATA disk's security feature.
+# Word 59 of IDENTIFY DEVICE has the ways in which an ATA disk can sanitize, and word 128 the state of its security.
 _ATA_WORDS: Final = 256
+_ATA_SANITIZE_WORD: Final = 59
+_ATA_SANITIZES: Final = 1 << 12
+# hdparm would overwrite 16 times.
+_ATA_SANITIZE_WAYS: Final = {
+    "block": (1 << 15, ("--sanitize-block-erase",)),
+    "crypto": (1 << 13, ("--sanitize-crypto-scramble",)),
+    "overwrite": (1 << 14, ("--sanitize-overwrite-passes", "1", "--sanitize-overwrite", "hex:00000000")),
+}
 _ATA_SECURITY_WORD: Final = 128
 _ATA_SUPPORTED: Final = 0x01
 _ATA_ENABLED: Final = 0x02
@@ -43,6 +52,13 @@ _ATA_ENHANCED: Final = 0x20
 # loss of power can be unlocked: by the next purge, or by hand.
 _ATA_PASSWORD: Final = "bcd"  # noqa: S105
 
+# The service actions of SCSI's command SANITIZE, 48h.
+_SCSI_SANITIZE_WAYS: Final = {
+    "block": ("2", ("--block",)),
+    "crypto": ("3", ("--crypto",)),
+    "overwrite": ("1", ("--overwrite", "--zero")),
+}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Method:
@@ -51,6 +67,7 @@ class Method:
     name: str
     """What the erasure record says."""
     run: Callable[[], Awaitable[object]]
+    level: messages.WipeLevel.ValueType = messages.WIPE_LEVEL_PURGE
     leaves_zeroes: bool = False
     """The disk reads as zeroes afterwards. After a cryptographic erase it may read as anything."""
     whole_drive: bool = False
@@ -68,28 +85,38 @@ async def choose_method(
     spared: Sequence[FoundDisk],
 ) -> Method:
     """Return the method for a disk without changing it. `spared` are the machine's disks that must stay as they are."""
-    tool = partial(run_tool, context, timeout_ms=context.timeout_ms)
     if disk.facts.read_only:
         raise _not_supported(disk, "it is read-only: replace it, and destroy it")
     if level == messages.WIPE_LEVEL_SIGNATURES:
-        return Method(name="wipefs", run=partial(tool, "wipefs", "--all", "--force", disk.path))
+        return Method(name="wipefs", level=level, run=_long(context, "wipefs", "--all", "--force", disk.path))
     if level == messages.WIPE_LEVEL_CLEAR:
-        if machine.pretend:
-            punch = ("fallocate", "--punch-hole", "--length", str(disk.facts.size_bytes))
-            return Method(name="write-zeroes", run=partial(tool, *punch, disk.path), leaves_zeroes=True)
-        # The kernel lets the disk zero itself if it can, and else writes the zeroes. It cannot be interrupted within a
-        # step.
-        limit = Findings(machine.root).number(
-            f"{BLOCK}/{disk.facts.name}/queue/write_zeroes_max_bytes", largest=MAX_COUNT
-        )
-        zero = partial(tool, "blkdiscard", "--zeroout", "--step", "1GiB", disk.path)
-        return Method(name="write-zeroes" if limit else "overwrite", run=zero, leaves_zeroes=True)
-    if disk.facts.transport == "nvme":
-        shared = any(other.facts.serial == disk.facts.serial for other in spared)
-        return await _purge_nvme(context, disk, shared=shared)
-    if disk.facts.transport in {"sata", "sas"}:  # SATA disks often sit behind a SAS controller
-        return await _purge_ata(context, disk)
-    raise _not_supported(disk, "only NVMe and SATA disks can be purged: wipe it at the level `clear`")
+        return clearing(context, machine, disk)
+    try:
+        if disk.facts.transport == "nvme":
+            shared = any(other.facts.serial == disk.facts.serial for other in spared)
+            return await _purge_nvme(context, disk, shared=shared)
+        return await _purge_scsi(context, disk)
+    except HandlerFailed:
+        if level != messages.WIPE_LEVEL_BEST:
+            raise
+        return clearing(context, machine, disk)
+
+
+def clearing(context: HandlerContext, machine: Machine, disk: FoundDisk) -> Method:
+    """Return the method of the level `clear`, which every writable disk has."""
+    method = partial(Method, level=messages.WIPE_LEVEL_CLEAR, leaves_zeroes=True)
+    if machine.pretend:
+        punch = ("fallocate", "--punch-hole", "--length", str(disk.facts.size_bytes))
+        return method(name="write-zeroes", run=_long(context, *punch, disk.path))
+    # The kernel lets the disk zero itself if it can, and else writes the zeroes. It ends only between steps.
+    limit = Findings(machine.root).number(f"{BLOCK}/{disk.facts.name}/queue/write_zeroes_max_bytes", largest=MAX_COUNT)
+    zero = _long(context, "blkdiscard", "--zeroout", "--step", "1GiB", disk.path)
+    return method(name="write-zeroes" if limit else "overwrite", run=zero)
+
+
+def _long(context: HandlerContext, *argv: str | Path) -> Callable[[], Awaitable[str]]:
+    """Return a run of a tool that may take as long as the command."""
+    return partial(run_tool, context, *argv, timeout_ms=context.timeout_ms)
 
 
 async def _purge_nvme(context: HandlerContext, disk: FoundDisk, *, shared: bool) -> Method:
@@ -103,11 +130,18 @@ async def _purge_nvme(context: HandlerContext, disk: FoundDisk, *, shared: bool)
     if oacs & _OACS_FORMAT and not (shared and whole_drive):
         name, setting = ("nvme-format-crypto", 2) if fna & _FNA_CRYPTO else ("nvme-format-erase", 1)
         argv = ("nvme", "format", disk.path, f"--ses={setting}", "--force", f"--timeout={context.timeout_ms}")
-        run = partial(run_tool, context, *argv, timeout_ms=context.timeout_ms)
-        return Method(name=name, run=run, whole_drive=whole_drive)
+        return Method(name=name, run=_long(context, *argv, *await _format_of(context, disk)), whole_drive=whole_drive)
     if shared:
         raise _not_supported(disk, "a purge would erase the other namespaces of its drive too: name them all")
-    raise _not_supported(disk, "it has neither sanitize nor secure format: wipe it at the level `clear`")
+    raise _not_supported(disk, "it has neither sanitize nor secure format: wipe at the level `best`")
+
+
+async def _format_of(context: HandlerContext, disk: FoundDisk) -> list[str]:
+    """Return the options that keep a namespace's sectors as they are. nvme-cli may take the drive's first format."""
+    namespace = await run_tool(context, "nvme", "id-ns", disk.path)
+    flbas, dps = (_number(rf"^{name}\s*:", namespace) for name in ("flbas", "dps"))
+    values = {"lbaf": flbas & 0xF | flbas >> 1 & 0x30, "ms": flbas >> 4 & 1, "pi": dps & 7, "pil": dps >> 3 & 1}
+    return [f"--{name}={value}" for name, value in values.items()]
 
 
 async def _sanitize(context: HandlerContext, disk: FoundDisk, action: int) -> None:
@@ -122,17 +156,41 @@ async def _sanitize(context: HandlerContext, disk: FoundDisk, action: int) -> No
         await asyncio.sleep(_SANITIZE_POLL_S)
 
 
-async def _purge_ata(context: HandlerContext, disk: FoundDisk) -> Method:
-    try:
-        words = re.findall(r"(?<!\S)[0-9a-f]{4}(?!\S)", await run_tool(context, "hdparm", "--Istdout", disk.path))
-    except HandlerFailed as failure:
-        raise _not_supported(disk, f"{failure.message}: wipe it at the level `clear`") from None
-    security = int(words[_ATA_SECURITY_WORD], 16) if len(words) == _ATA_WORDS else 0
+async def _purge_scsi(context: HandlerContext, disk: FoundDisk) -> Method:
+    """Ask the disk itself. SATA disks sit behind SAS controllers too, and RAID controllers pass both kinds through."""
+    if disk.facts.name.startswith("sd") and disk.facts.transport != "usb":
+        words: list[int] = []
+        with contextlib.suppress(HandlerFailed):
+            identity = await run_tool(context, "hdparm", "--Istdout", disk.path)
+            words = [int(word, 16) for word in re.findall(r"(?<!\S)[0-9a-f]{4}(?!\S)", identity)]
+        if len(words) == _ATA_WORDS and any(words):
+            return await _purge_ata(context, disk, words)
+        with contextlib.suppress(HandlerFailed):
+            commands = await run_tool(context, "sg_opcodes", "--no-inquiry", disk.path)
+            actions = re.findall(r"^ *48[ ,]+([123]) ", commands, re.MULTILINE)
+            for name, (action, options) in _SCSI_SANITIZE_WAYS.items():
+                if action in actions:
+                    run = _long(context, "sg_sanitize", "--quick", *options, disk.path)
+                    return Method(name=f"scsi-sanitize-{name}", run=run)
+    raise _not_supported(disk, "it has no command that purges it: wipe at the level `best`")
+
+
+async def _purge_ata(context: HandlerContext, disk: FoundDisk, words: Sequence[int]) -> Method:
+    """Sanitize comes first: it needs no password, and the firmware's freeze of the security does not block it."""
+    security, sanitize = words[_ATA_SECURITY_WORD], words[_ATA_SANITIZE_WORD]
+    can_erase = security & _ATA_SUPPORTED and not security & _ATA_FROZEN
+    ways = {name: options for name, (bit, options) in _ATA_SANITIZE_WAYS.items() if sanitize & bit}
+    if can_erase:  # it takes no longer than an overwrite
+        ways.pop("overwrite", None)
+    may_sanitize = ways and sanitize & _ATA_SANITIZES and not security & _ATA_LOCKED
+    if may_sanitize and "SD1" not in await run_tool(context, "hdparm", "--sanitize-status", disk.path):
+        name, options = next(iter(ways.items()))
+        return Method(name=f"ata-sanitize-{name}", run=partial(_sanitize_ata, context, disk, options))
     if not security & _ATA_SUPPORTED:
-        raise _not_supported(disk, "it has no ATA secure erase: wipe it at the level `clear`")
-    if security & _ATA_FROZEN:
+        raise _not_supported(disk, "it has neither ATA sanitize nor secure erase: wipe at the level `best`")
+    if not can_erase:
         raise _not_supported(
-            disk, "the firmware has frozen its security: turn the freeze lock off there, or wipe at the level `clear`"
+            disk, "the firmware has frozen its security: turn the freeze lock off there, or wipe at the level `best`"
         )
 
     async def hdparm(option: str) -> None:
@@ -153,6 +211,15 @@ async def _purge_ata(context: HandlerContext, disk: FoundDisk) -> Method:
         run=erase,
         unlock=partial(hdparm, "--security-unlock") if security & _ATA_LOCKED else None,
     )
+
+
+async def _sanitize_ata(context: HandlerContext, disk: FoundDisk, options: Sequence[str]) -> None:
+    await run_tool(context, "hdparm", "--yes-i-know-what-i-am-doing", *options, disk.path)
+    # SD2 is the state of a disk that sanitizes.
+    while "SD2" in (status := await run_tool(context, "hdparm", "--sanitize-status", disk.path)):  # noqa: ASYNC110
+        await asyncio.sleep(_SANITIZE_POLL_S)
+    if "Completed Without Error" not in status:
+        raise HandlerFailed("erase-failed", f"the disk does not confirm it: {' '.join(status.split()[-12:])}")
 
 
 def _number(label: str, text: str) -> int:

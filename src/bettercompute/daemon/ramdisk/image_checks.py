@@ -11,11 +11,11 @@ from bettercompute.daemon.ramdisk.mirror import usable_bytes
 from bettercompute.metal import image_fit
 from bettercompute.metal.disk_choice import DiskRefused
 from bettercompute.metal.image_manifest import ImageManifest
-from bettercompute.metal.partitions import DiskFull, Layout, Table, TableFull, lay_out, read_table
+from bettercompute.metal.partitions import DiskFull, Layout, Table, TableFull, lay_out, read_table, with_large_sectors
 from bettercompute.metal.volumes import CIDATA
 from bettercompute.text.quantities import format_size
 
-__all__ = ["bootable_table", "check_sectors", "check_unique", "fitting_layout"]
+__all__ = ["adapted_head", "bootable_table", "check_sectors", "check_unique", "fitting_layout"]
 
 
 def bootable_table(head: bytes, manifest: ImageManifest, *, uefi: bool) -> Table:
@@ -25,6 +25,16 @@ def bootable_table(head: bytes, manifest: ImageManifest, *, uefi: bool) -> Table
     table = read_table(lambda offset, length: head[offset : offset + length])
     assert table is not None, "an image without one is not bootable"
     return table
+
+
+def adapted_head(head: bytes, manifest: ImageManifest, disks: Sequence[FoundDisk], *, uefi: bool) -> bytes:
+    """Return an image's first MiB with a table in the sectors of these disks."""
+    with _as_failure():
+        adapts = image_fit.must_adapt(image_fit.facts_of(head, manifest), [disk.facts for disk in disks], uefi=uefi)
+    try:
+        return with_large_sectors(head) if adapts else head
+    except ValueError as error:
+        raise HandlerFailed("image-damaged", f"the image does not fit its manifest: {error}") from None
 
 
 def check_sectors(table: Table, disks: Sequence[FoundDisk]) -> None:

@@ -79,7 +79,7 @@ class Machine:
         """Return the disk of each target. Fail `wrong-disk` unless each is exactly one disk, and a different one."""
         present = disk_inventory.collect(self.root).disks
         try:
-            found = [self._found(disk_choice.find(present, target)) for target in targets]
+            found = list(map(self._found, disk_choice.find_all(present, targets)))
         except disk_choice.DiskRefused as refusal:
             raise HandlerFailed(refusal.reason, refusal.message) from None
         if not found or len({disk.path for disk in found}) < len(found):
@@ -93,8 +93,13 @@ class Machine:
     def other_disks(self, chosen: Sequence[FoundDisk]) -> list[FoundDisk]:
         """Return the machine's disks that are not among `chosen`. They may only be read."""
         taken = {disk.path for disk in chosen}
-        present = [self._found(disk) for disk in disk_inventory.collect(self.root).disks if disk.transport != "md"]
+        present = map(self._found, disk_choice.physical(disk_inventory.collect(self.root).disks))
         return [disk for disk in present if disk.path not in taken and self._is_disk(disk.path)]
+
+    def other_paths(self, disks: Sequence[FoundDisk]) -> list[tuple[FoundDisk, FoundDisk]]:
+        """Return the devices that claim to be further ways to these disks, each after its disk."""
+        present = disk_inventory.collect(self.root).disks
+        return [(disk, self._found(other)) for disk in disks for other in disk_choice.other_paths(present, disk.facts)]
 
     async def release(self, context: HandlerContext, disks: Sequence[FoundDisk]) -> None:
         """Stop the arrays and mappings that hold these disks, the topmost first."""

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from bettercompute.daemon.blocking import BlockingCalls
 from bettercompute.daemon.handlers import HandlerContext, HandlerFailed
-from bettercompute.daemon.ramdisk.erase_methods import Method, choose_method
+from bettercompute.daemon.ramdisk.erase_methods import Method, choose_method, clearing
 from bettercompute.daemon.ramdisk.machine import FoundDisk, Machine
 from bettercompute.daemon.ramdisk.tools import run_tool
 from bettercompute.daemon.tasks import run_all
@@ -19,11 +19,18 @@ from bettercompute.world import Ids
 
 __all__ = ["wipe"]
 
-_LEVELS: Final = (messages.WIPE_LEVEL_SIGNATURES, messages.WIPE_LEVEL_CLEAR, messages.WIPE_LEVEL_PURGE)
+_LEVELS: Final = (
+    messages.WIPE_LEVEL_SIGNATURES,
+    messages.WIPE_LEVEL_CLEAR,
+    messages.WIPE_LEVEL_PURGE,
+    messages.WIPE_LEVEL_BEST,
+)
 _MARKS: Final = 64
 _MARK_BYTES: Final = 4_096
 # The furthest label from an end is the last spare header of LUKS2, 4 MiB from the start.
 _END_BYTES: Final = 5 << 20
+# Ceph keeps copies of its label so far into a volume.
+_CEPH_OFFSETS: Final = tuple(gib << 30 for gib in (1, 10, 100, 1_000))
 
 _T = TypeVar("_T")
 
@@ -35,14 +42,22 @@ async def wipe(context: HandlerContext, machine: Machine, payload: messages.Disk
         raise HandlerFailed("erase-not-supported", f"this ramdisk does not know the level {payload.level}: rebuild it")
     disks = machine.disks(payload.disks)
     spared = machine.other_disks(disks)
-    drives: dict[str, tuple[Method, list[FoundDisk]]] = {}
-    for disk in disks:
-        method = await choose_method(context, machine, disk, level=payload.level, spared=spared)
-        drive = disk.facts.serial if method.whole_drive and disk.facts.serial else str(disk.path)
-        drives.setdefault(drive, (method, []))[1].append(disk)
-    await machine.release(context, disks)
+    paths = machine.other_paths(disks)
+    everything = [*disks, *(other for _, other in paths)]
+    methods = {
+        disk.path: await choose_method(context, machine, disk, level=payload.level, spared=spared)
+        for disk in everything
+    }
+    await machine.release(context, everything)
+    # Some disks have another's serial and WWN.
+    lookalikes = [other for disk, other in paths if not await _in_thread(_is_same, disk, other, context.world.ids)]
+    drives: dict[str, list[FoundDisk]] = {}
+    for disk in (disks := [*disks, *lookalikes]):
+        drive = disk.facts.serial if methods[disk.path].whole_drive and disk.facts.serial else str(disk.path)
+        drives.setdefault(drive, []).append(disk)
 
     wiped: dict[str, messages.WipedDisk] = {}
+    levels: set[messages.WipeLevel.ValueType] = set()
     failures: list[str] = []
 
     async def wipe_drive(method: Method, members: Sequence[FoundDisk]) -> None:
@@ -52,19 +67,37 @@ async def wipe(context: HandlerContext, machine: Machine, payload: messages.Disk
             await _erase(context, method, members, marked=payload.level != messages.WIPE_LEVEL_SIGNATURES)
         except (HandlerFailed, OSError) as error:
             why = error.message if isinstance(error, HandlerFailed) else error.strerror
-            failures.append(f"{members[0]} was not erased by {method.name}: {why}")
+            failure = f"{members[0]} was not erased by {method.name}: {why}"
+            if payload.level == messages.WIPE_LEVEL_BEST and method.level == messages.WIPE_LEVEL_PURGE:
+                await context.output(f"warning: {failure}; it is cleared instead\n".encode())
+                await run_all(*(wipe_drive(clearing(context, machine, disk), [disk]) for disk in members))
+            else:
+                failures.append(failure)
             return
+        levels.add(method.level)
         for disk in members:
             wiped[disk.facts.name] = _record(disk, method, context.world.clock.monotonic_ms() - began_ms)
         await context.progress(f"{len(wiped)} of {len(disks)} disks are wiped")
 
     await context.progress(f"0 of {len(disks)} disks are wiped")
-    await run_all(*(wipe_drive(*drive) for drive in drives.values()))
+    await run_all(*(wipe_drive(methods[members[0].path], members) for members in drives.values()))
     if failures:
         raise HandlerFailed("erase-failed", f"{'; '.join(sorted(failures))}; wipe again, or destroy the disk")
     return messages.DiskWipeResult(
-        machine=machine.claims(), level=payload.level, disks=[wiped[disk.facts.name] for disk in disks]
+        machine=machine.claims(), level=min(levels), disks=[wiped[disk.facts.name] for disk in disks]
     )
+
+
+def _is_same(disk: FoundDisk, other: FoundDisk, ids: Ids) -> bool:
+    """Write by one path, and read by the other."""
+    mark = {0: ids.random_bytes(_MARK_BYTES)}
+    try:
+        with _opened(disk, os.O_WRONLY) as descriptor:
+            _write(descriptor, mark[0], 0)
+            os.fsync(descriptor)
+        return _read(other, mark) == mark
+    except (HandlerFailed, OSError):
+        return False
 
 
 async def _erase(context: HandlerContext, method: Method, disks: Sequence[FoundDisk], *, marked: bool) -> None:
@@ -100,6 +133,8 @@ def _prepare(disk: FoundDisk, marks: Mapping[int, bytes]) -> None:
             zeroes = bytes(max(min(_END_BYTES, end - start), 0))
             _write(descriptor, zeroes, start)
             _write(descriptor, zeroes, end - len(zeroes))
+            for offset in (start + offset for offset in _CEPH_OFFSETS if start + offset + len(zeroes) <= end):
+                _write(descriptor, zeroes, offset)
         for offset, mark in marks.items():
             _write(descriptor, mark, offset)
         os.fsync(descriptor)

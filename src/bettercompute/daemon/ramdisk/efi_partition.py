@@ -1,0 +1,35 @@
+"""Make an EFI system partition anew for other sectors. Firmware reads no FAT whose sectors are not the disk's."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+
+from bettercompute.daemon.blocking import run_blocking
+from bettercompute.daemon.handlers import HandlerContext
+from bettercompute.daemon.ramdisk.disk_writer import reading
+from bettercompute.daemon.ramdisk.machine import FoundDisk
+from bettercompute.daemon.ramdisk.tools import run_tool
+from bettercompute.metal.partitions import Partition
+
+__all__ = ["remake"]
+
+
+async def remake(
+    context: HandlerContext, disk: FoundDisk, partition: Partition, *, sector_bytes: int, to: Path
+) -> None:
+    """Write a copy of a partition's FAT into a new file, with its size and the names by which fstab finds it."""
+    with reading(disk) as read:
+        boot_sector = await run_blocking(lambda: read(partition.start_bytes, 512))
+    at = 39 if any(boot_sector[22:24]) else 67  # FAT32 has no size of its tables in the short field
+    volume_id, label = boot_sector[at : at + 4][::-1].hex(), boot_sector[at + 4 : at + 15].decode("latin-1").rstrip()
+    named = ("-n", label) if label.isascii() and label.isprintable() and label not in {"", "NO NAME"} else ()
+    size_kib = str(partition.size_bytes // 1024)
+    await run_tool(context, "mkfs.vfat", "-S", str(sector_bytes), "-i", volume_id, *named, "-C", to, size_kib)
+    with tempfile.TemporaryDirectory(dir=to.parent) as folder:
+        await run_tool(context, "mcopy", "-s", "-Q", "-i", f"{disk.path}@@{partition.start_bytes}", "::*", folder)
+        await run_tool(context, "mcopy", "-s", "-Q", "-i", to, *await run_blocking(lambda: _files(folder)), "::")
+
+
+def _files(folder: str) -> list[Path]:
+    return sorted(Path(folder).iterdir())
