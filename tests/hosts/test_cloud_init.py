@@ -9,6 +9,8 @@ import pytest
 from bettercompute.cli.instances.guest_files import read_user_data
 from bettercompute.daemon.instances.cloud_init import cidata_files
 from bettercompute.daemon.instances.ports import Seed
+from bettercompute.metal import network_config
+from tests.e2e.manual import pages
 from tests.hosts.machine import need
 from tests.hosts.namespaces import Namespace
 from tests.unit.daemon.instances.test_guest_documents import entry
@@ -19,6 +21,18 @@ mkdir /run/upper /run/work
 mount -n -t overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work etc /etc
 exec "$@"
 """
+
+
+def rendered(configuration, folder, renderer, distribution, *, cards):
+    need("cloud-init", "unshare")
+    (seed := folder / "network-config").write_bytes(configuration)
+    with Namespace() as empty:
+        empty.run(
+            *("unshare", "--mount", "sh", "-ec", CONFINED, "sh", "cloud-init", "devel", "net-convert"),
+            *("-p", seed, "-k", "yaml", "-d", folder / "rendered", "-D", distribution, "-O", renderer),
+            *(word for card in cards for word in ("-m", card)),
+        )
+    return "\n".join(path.read_text() for path in (folder / "rendered").rglob("*") if path.is_file())
 
 
 @pytest.mark.parametrize(
@@ -32,18 +46,32 @@ exec "$@"
     ],
 )
 def test_each_renderer_gives_both_addresses_and_default_routes(tmp_path, renderer, distribution, gateways):
-    need("cloud-init", "unshare")
-    seed, rendered = tmp_path / "network-config", tmp_path / "rendered"
-    seed.write_bytes(cidata_files(entry(), Seed(nameservers=("192.0.2.53",)))["network-config"])
-    with Namespace() as empty:
-        empty.run(
-            *("unshare", "--mount", "sh", "-ec", CONFINED, "sh", "cloud-init", "devel", "net-convert"),
-            *("-p", seed, "-k", "yaml", "-d", rendered, "-D", distribution, "-O", renderer),
-            *("-m", "eth0,52:54:00:11:22:33"),
-        )
-    text = "\n".join(path.read_text() for path in rendered.rglob("*") if path.is_file())
+    seed = cidata_files(entry(), Seed(nameservers=("192.0.2.53",)))["network-config"]
+    text = rendered(seed, tmp_path, renderer, distribution, cards=["eth0,52:54:00:11:22:33"])
     for expected in ("203.0.113.9", "2001:db8::1/64", "192.0.2.53", *gateways):
         assert re.search(expected, text), text
+
+
+@pytest.mark.parametrize(
+    ("renderer", "distribution", "expected"),
+    [
+        (
+            "sysconfig",
+            "rhel",
+            (r"GATEWAY0?=10.7.0.1", r"DEVICE=second\nHWADDR=52:54:00:00:00:02\nMASTER=bond0", "VLAN=yes"),
+        ),
+        ("network-manager", "rhel", (r"0.0.0.0/0,10.7.0.1", r"slave-type=bond", r"52:54:00:00:00:02", "id=70")),
+        ("netplan", "ubuntu", (r"via: 10.7.0.1", r"set-name: second", r"id: 70")),
+    ],
+)
+def test_each_renderer_takes_the_manuals_bond(tmp_path, renderer, distribution, expected):
+    [example] = (block.text for block in pages.blocks("metal.md") if block.text.startswith("version: 2"))
+    values = {"mac": "52:54:00:00:00:01", "second_mac": "52:54:00:00:00:02", "address": "10.7.0.12"}
+    configuration = network_config.parse(example).fill(values).encode()
+    cards = [f"eno1,{values['mac']}", f"eno2,{values['second_mac']}"]
+    text = rendered(configuration, tmp_path, renderer, distribution, cards=cards)
+    for pattern in ("10.7.0.12", "10.0.0.53", "active-backup", *expected):
+        assert re.search(pattern, text), text
 
 
 def test_a_guest_of_an_earlier_release_stays_the_same_instance():

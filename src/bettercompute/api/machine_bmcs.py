@@ -60,11 +60,17 @@ async def rotate_bmc_password(
     name: MachineName, context: Context, caller: _Admin, once: Once, request: RotateRequest | None = None
 ) -> BmcCommand:
     """Give the account on a machine's BMC a new password, which nobody is shown."""
-    password = request.password if request else None
+    asked = request or RotateRequest()
 
     async def work(transaction: Transaction) -> BmcCommand:
         sent = await bmc_commands.rotate(
-            context, transaction, name, secrets=context.secrets, asked_by=caller.name, password=password
+            context,
+            transaction,
+            name,
+            secrets=context.secrets,
+            asked_by=caller.name,
+            password=asked.password,
+            factory_password=asked.factory_password,
         )
         return BmcCommand(**asdict(sent))
 

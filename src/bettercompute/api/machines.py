@@ -17,7 +17,7 @@ from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, AfterId, AfterNode, Limit, Page
 from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import Requirement
-from bettercompute.metal import machine_list
+from bettercompute.metal import disk_choice, machine_list
 from bettercompute.models.fields import Id, LowerText, NodeId, Text
 from bettercompute.models.machines import (
     AddAnswer,
@@ -223,14 +223,14 @@ async def list_unknown_machines(
 
 def disk_shapes(machine: Machine, disks: Iterable[messages.Disk]) -> list[DiskShape]:
     """Return what the API shows of these disks of a machine."""
-    serials = Counter(disk.serial.casefold() for disk in (machine.hardware or messages.NodeInventory()).disks.disks)
+    present = disk_choice.physical((machine.hardware or messages.NodeInventory()).disks.disks)
+    serials = Counter(disk.serial.casefold() for disk in present)
     return [
         DiskShape(
-            id=disk.serial if disk.serial and serials[disk.serial.casefold()] == 1 else disk.wwn,
+            id=disk.wwn if disk.wwn and (not disk.serial or serials[disk.serial.casefold()] > 1) else disk.serial,
             **{name: getattr(disk, name) for name in DiskShape.model_fields.keys() - {"id"}},
         )
-        for disk in disks
-        if disk.transport != "md"
+        for disk in disk_choice.physical(list(disks))
     ]
 
 

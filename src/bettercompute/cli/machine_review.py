@@ -32,7 +32,7 @@ def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
             elif isinstance(payload, messages.site.BmcPowerPayload | messages.site.BmcRotatePayload):
                 yield from _by_bmc(node_id, payload)
                 rest = {f"bmc {name}": value for name, value in rest.pop("bmc", {}).items()} | rest
-                for name in ("action", "network_boot", "bmc url", "bmc machine"):
+                for name in ("action", "network_boot", "factory_password", "bmc url", "bmc machine"):
                     rest.pop(name, None)
             else:
                 yield f"    restart  node {node_id}"
@@ -47,7 +47,7 @@ def _by_bmc(node_id: str, payload: messages.site.BmcPowerPayload | messages.site
     bmc = _identity(f"BMC {payload.bmc.url} at agent {node_id}", payload.bmc.machine)
     yield f"    is       {bmc}"
     if isinstance(payload, messages.site.BmcRotatePayload):
-        yield "    rotate   the password of its BMC"
+        yield f"    rotate   the password of its BMC{', before that has named its machine' * payload.factory_password}"
     else:
         action = str(MessageToDict(payload).get("action", "unspecified")).removeprefix("POWER_ACTION_")
         yield f"    power    {action.lower().replace('_', '-')}{', and boot from the network' * payload.network_boot}"

@@ -21,6 +21,7 @@ class WipeLevel(StrEnum):
     SIGNATURES = "signatures"
     CLEAR = "clear"
     PURGE = "purge"
+    BEST = "best"
 
 
 class Start(StrEnum):

@@ -10,14 +10,23 @@ from bettercompute.metal.step_types import BOOT_MS, SILENCE_MS, Effect, GoTo, Or
 from bettercompute.protocol.kinds import BMC_POWER_KIND, SECOND_MS
 from bettercompute.rollouts.workflows import WorkflowType
 
-__all__ = ["SECURE_BOOT", "check_off", "clean_up", "cycle", "hear", "leaves_off"]
+__all__ = ["SECURE_BOOT", "check_off", "clean_up", "cycle", "has_rested", "hear", "leaves_off"]
 
 SECURE_BOOT: Final = "its BMC says that Secure Boot is on, which refuses iPXE: switch it off"
 
 # Only a person can mend these, and a few more logins would lock the account.
 _REFUSALS: Final = frozenset(
-    {"bmc-auth", "wrong-machine", "machine-not-recognized", "bmc-certificate-changed", "ipmi-disabled"}
+    {
+        "bmc-auth",
+        "bmc-certificate-changed",
+        "bmc-needs-new-password",
+        "ipmi-disabled",
+        "machine-not-recognized",
+        "wrong-machine",
+    }
 )
+# Another try would only cut the power again.
+_NOT_REPEATED: Final = _REFUSALS | {"bmc-refused"}
 _POWER_CHECKS_MAX: Final = 5
 _POWER_CHECK_PAUSE_MS: Final = 2 * SECOND_MS
 
@@ -55,7 +64,7 @@ def cycle(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | None:
         is_new = system is not None and system.boot_id != progress.asked_boot_id and not system.predates_command
         if waited_ms < BOOT_MS and not (runs_node and is_new):
             return Wait(SECURE_BOOT if progress.secure_boot else "")
-    elif tried is not None and (tried.state is CommandState.CANCELLED or tried.reason in _REFUSALS):
+    elif tried is not None and (tried.state is CommandState.CANCELLED or tried.reason in _NOT_REPEATED):
         return None
     if progress.cycles >= order.reboots_max:
         return None
@@ -74,6 +83,11 @@ def clean_up(progress: Progress, seen: Seen) -> Wait | GoTo | None:
     if _is_awaited(progress, seen):
         return Wait()
     return _ask(Effect.CLEAN_UP, replace(progress, override=False), seen) if progress.override else None
+
+
+def has_rested(progress: Progress) -> bool:
+    """Return whether the machine went from off straight into the ramdisk. A first try may have booted its disk."""
+    return progress.found_off and progress.cycles == 1
 
 
 def leaves_off(order: Order, progress: Progress) -> bool:

@@ -23,7 +23,23 @@ __all__ = ["Fault", "ListedMachine", "MachineList", "parse_mac", "read", "variab
 _FIELDS: Final = ("name", "mac", "serial", "site", "agent", "bmc", "bmc_user", "bmc_password")
 _REQUIRED: Final = ("name", "mac")
 _UNIQUE: Final = ("name", "mac", "bmc")
-_COMMON_TITLES: Final = {"hostname": "name", "macaddress": "mac", "serialnumber": "serial", "servicetag": "serial"}
+_BMC_TITLES: Final = {
+    "bmc": ("ip", "address", "ipaddress", "host"),
+    "bmc_user": ("user", "username", "login"),
+    "bmc_password": ("password", "pass", "pwd"),
+}
+_COMMON_TITLES: Final = {
+    "hostname": "name",
+    "macaddress": "mac",
+    "serialnumber": "serial",
+    "servicetag": "serial",
+    **{
+        brand + word: name
+        for brand in ("bmc", "ipmi", "idrac", "ilo", "xcc")
+        for name, words in _BMC_TITLES.items()
+        for word in words
+    },
+}
 _SEPARATORS: Final = ",;\t"
 # A title and remarks may stand above the header.
 _HEADER_LINE_MAX: Final = 50

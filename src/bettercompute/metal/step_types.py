@@ -61,6 +61,8 @@ class Order:
     """The timeout of its wipe. 0: nothing is wiped."""
     all_disks: bool = False
     """It names every disk of the machine."""
+    completes: bool = False
+    """But for those that earlier wipes have erased, which counts only if the machine has been off since."""
     disk_bytes: int = 0
     """The size of the smallest disk that it names."""
     mirror: bool = False

@@ -195,6 +195,9 @@ def _in_ramdisk(order: Order, progress: Progress, seen: Seen, findings: Findings
         named = "; ".join(findings.differences[:_DIFFERENCES_NAMED_MAX]) + (f"; and {more} more" if more > 0 else "")
         cure = f"`better-compute machines inspect {order.name}` accepts the change"
         return _fail(order, progress, seen, "hardware-changed", f"{named}: {cure}")
+    if order.completes and not bmc_steps.has_rested(progress):
+        message = "it was on, so its system may have written to the disks that were erased before: wipe all its disks"
+        return _fail(order, progress, seen, "not-wiped", message)
     if order.wipe_ms and not progress.wiped:
         return GoTo(_enter(Step.WIPE, progress, seen), (*tidy, Effect.WIPE))
     return GoTo(_enter(Step.WRITE, progress, seen), (*tidy, *_writing(order)))

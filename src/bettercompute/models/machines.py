@@ -281,6 +281,8 @@ class DiskShape(Model):
     """How it is attached, such as `nvme`, `sata`, `sas` or `usb`. Empty: it is not known."""
     removable: bool
     """The kernel counts it as a removable medium."""
+    logical_block_bytes: int = 0
+    """The size of its sectors. 0: it is not known."""
 
 
 class HardwareSummary(Model):
@@ -424,6 +426,8 @@ class RotateRequest(Body):
 
     password: str | None = Field(default=None, repr=False)
     """Default: a derived one, which nobody is shown."""
+    factory_password: bool = False
+    """Also if the BMC demands a new password. It can then be compared with the machine only after the change."""
 
 
 class BmcCommand(Model):

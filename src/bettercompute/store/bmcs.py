@@ -17,6 +17,7 @@ __all__ = [
     "is_in_workflow",
     "password_among",
     "pin",
+    "set_guid",
     "set_next_refused",
     "set_passwords",
     "set_power",
@@ -48,6 +49,11 @@ class Due:
 async def pin(transaction: Transaction, *, name: str, bmc: str, sha256: bytes, replace: bool) -> None:
     """Pin a certificate, if the machine still has this BMC. A pinned one stays unless `replace` is set."""
     await transaction.execute("bmcs.pin", name=name, bmc=bmc, sha256=sha256, replace=replace)
+
+
+async def set_guid(transaction: Transaction, *, name: str, guid: str) -> None:
+    """Store the GUID by which a BMC is known to be this machine's."""
+    await transaction.execute("bmcs.set_guid", name=name, guid=guid)
 
 
 async def set_power(transaction: Transaction, *, name: str, bmc: str, power: str, command_id: str) -> None:

@@ -68,6 +68,8 @@ class Target:
     rented: bool = False
     wipe_level: str = ""
     """Takes the place of the rollout's level, and is that level unless the machine needs another."""
+    completes: bool = False
+    """It has `all_disks` only together with earlier wipes, since which the machine must have been off."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -39,6 +39,7 @@ __all__ = [
     "open_rollouts",
     "put",
     "rollout_with_image",
+    "set_erased",
     "set_hardware",
     "set_state",
     "set_tenant",
@@ -92,6 +93,7 @@ class MachineSummary(NewMachine):
     created_by: str
     bmc_certificate_sha256: bytes = b""
     """Empty: none is pinned."""
+    bmc_guid: str = ""
     bmc_next_password_ref: str = ""
     """The password that a rotation may have set. Empty: none is open."""
     bmc_next_password_refused: bool = False
@@ -114,6 +116,8 @@ class Machine(MachineSummary):
     """None: it was not inspected since it got its hardware address."""
     image_disks: Sequence[Mapping[str, Any]] = ()
     """The fields of each `DiskTarget` that its image was written to."""
+    erased_disks: Sequence[Mapping[str, Any]] = ()
+    """The same of each disk that was erased since a system could last run on it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,6 +182,11 @@ async def set_state(
     """Store a machine's state, and the name and the disks of its image if it is deployed."""
     disks = json.dumps(list(image_disks))
     await transaction.execute("machines.set_state", name=name, state=state.value, image=image, image_disks=disks)
+
+
+async def set_erased(transaction: Transaction, *, name: str, disks: Sequence[Mapping[str, Any]]) -> None:
+    """Store which disks were erased since a system could last run. Every state but `wiped` forgets them."""
+    await transaction.execute("machines.set_erased", name=name, disks=json.dumps(list(disks)))
 
 
 async def set_tenant(transaction: Transaction, *, name: str, tenant: str) -> None:
@@ -316,7 +325,8 @@ async def unconfirmed(queries: Queries, *, limit: int) -> list[MachineSummary]:
 
 def _machine(row: Row) -> Machine:
     hardware = None if row["hardware"] is None else messages.NodeInventory.FromString(row["hardware"])
-    return Machine(**_decoded(row) | {"hardware": hardware, "image_disks": json.loads(row["image_disks"])})
+    disks = {name: json.loads(row[name]) for name in ("image_disks", "erased_disks")}
+    return Machine(**_decoded(row) | {"hardware": hardware} | disks)
 
 
 def _decoded(row: Row) -> dict[str, Any]:

@@ -64,6 +64,7 @@ class MadeUpMachine:
     """The kinds that it has carried out."""
     odd_disks: list[dict] = field(default_factory=list)
     """The fields of further disks."""
+    bmc_guid: str = ""
 
     @property
     def ramdisk_id(self):
@@ -397,6 +398,7 @@ class MadeUpRack:
             machine.on, machine.override = True, payload.network_boot
         elif kind == "boot.cleanUp":
             machine.override = False
+        result.contact.guid = machine.bmc_guid
         result.contact.power, result.contact.certificate_sha256 = "on" if machine.on else "off", bytes(32)
         return result.SerializeToString()
 

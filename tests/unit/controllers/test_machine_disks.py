@@ -1,9 +1,13 @@
 """Disks that do not look built in, and images that are refused before a machine goes down."""
 
+import random
+import re
+
 import pytest
 
 from bettercompute.errors import Refused
-from bettercompute.services.machines import planning
+from bettercompute.metal import disk_choice
+from bettercompute.services.machines import bmc_commands, planning
 from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
 from tests.unit.controllers.test_tenants import rack, stored, written_off
 
@@ -94,3 +98,93 @@ async def test_odd_disks_keep_nobody_from_reinstalling_or_taking_back(rack):
         await rack.begin("wipe", "m1", **WIPE)
     await rack.do("wipe", "m1", write_off=["unnamed"], **WIPE)
     assert (await stored(rack)).tenant == ""
+
+
+async def test_erasures_add_up_while_the_machine_stays_off(rack):
+    await rack.do("deploy", "m1", tenant="a")
+    await rack.do("wipe", "m1", disks=["large-1"], **WIPE)
+    assert (await stored(rack)).tenant == "a"
+    await rack.do("wipe", "m1", disks=["small-1"], **WIPE)
+    assert (await rack.outcome(), (await stored(rack)).tenant, await written_off(rack)) == (
+        ("wiped", "succeeded"),
+        "",
+        [],
+    )
+    await rack.do("wipe", "m1", disks=["small-1"], **WIPE)
+    await rack.do("deploy", "m1", tenant="b")
+    assert rack.machines["m1"].story.count("disk.wipe") == 0
+
+
+@pytest.mark.parametrize("switched_on_by", ["an operator", "its button"])
+async def test_erasures_do_not_add_up_across_a_run_of_the_tenants_system(rack, switched_on_by):
+    await rack.do("deploy", "m1", tenant="a")
+    await rack.do("wipe", "m1", disks=["large-1"], **WIPE)
+    if switched_on_by == "an operator":
+        async with rack.database.transaction() as transaction:
+            options = {"accept_certificate": False, "interrupt": False, "asked_by": "anna"}
+            await bmc_commands.power(rack.context, transaction, "m1", action="on", **options)
+        await rack.play()
+    rack.machines["m1"].on = switched_on_by == "its button"
+    for _ in range(2):
+        await rack.do("wipe", "m1", disks=["small-1"], **WIPE)
+        assert (await stored(rack)).tenant == "a"
+
+
+async def test_what_the_inspection_shows_is_refused_before_the_power_is_cut(rack):
+    await attach(rack, SD_MODULE)
+    with pytest.raises(Refused, match="cannot be purged"):
+        await rack.begin("wipe", "m1", disks=["all"], wipe_level=WipeLevel.PURGE)
+    await attach(rack, {"serial": "worn", "read_only": True})
+    for action, asked in (("wipe", WIPE), ("deploy", {"tenant": "a"})):
+        with pytest.raises(Refused, match=r"worn \(8 GiB\) is read-only"):
+            await rack.begin(action, "m1", **asked)
+
+
+async def test_under_bios_the_plan_names_another_disk_that_could_boot(rack):
+    await attach(rack, {"serial": "supplied", "partitions": [{"uuid": "other"}]})
+    request = MachineRequest(action=Action.DEPLOY, image="demo", disks=["smallest"])
+    async with rack.database.transaction() as transaction:
+        [plan] = await planning.plan(rack.context, transaction, request)
+    assert "boot code, and supplied may" in plan.warning
+
+
+def some_disks(dice):
+    """Return disks as servers have them. Entries of one list are the paths to one disk, or its lookalikes."""
+    name = f"d{dice.randrange(10**6)}"
+    return dice.choice(
+        [
+            [{"serial": "controller", "wwn": name, "removable": dice.random() < 0.5}],  # a RAID volume
+            [{"serial": name, "wwn": name, "transport": "sas"}] * 2,
+            [{"serial": name, "wwn": name, "transport": "fc"}] * 2,
+            [{"serial": name, "transport": "sata"}] * 2,  # one serial twice
+            [{"serial": name, "transport": "usb", "removable": True, "read_only": dice.random() < 0.3}],
+            [{"transport": "usb", "removable": True}],
+            [{"removable": True}],
+            [{}],  # pmem
+        ]
+    )
+
+
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 60))])
+async def test_whatever_is_rented_out_can_be_freed_and_no_disk_is_passed_on_unaccounted(rack, seed):
+    dice = random.Random(seed)
+    await attach(rack, *(disk for _ in range(dice.randint(2, 6)) for disk in some_disks(dice)))
+    await rack.do("deploy", "m1", tenant="a")
+    present, given_up = rack.machines["m1"].inventory.disks.disks, []
+    asked = {"disks": dice.choice([[], ["all"]]), **WIPE}
+    try:
+        await rack.do("wipe", "m1", **asked)
+    except Refused as refusal:
+        named = re.findall(r"(d\d+|without a serial) \(8 GiB\)", refusal.message)
+        given_up = sorted({name.replace("without a serial", "unnamed") for name in named})
+        await rack.do("wipe", "m1", write_off=given_up, **asked)
+    assert (await rack.outcome(), (await stored(rack)).tenant) == (("wiped", "succeeded"), "")
+
+    erased = disk_choice.find_all(present, rack.payloads["disk.wipe"].disks)
+    audited = [name for _, details in await written_off(rack) for name in details["disks"]]
+    assert audited == given_up
+    for disk in present:
+        is_erased = disk in erased or any(disk.wwn and disk.wwn == one.wwn for one in erased)
+        is_out_of_reach = disk.transport == "usb" or (disk.removable and not disk.serial)
+        is_written_off = is_out_of_reach and (disk.serial or "unnamed") in audited
+        assert is_erased or is_written_off or disk.read_only or disk.transport == "fc", disk

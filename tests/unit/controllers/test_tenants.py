@@ -210,3 +210,20 @@ async def test_a_deployment_says_whether_it_wipes(rack, level):
     latest = (await machine_workflows.latest(rack.database, names=["m1"]))["m1"]
     [node] = await rollouts.nodes(rack.database, rollout_id=latest.rollout_id, page_size=9)
     assert latest.wipes == node.wipes == bool(level)
+
+
+async def test_a_bmc_that_has_switched_the_machine_on_for_its_ramdisk_is_known_by_its_guid(rack):
+    machine = rack.machines["m1"]
+    machine.bmc_guid = "12" * 16
+    for is_on, known in ((True, ""), (False, machine.bmc_guid)):
+        machine.on = is_on
+        await rack.do("inspect", "m1", interrupt=True)
+        assert (await stored(rack)).bmc_guid == known
+    await rack.do("inspect", "m1", interrupt=True)
+    assert rack.payloads["bmc.power"].bmc.guid == machine.bmc_guid
+
+
+async def test_a_plain_refusal_of_the_bmc_costs_no_second_power_cut(rack):
+    rack.fails["bmc.power"] = "bmc-refused"
+    await rack.do("inspect", "m1", interrupt=True)
+    assert (await rack.outcome())[1] == "bmc-refused"

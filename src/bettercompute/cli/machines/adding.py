@@ -21,6 +21,7 @@ from bettercompute.text.quoting import shown
 __all__ = ["add", "read_password"]
 
 # How .xlsx and .ods files begin, and .xls files.
+_FORMATTED_NUMBER = re.compile(r"[0-9]+[.,]00?|[0-9]{1,3}(,[0-9]{3})+")
 _WORKBOOKS: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 # Control characters, and the bytes that Windows-1252 does not have.
 _NOT_WINDOWS_TEXT: Final = re.compile(rb"[\x00-\x08\x0e-\x1f\x81\x8d\x8f\x90\x9d]")
@@ -112,6 +113,7 @@ def add(
     for outcome in ("added", "updated", "unchanged"):
         if answer[outcome]:
             output.console.print(f"{fold(answer[outcome])}: {'would be ' * dry_run}{outcome}")
+    _warn_of_half_bmcs(machines, added=set(answer["added"]))
     if names := answer.get("kept_passwords"):
         output.note(f"{fold(names)}: the stored password is kept; --replace-passwords stores the one given")
     if names := answer["needs_inspection"]:
@@ -126,6 +128,17 @@ def add(
         )
     elif answer["added"] and not dry_run:
         output.note(f"next: better-compute machines inspect '{fold(answer['added']).replace(', ', ',')}'")
+
+
+def _warn_of_half_bmcs(machines: Sequence[dict[str, Any]], *, added: set[str]) -> None:
+    fields, lacking = ("bmc", "bmc_user", "bmc_password"), dict[str, list[str]]()
+    for machine in machines:
+        missing = [name for name in fields if not machine.get(name)]
+        if machine["name"] in added and 0 < len(missing) < len(fields):
+            lacking.setdefault(" and ".join(missing), []).append(machine["name"])
+    for missing_text, names in lacking.items():
+        cure = "add them again with it; --column 'TITLE=bmc_user' renames a column"
+        output.note(f"warning: {fold(names)}: the BMC cannot be used without {missing_text}: {cure}")
 
 
 def _read_list(file: str, columns: Sequence[str]) -> list[dict[str, Any]]:
@@ -148,6 +161,15 @@ def _read_list(file: str, columns: Sequence[str]) -> list[dict[str, Any]]:
         raise typer.BadParameter(f"--file {file}: {error}") from None
     if found.ignored_columns:
         output.note(f"columns that are not read: {', '.join(map(shown, found.ignored_columns))}")
+    cells = (
+        (f"{kind}.{key}", value)
+        for row in found.rows
+        for kind, values in (("label", row.labels), ("var", row.variables))
+        for key, value in values.items()
+    )
+    for column in dict.fromkeys(column for column, value in cells if _FORMATTED_NUMBER.fullmatch(value)):
+        cure = "if a spreadsheet has written them so, format the column as text"
+        output.note(f"warning: {column} has numbers like 7.0 or 1,070, which are taken as they are: {cure}")
     faults, lines = list(found.faults), text.split("\n")
     for row in found.rows if is_guessed else ():
         # A no-break space is stripped from a cell, but in another encoding its byte is a letter.

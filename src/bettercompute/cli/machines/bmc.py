@@ -6,24 +6,29 @@ import base64
 import codecs
 import contextlib
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from typing import Annotated, Any
 
 import typer
 
-from bettercompute.cli import confirmation, output
+from bettercompute.cli import confirmation, node_names, output
 from bettercompute.cli.batch_run import Run
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.machines.adding import read_password
+from bettercompute.cli.machines.workflows import which_machines
 from bettercompute.cli.options import Api, Json
 from bettercompute.cli.run import NO_ROUTE, StartedRun, proceed
 from bettercompute.cli.signals import interrupt_by_signals
 from bettercompute.errors import BetterComputeError, Refused, Unavailable
+from bettercompute.protocol.statuses import Reason
 
 __all__ = ["console", "power", "rotate"]
 
 _Machine = Annotated[str, typer.Argument(help="Its name.")]
+_NAMES_HELP = "One name, several with commas, or rack7-u[1-40]."
+_Selector = Annotated[str | None, typer.Option("--selector", help="The machines with these labels: rack=7,site=fra.")]
+_All = Annotated[bool, typer.Option("--all", help="Every machine.")]
 _Detach = Annotated[bool, typer.Option("--detach", help="Print the command's id, and do not wait for it.")]
 
 
@@ -35,6 +40,7 @@ class _Action(StrEnum):
     CYCLE = "cycle"
 
 
+_ACTION_HELP = "status, on, off, cycle, or soft-off, which presses the power button."
 _WARNINGS = {
     _Action.OFF: "the power of {} will be cut",
     _Action.SOFT_OFF: "{} will be shut down",
@@ -43,8 +49,10 @@ _WARNINGS = {
 
 
 def power(
-    machine: _Machine,
-    action: Annotated[_Action, typer.Argument(case_sensitive=False, help="soft-off presses the power button.")],
+    machine: Annotated[str, typer.Argument(metavar="[NAMES]", help=_NAMES_HELP)],
+    action: Annotated[
+        _Action | None, typer.Argument(case_sensitive=False, metavar="ACTION", help=_ACTION_HELP, show_default=False)
+    ] = None,
     accept_certificate: Annotated[
         bool, typer.Option("--accept-certificate", help="Trust the certificate that the BMC shows now. For admins.")
     ] = False,
@@ -58,26 +66,61 @@ def power(
     yes: confirmation.Yes = False,
     api: Api = None,
     json: Json = False,
+    selector: _Selector = None,
+    all_machines: _All = False,
 ) -> None:
-    """Show whether a machine is on, or switch it by its BMC."""
-    name, client = machine.lower(), ApiClient.from_environment(api)
+    """Show whether machines are on, or switch them by their BMCs.
+
+    \b
+    Examples:
+      better-compute machines power rack7-u12 cycle
+      better-compute machines power --selector rack=7 status
+    """
+    texts = [machine]
+    if action is None:  # an option has named the machines
+        if machine.lower() not in tuple(_Action):
+            raise typer.BadParameter(f"say what to do: {_ACTION_HELP}")
+        texts, action = [], _Action(machine.lower())
+    client = ApiClient.from_environment(api)
+    names = _choose(client, texts, selector=selector, all_machines=all_machines)
+    is_one = names == [machine.lower()] and bool(texts)
+    if accept_certificate and not is_one:
+        raise typer.BadParameter("--accept-certificate is for one machine, because whoever shows it gets the password")
     if action in _WARNINGS and confirmation.should_prompt(yes=yes):
-        _confirm(client, name, action)
-    body = {"action": action.value, "accept_certificate": accept_certificate, "interrupt": interrupt}
-    command = _carry_out(client, name, "power", body, detach=detach, json=json)
-    contact = _contact(command)
-    if command["reason"] == "bmc-auth" and client.get(path_of("machines", name)).get("password_sought"):
-        output.note("the database was restored: ask again in 10 minutes, to try the password of a later rotation")
-    if accept_certificate and (pin := contact.get("certificate_sha256")):
-        output.note(f"the BMC's certificate has the SHA-256 {base64.b64decode(pin).hex()}")
-    if command["state"] == "succeeded" and not json:
-        if action is _Action.STATUS:
-            output.console.print(output.one_line(contact.get("power", "unknown")))
-        elif action is _Action.SOFT_OFF and contact.get("power") != "off":
-            output.console.print(f"{name}: is shutting down")
+        if is_one:
+            _confirm(client, names[0], action)
         else:
-            output.console.print(output.one_line(f"{name}: {contact.get('power', 'unknown')}"))
-    _end(name, command, json=json)
+            _confirm_all(client, names, action)
+
+    def report(name: str, command: dict[str, Any]) -> None:
+        contact = _contact(command)
+        if command["reason"] == "bmc-auth" and client.get(path_of("machines", name)).get("password_sought"):
+            output.note("the database was restored: ask again in 10 minutes, to try the password of a later rotation")
+        if accept_certificate and (pin := contact.get("certificate_sha256")):
+            output.note(f"the BMC's certificate has the SHA-256 {base64.b64decode(pin).hex()}")
+        if command["state"] == "succeeded" and not json:
+            state = contact.get("power", "unknown")
+            state = "is shutting down" if action is _Action.SOFT_OFF and state != "off" else state
+            output.console.print(output.one_line(state if is_one and action is _Action.STATUS else f"{name}: {state}"))
+
+    body = {"action": action.value, "accept_certificate": accept_certificate, "interrupt": interrupt}
+    _carry_out(client, names, "power", body, report=report, is_one=is_one, detach=detach, json=json)
+
+
+def _choose(client: ApiClient, texts: Sequence[str], *, selector: str | None, all_machines: bool) -> list[str]:
+    which = which_machines(texts, selector=selector, all_machines=all_machines)
+    names = which.get("machines") or [found["name"] for found in client.pages("/v1/machines", selector=selector)]
+    if not names:
+        raise typer.BadParameter("no machine matches: `better-compute machines list` shows them")
+    return names
+
+
+def _confirm_all(client: ApiClient, names: Sequence[str], action: _Action) -> None:
+    wanted = set(names)
+    tenants = {found.get("tenant") for found in client.pages("/v1/machines") if found["name"] in wanted} - {None, ""}
+    rented = f" (some are rented to {', '.join(sorted(tenants))})" if tenants else ""
+    sentence = _WARNINGS[action].format(node_names.fold(names) + rented)
+    confirmation.confirm_nodes(output.one_line(sentence), len(names), what="machines")
 
 
 def _confirm(client: ApiClient, name: str, action: _Action) -> None:
@@ -94,24 +137,41 @@ def _confirm(client: ApiClient, name: str, action: _Action) -> None:
 
 
 def rotate(
-    machine: _Machine,
+    machine: Annotated[str | None, typer.Argument(metavar="[NAMES]", help=_NAMES_HELP)] = None,
     detach: _Detach = False,
     api: Api = None,
     json: Json = False,
     password_file: Annotated[
         str | None, typer.Option(metavar="FILE", help="Set the password in this file. Default: a derived one.")
     ] = None,
+    selector: _Selector = None,
+    all_machines: _All = False,
+    factory_password: Annotated[
+        bool, typer.Option("--factory-password", help="Also if the BMC demands it before it names its machine.")
+    ] = False,
 ) -> None:
-    """Give the account on a machine's BMC a new password. It is stored, and nobody is shown it."""
-    name = machine.lower()
-    body = {} if password_file is None else {"password": read_password(password_file, option="--password-file")}
-    command = _carry_out(ApiClient.from_environment(api), name, "rotate", body, detach=detach, json=json)
-    if command["state"] != "succeeded":
-        again = "" if password_file is None else " --password-file FILE"
-        output.note(f"no password is lost; to try again: better-compute machines rotate {name}{again}")
-    elif not json:
-        output.console.print(f"{name}: its BMC has a new password")
-    _end(name, command, json=json)
+    """Give the account on each machine's BMC a new password. It is stored, and nobody is shown it.
+
+    \b
+    Example, for a delivery:
+      better-compute machines rotate 'rack7-u[1-40]' --factory-password
+    """
+    client = ApiClient.from_environment(api)
+    names = _choose(client, [machine] if machine else [], selector=selector, all_machines=all_machines)
+    body: dict[str, Any] = {"factory_password": True} if factory_password else {}
+    if password_file is not None:
+        body["password"] = read_password(password_file, option="--password-file")
+
+    def report(name: str, command: dict[str, Any]) -> None:
+        if command["state"] == "succeeded":
+            if not json:
+                output.console.print(f"{name}: its BMC has a new password")
+        elif command["reason"] not in {"bmc-needs-new-password", "wrong-machine"}:
+            again = " --factory-password" * factory_password + " --password-file FILE" * (password_file is not None)
+            output.note(f"no password is lost; to try again: better-compute machines rotate {name}{again}")
+
+    is_one = names == [(machine or "").lower()]
+    _carry_out(client, names, "rotate", body, report=report, is_one=is_one, detach=detach, json=json)
 
 
 def console(machine: _Machine, api: Api = None, json: Json = False) -> None:
@@ -127,7 +187,8 @@ def console(machine: _Machine, api: Api = None, json: Json = False) -> None:
         with contextlib.suppress(BetterComputeError):
             client.post(path_of("commands", sent["command_id"], "cancel"), {"reason": "the console was left"})
         raise
-    _end(name, command, json=json)
+    if failure := _conclude(name, command, json=json):
+        output.fail(failure)
 
 
 class _Console:
@@ -160,19 +221,52 @@ class _Console:
 
 
 def _carry_out(
-    client: ApiClient, name: str, route: str, body: dict[str, Any], *, detach: bool, json: bool
-) -> dict[str, Any]:
-    sent = _send(client, name, route, body)
-    if detach:
-        if json:
-            output.print_json(sent)
+    client: ApiClient,
+    names: Sequence[str],
+    route: str,
+    body: dict[str, Any],
+    *,
+    report: Callable[[str, dict[str, Any]], None],
+    is_one: bool,
+    detach: bool,
+    json: bool,
+) -> None:
+    """Send all commands, and then wait for each. Of several machines, one that is refused holds no other up."""
+    sent, failed = dict[str, dict[str, Any]](), list[str]()
+    for name in names:
+        try:
+            sent[name] = _send(client, name, route, body)
+        except Refused as refusal:
+            if is_one or refusal.reason == Reason.ACCESS_DENIED:
+                raise
+            failed.append(name)
+            output.print_error(output.one_line(refusal.message))
+            if json:
+                facts = {"state": "refused", "reason": refusal.reason, "message": refusal.message}
+                output.print_json({"name": name, "power": None, **facts, "command_id": None})
+    for name, one in sent.items():
+        if detach and json:
+            output.print_json(one if is_one else {"name": name, **one})
+        elif detach:
+            output.console.print(one["command_id"] if is_one else f"{name}: {one['command_id']}")
         else:
-            output.console.print(sent["command_id"])
-        raise typer.Exit
+            command = _await_command(client, one, is_one=is_one)
+            report(name, command)
+            if failure := _conclude(name, command, json=json):
+                if is_one:
+                    output.fail(failure)
+                failed.append(name)
+                output.print_error(failure)
+    if failed:
+        output.fail(f"{len(failed)} of {output.pluralize(len(names), 'machine')} failed: {node_names.fold(failed)}")
+
+
+def _await_command(client: ApiClient, sent: dict[str, Any], *, is_one: bool) -> dict[str, Any]:
     try:
         return _wait(client, sent, live=None)
     except KeyboardInterrupt:
-        output.note(f"stopped waiting; this ends the command: better-compute commands cancel {sent['command_id']}")
+        what = f"this ends the command: better-compute commands cancel {sent['command_id']}"
+        output.note(f"stopped waiting; {what if is_one else 'the commands go on'}")
         raise
 
 
@@ -202,10 +296,10 @@ def _contact(command: dict[str, Any]) -> dict[str, Any]:
     return dict((command.get("result") or {}).get("contact") or {})
 
 
-def _end(name: str, command: dict[str, Any], *, json: bool) -> None:
+def _conclude(name: str, command: dict[str, Any], *, json: bool) -> str:
+    """Print the command's JSON, and return why it has failed. Empty: it has succeeded."""
     if json:
         facts = {key: command[key] for key in ("state", "reason", "message")}
         output.print_json({"name": name, "power": _contact(command).get("power"), **facts, "command_id": command["id"]})
-    if command["state"] != "succeeded":
-        words = (name, command["reason"] or command["state"], command["message"])
-        output.fail(output.one_line(": ".join(filter(None, words))))
+    words = (name, command["reason"] or command["state"], command["message"])
+    return "" if command["state"] == "succeeded" else output.one_line(": ".join(filter(None, words)))

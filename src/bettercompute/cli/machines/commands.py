@@ -211,7 +211,9 @@ def _counted(models: Iterable[str]) -> str:
 
 
 def _describe_disk(disk: dict[str, Any]) -> str:
-    words = (format_size(disk["size_bytes"]), disk["transport"], disk["model"], "removable" * disk["removable"])
+    sectors = f"sectors of {size:,} bytes" if (size := disk.get("logical_block_bytes")) else ""
+    removable = "removable" * disk["removable"]
+    words = (format_size(disk["size_bytes"]), disk["transport"], disk["model"], removable, sectors)
     return output.one_line("  ".join(filter(None, (disk["id"] or "(no serial)", *words))))
 
 
@@ -259,7 +261,7 @@ def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide 
             (
                 record["ended_at"],
                 record["level"],
-                disk["serial"] or disk["wwn"],
+                _erased_name(disk, among=record["disks"]),
                 disk["model"],
                 disk["method"],
                 record["asked_by"],
@@ -274,6 +276,12 @@ def erasures(machine: _Machine, api: Api = None, json: Json = False, wide: Wide 
         csv=csv,
         empty=f"no wipe of {machine} is recorded",
     )
+
+
+def _erased_name(disk: dict[str, Any], *, among: list[dict[str, Any]]) -> str:
+    """The volumes of a RAID controller, and the namespaces of a drive, share a serial."""
+    is_shared = sum(other["serial"] == disk["serial"] for other in among) > 1
+    return str((disk["wwn"] if is_shared else "") or disk["serial"] or disk["wwn"] or "(no serial)")
 
 
 @app.command()

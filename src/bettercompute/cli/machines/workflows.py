@@ -22,7 +22,7 @@ from bettercompute.text.quantities import format_size
 __all__ = ["deploy", "inspect", "which_machines", "wipe"]
 
 _PATH: Final = "/v1/rollouts/machines"
-_LEVELS: Final = "signatures|clear|purge"
+_LEVELS: Final = "signatures|clear|purge|best"
 
 _Names = Annotated[list[str] | None, typer.Argument(metavar="[NAME]...", help="One, several, or rack7-u[1-40].")]
 _Selector = Annotated[str | None, typer.Option("--selector", help="The machines with these labels: rack=7,site=fra.")]
@@ -314,7 +314,8 @@ def _begin(client: ApiClient, request: dict[str, Any], chosen: Sequence[dict[str
     """Begin the rollout on the machines and disks that were shown, even if others would be chosen by now."""
     shown = {name: value for name, value in request.items() if name != "disks"}
     shown["machines"] = [machine["name"] for machine in chosen]
-    if disks := {machine["name"]: [disk["id"] for disk in machine["disks"]] for machine in chosen if machine["disks"]}:
+    names = {machine["name"]: [disk["id"] or "unnamed" for disk in machine["disks"]] for machine in chosen}
+    if disks := {name: ids for name, ids in names.items() if ids}:
         shown["disks_by_machine"] = disks
     key = system_world().ids.uuid7()
     answer = retry_unavailable(

@@ -22,6 +22,7 @@ const MACHINES_MAX = 1_000;
 const LEVELS = [
   { value: "clear", text: "clear: all data" },
   { value: "purge", text: "purge: also for a laboratory" },
+  { value: "best", text: "best: purge where a disk can, else clear" },
   { value: "signatures", text: "signatures: only labels" },
 ];
 
@@ -122,7 +123,7 @@ class WorkflowForm {
   #order() {
     const plan = this.#plan.current;
     if (!plan) throw new Error("The form has changed: wait for its disks.");
-    const named = plan.machines.map(({ name, disks }) => [name, disks.map(({ id }) => id)]);
+    const named = plan.machines.map(({ name, disks }) => [name, disks.map(({ id }) => id || "unnamed")]);
     return {
       ...this.#question(),
       interrupt: this.#interrupts,

@@ -74,6 +74,8 @@ async def power(
     if action not in {"status", "on"}:
         affected = await occupancy.of_machines(transaction, [machine])
         await _check_may_go_down(transaction, machine, affected[machine.name], interrupt=interrupt)
+    if action in {"on", "cycle"}:
+        await bmcs.forget_erasures(transaction, machine)
     target = _target(machine)
     if accept_certificate:
         target.ClearField("certificate_sha256")
@@ -108,6 +110,7 @@ async def rotate(
     secrets: SecretStore | None,
     asked_by: str,
     password: str | None = None,
+    factory_password: bool = False,
 ) -> Sent:
     """Store a new password, and have the BMC take it. An open rotation is finished, so there are never three."""
     if password is not None and not (0 < len(password) <= _PASSWORD_CHARACTERS_MAX and password.isprintable()):
@@ -136,7 +139,7 @@ async def rotate(
         transaction, name=name, password_ref=machine.bmc_password_ref, next_password_ref=reference
     )
     target = _target(replace(machine, bmc_next_password_ref=reference, bmc_next_password_refused=False))
-    payload = messages.site.BmcRotatePayload(bmc=target)
+    payload = messages.site.BmcRotatePayload(bmc=target, factory_password=factory_password)
     sent = await _send(context, transaction, machine, BMC_ROTATE_KIND, payload, asked_by=asked_by)
     await _record(context, transaction, "machine.rotate", name, sent, asked_by=asked_by)
     return sent

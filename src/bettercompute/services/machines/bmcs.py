@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from bettercompute.delivery.commands import CommandState
 from bettercompute.metal import bmc_address
 from bettercompute.pki import attestation
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import BMC_ROTATE_KIND, KINDS
+from bettercompute.protocol.kinds import BMC_POWER_KIND, BMC_ROTATE_KIND, KINDS
 from bettercompute.services.machines import bmc_passwords
 from bettercompute.services.secrets import machines as machine_secrets
 from bettercompute.store import bmcs, certificates, commands, machines
 from bettercompute.store.commands import Command
 from bettercompute.store.database import Queries, Transaction
-from bettercompute.store.machines import Machine
+from bettercompute.store.machines import Machine, MachineState
 
-__all__ = ["address_of", "contact_of", "note", "target_of"]
+__all__ = ["address_of", "contact_of", "forget_erasures", "note", "note_boot", "target_of"]
 
 _SHA256_BYTES: Final = 32
+_GUID: Final = re.compile("[0-9a-f]{32}")
 
 
 def address_of(text: str) -> bmc_address.BmcAddress | None:
@@ -36,7 +39,8 @@ def target_of(machine: Machine) -> messages.site.BmcTarget | None:
     if address is None or not machine.bmc_user or not machine.bmc_password_ref:
         return None
     hardware = machine.hardware or messages.NodeInventory()
-    ports = {port.permanent_mac_address for port in hardware.network.interfaces if port.pci_address}
+    ports = {_own_address(port) for port in hardware.network.interfaces if port.pci_address}
+    serial = hardware.system.serial or machine.serial
     # The agent tries `next_password_ref` first. A BMC counts wrong logins, so that is the one that worked last.
     first, second = machine.bmc_next_password_ref, machine.bmc_password_ref
     if machine.bmc_candidate_ref:
@@ -49,12 +53,21 @@ def target_of(machine: Machine) -> messages.site.BmcTarget | None:
         password_ref=second,
         next_password_ref=first,
         certificate_sha256=machine.bmc_certificate_sha256,
+        other_serials=sorted({machine.serial, hardware.system.board_serial} - {serial, ""}),
+        guid=machine.bmc_guid,
         machine=messages.MachineGuard(
             uuid=hardware.system.uuid,
-            serial=hardware.system.serial or machine.serial,
+            serial=serial,
             mac_addresses=[machine.mac_address, *sorted(ports - {machine.mac_address, "", "00:00:00:00:00:00"})],
         ),
     )
+
+
+def _own_address(port: messages.NetworkInterface) -> str:
+    """Return a port's hardware address, unless other machines may have it too, as that of the USB link to a BMC."""
+    address = port.permanent_mac_address or port.mac_address
+    is_assigned_locally = address[1:2] in {"2", "6", "a", "e"} and not port.permanent_mac_address
+    return "" if is_assigned_locally or port.driver.startswith(("cdc_", "rndis")) else address
 
 
 def contact_of(kind: str, result: bytes | None) -> messages.site.BmcContact:
@@ -82,7 +95,31 @@ async def note(transaction: Transaction, name: str, command: Command, *, accepts
         await bmcs.set_power(
             transaction, name=name, bmc=machine.bmc, power=contact.power, command_id=command.command_id
         )
+    if _has_found_on(command):
+        await forget_erasures(transaction, machine)
     await _note_login(transaction, machine, command, contact.password_reference)
+
+
+async def forget_erasures(transaction: Transaction, machine: Machine) -> None:
+    """Let no earlier wipe count, if the machine still has a system that may have run since."""
+    if machine.erased_disks and machine.state is not MachineState.WIPED:
+        await machines.set_erased(transaction, name=machine.name, disks=())
+
+
+def _has_found_on(command: Command) -> bool:
+    if command.kind != BMC_POWER_KIND:
+        return False
+    try:
+        return messages.site.BmcPowerResult.FromString(command.result or b"").power_before == "on"
+    except DecodeError:
+        return True
+
+
+async def note_boot(transaction: Transaction, name: str, command: Command) -> None:
+    """Take a BMC that names nothing of a machine for that machine's, because this command has booted its ramdisk."""
+    guid = contact_of(command.kind, command.result).guid
+    if command.state is CommandState.SUCCEEDED and _GUID.fullmatch(guid):
+        await bmcs.set_guid(transaction, name=name, guid=guid)
 
 
 async def _note_login(transaction: Transaction, machine: Machine, command: Command, worked: str) -> None:

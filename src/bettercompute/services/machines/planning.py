@@ -29,6 +29,7 @@ from bettercompute.services.machines.requests import (
     MachineRequest,
     PlannedMachine,
     Start,
+    WipeLevel,
 )
 from bettercompute.store import images
 from bettercompute.store import machines as stored_machines
@@ -75,6 +76,7 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
     await bmc_passwords.check_not_refused(transaction, machines)
     agent_ids = await _agents(transaction, machines, occupancies)
     disks = {} if request.action is Action.INSPECT else _disks(request, machines)
+    _check_erasable(request.wipe_level, disks)
     if image is not None:
         _check_fit(image, disks)
     configs = _network_configs(template, machines)
@@ -263,6 +265,18 @@ def _disks(request: MachineRequest, machines: Sequence[Machine]) -> dict[str, Se
     for reason, of_machines in problems.items():
         refuse_each(reason, of_machines)
     return chosen
+
+
+def _check_erasable(level: WipeLevel | None, disks: Mapping[str, Sequence[messages.Disk]]) -> None:
+    """Refuse what the inspection already shows. Only the ramdisk can ask a disk for its methods."""
+    problems = {}
+    for name, chosen in disks.items() if level else ():
+        for disk in chosen:
+            if disk.read_only:
+                problems[name] = f"{disk_choice.describe(disk)} is read-only: take it out, and inspect the machine"
+            elif level is WipeLevel.PURGE and disk.transport in {"usb", "mmc"}:
+                problems[name] = f"{disk_choice.describe(disk)} cannot be purged: wipe at the level best"
+    refuse_each("erase-not-supported", problems)
 
 
 def _wipe_warning(request: MachineRequest, machine: Machine, disks: Sequence[messages.Disk]) -> str:

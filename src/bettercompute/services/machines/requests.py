@@ -19,7 +19,7 @@ RAMDISK_IMAGE: Final = "ramdisk"
 IN_USE: Final = "in-use"
 
 
-ERASING: Final = frozenset({WipeLevel.CLEAR, WipeLevel.PURGE})
+ERASING: Final = frozenset({WipeLevel.CLEAR, WipeLevel.PURGE, WipeLevel.BEST})
 """The levels that leave no data."""
 
 
@@ -75,3 +75,5 @@ class PlannedMachine:
     occupancy: Occupancy = field(default_factory=Occupancy)
     left_out: Sequence[messages.Disk] = ()
     """The writable disks that a deployment or a wipe leaves as they are."""
+    erased_before: Sequence[messages.Disk] = ()
+    """Those of them that earlier wipes have erased, if this wipe takes all the others."""

@@ -103,17 +103,28 @@ async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachi
     if planned.disks and (spared := [disk for disk in disk_choice.writable(present) if disk not in planned.disks]):
         planned = replace(planned, left_out=spared)
     others = [disk for disk in disk_choice.built_in(present) if disk not in planned.disks]
+    if request.action is Action.WIPE and others and request.wipe_level in ERASING and _has_rested(machine):
+        erased = write_offs.erased_of(machine)
+        if not any(disk in others for disk in write_offs.left_out(machine, erased)):
+            planned, others = replace(planned, erased_before=others), []
     if request.action is Action.WIPE and machine.tenant and (others or request.wipe_level not in ERASING):
         stays = f"it stays rented to {machine.tenant} until all its disks are wiped at clear or purge"
         refuse_each(_NOT_WIPED, {machine.name: stays} if request.write_off else {}, cure="only that takes --write-off")
         return _warned(planned, stays)
     if request.action is Action.WIPE:
-        gone = await write_offs.unreached(queries, machine, planned.disks) if machine.tenant else []
+        wiped = [*planned.disks, *(write_offs.erased_of(machine) if planned.erased_before else ())]
+        gone = await write_offs.unreached(queries, machine, wiped) if machine.tenant else []
         cures = {_TAKE_OR_WRITE_OFF if disk in present else _FIND_OR_WRITE_OFF: None for disk in gone}
         write_offs.check_named(machine, gone, request.write_off, cure="; ".join(cures))
         given_up = f"writes off {write_offs.described(gone)}, where data of {machine.tenant} stays"
         return _warned(planned, given_up) if gone else planned
     disks = [*planned.disks, *others]
+    if request.tenant and not machine.tenant and (worn := [disk for disk in disks if disk.read_only]):
+        problem = f"{write_offs.described(worn)} is read-only, so no wipe could take the machine back"
+        refuse_each("erase-not-supported", {machine.name: problem}, cure="take that disk out, and inspect the machine")
+    if not machine.hardware.system.uefi and (systems := _with_partitions(machine, others)):
+        first = f"its BIOS starts the first disk that has boot code, and {_names(systems)} may have some"
+        planned = _warned(planned, f"{first}: wipe that disk at the level signatures, or check the boot order")
     if request.tenant and (back := await tenant_disks.returned(queries, present, tenant=request.tenant)):
         readable = f"it has {write_offs.described(back)} again, written off with another tenant's data"
         cure = "erase it with `better-compute machines wipe NAME --disk all`, or take it out and inspect the machine"
@@ -141,9 +152,21 @@ async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachi
 async def remember_our_data(transaction: Transaction, machine: Machine, *, in_use: bool) -> None:
     """Keep the disks that may have our data, for a machine that gets a tenant without a deployment."""
     disks = [] if machine.hardware is None else disk_choice.built_in(machine.hardware.disks.disks)
-    named = [disk for disk in disks if disk.serial or disk.wwn]
-    ours = await _with_our_data(transaction, PlannedMachine(machine=machine, in_use=in_use), named)
+    ours = await _with_our_data(transaction, PlannedMachine(machine=machine, in_use=in_use), disks)
     await tenant_disks.add(transaction, ours, machine=machine.name, tenant="")
+
+
+def _has_rested(machine: Machine) -> bool:
+    """Return whether no system can have run since its last wipe. The next boot by its BMC confirms that."""
+    return machine.state is not MachineState.WIPED and machine.power == "off" and bmcs.target_of(machine) is not None
+
+
+def _with_partitions(machine: Machine, disks: Sequence[messages.Disk]) -> list[messages.Disk]:
+    if machine.state is MachineState.WIPED:
+        return []
+    written = [messages.DiskTarget(**disk) for disk in machine.image_disks]
+    unerased = write_offs.left_out(machine, write_offs.erased_of(machine))
+    return [disk for disk in disks if disk in unerased and (disk.partitions or disk_choice.target_of(disk) in written)]
 
 
 def _problem(machine: Machine, tenant: str) -> tuple[str, str] | None:
@@ -163,11 +186,12 @@ async def _with_our_data(
         return disks
     if machine.state is not MachineState.WIPED:
         return ()
-    # The state `wiped` also follows a wipe that has removed only signatures.
+    # The state `wiped` also follows a wipe that has removed only signatures. Of a wipe by 0.2.0 only the record tells.
     last = await stored_erasures.page(queries, machine=machine.name, before=None, page_size=1)
     readings = [reading for reading in map(erasures.read, last) if reading.level in ERASING]
-    erased = {(disk.serial, disk.wwn) for reading in readings for disk in reading.result.disks}
-    return [disk for disk in disks if (disk.serial, disk.wwn) not in erased]
+    erased = {(disk.serial, disk.wwn) for reading in readings for disk in reading.result.disks} - {("", "")}
+    unerased = write_offs.left_out(machine, write_offs.erased_of(machine))
+    return [disk for disk in disks if disk in unerased and (disk.serial, disk.wwn) not in erased]
 
 
 def _warned(planned: PlannedMachine, warning: str) -> PlannedMachine:
@@ -175,4 +199,4 @@ def _warned(planned: PlannedMachine, warning: str) -> PlannedMachine:
 
 
 def _names(disks: Iterable[messages.Disk]) -> str:
-    return ", ".join(disk.serial or disk.wwn for disk in disks)
+    return ", ".join(disk.serial or disk.wwn or disk_choice.describe(disk) for disk in disks)

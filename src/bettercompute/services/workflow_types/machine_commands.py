@@ -83,6 +83,7 @@ class Terms:
             stay=self.stay,
             wipe_ms=_wipe_ms(workflow) if self._level(workflow) else 0,
             all_disks=target.all_disks,
+            completes=target.completes,
             disk_bytes=min((disk["size_bytes"] for disk in target.disks), default=0),
             mirror=bool(self.image) and len(target.disks) > 1,
             held=bool(target.held),
@@ -105,9 +106,10 @@ class Terms:
         """Return the reboot, the wipe or the writing of one machine."""
         target = workflow.target
         if kind == BMC_POWER_KIND:
-            bios = machine.hardware is not None and not machine.hardware.system.uefi
+            uefi = None if machine.hardware is None else machine.hardware.system.uefi
+            firmware = {"bios": uefi is False, "uefi": uefi is True}
             return for_bmc(
-                kind, workflow, machine, action=messages.site.POWER_ACTION_CYCLE, network_boot=True, bios=bios
+                kind, workflow, machine, action=messages.site.POWER_ACTION_CYCLE, network_boot=True, **firmware
             )
         if kind == REBOOT_KIND:
             reboot = messages.NodeRebootPayload(reason=f"{self.action} of machine {workflow.name}")

@@ -10,6 +10,7 @@ from typing import Any, Final, assert_never
 from google.protobuf.message import DecodeError
 
 from bettercompute.errors import Refused
+from bettercompute.metal import bmc_steps
 from bettercompute.metal.leases import LEASED_STEPS
 from bettercompute.metal.step_types import Effect, End, GoTo
 from bettercompute.pki import attestation, certificates
@@ -190,7 +191,7 @@ class Effects:
         if machine.tenant == tenant:
             return
         if not tenant:  # the plan had the rest named, and is void after a newer inspection
-            left = write_offs.left_out(machine, [messages.Disk(**disk) for disk in self.running.workflow.target.disks])
+            left = write_offs.left_out(machine, write_offs.erased_of(machine))
             await tenant_disks.add(self.transaction, left, machine=machine.name, tenant=machine.tenant)
             await write_offs.write_off_rest(self.context, self.transaction, machine, actor=self.rollout.created_by)
         await machines.set_tenant(self.transaction, name=machine.name, tenant=tenant)
@@ -219,6 +220,11 @@ class Effects:
         machine = await self._machine()
         await write_offs.remember(self.transaction, machine)
         await machines.set_hardware(self.transaction, name=machine.name, hardware=self.found)
+        running = self.running
+        was_switched_on = bmc_steps.has_rested(running.progress) and running.command_kind == BMC_POWER_KIND
+        if was_switched_on and not running.system_predates_command:
+            for command in await commands.get_many(self.transaction, command_ids=[running.command_id or ""]):
+                await bmcs.note_boot(self.transaction, machine.name, command)
         if machine.state is MachineState.NEW:
             await self._set_state(MachineState.INSPECTED)
 
@@ -256,10 +262,18 @@ class Effects:
             tenant=(await self._machine()).tenant,
         )
         await erasures.add(self.transaction, erasure)
-        target = self.running.workflow.target
-        if (target.wipe_level or self.terms.wipe_level) in ERASING:
-            disks = [messages.Disk(**disk) for disk in target.disks]
-            await tenant_disks.erased(self.transaction, disks, machine=erasure.machine)
+        if (self.running.workflow.target.wipe_level or self.terms.wipe_level) in ERASING:
+            await self._count_as_erased()
+
+    async def _count_as_erased(self) -> None:
+        machine, target = await self._machine(), self.running.workflow.target
+        has_no_system = machine.state is MachineState.WIPED
+        earlier = machine.erased_disks if has_no_system or bmc_steps.has_rested(self.running.progress) else ()
+        erased = [*(disk for disk in earlier if disk not in target.disks), *target.disks]
+        # Without a BMC, a machine restarts into what is left of its system.
+        stays_so = has_no_system or target.all_disks or target.bmc
+        await machines.set_erased(self.transaction, name=machine.name, disks=erased if stays_so else ())
+        await tenant_disks.erased(self.transaction, [messages.Disk(**disk) for disk in erased], machine=machine.name)
 
     async def _admit_system(self) -> None:
         machine = await self._machine()

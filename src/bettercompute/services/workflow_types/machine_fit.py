@@ -26,7 +26,7 @@ async def misfit(queries: Queries, running: RunningMachine) -> tuple[str, str] |
         return None
     present = machine.hardware.disks.disks
     targets = [messages.DiskTarget(**disk) for disk in running.workflow.target.disks]
-    chosen = [disk for disk in present if disk_choice.target_of(disk) in targets]
+    chosen = [disk for disk in disk_choice.physical(present) if disk_choice.target_of(disk) in targets]
     last = await machine_workflows.last_in_ramdisk(queries, name=machine.name)
     others = {
         disk_choice.describe(disk): _known_volumes(machine, disk, after=last)
@@ -35,7 +35,7 @@ async def misfit(queries: Queries, running: RunningMachine) -> tuple[str, str] |
     }
     try:
         image_fit.check_bootable(image, uefi=machine.hardware.system.uefi)
-        image_fit.check_sectors(image.sector_bytes, chosen)
+        image_fit.must_adapt(image, chosen, uefi=machine.hardware.system.uefi)
         image_fit.check_unique([f"PARTUUID={uuid}" for uuid in image.partition_uuids], others)
     except DiskRefused as refused:
         again = "" if image.flaw else "; if you have changed the machine by hand, inspect it again"

@@ -5,6 +5,10 @@
 UPDATE machines SET bmc_certificate_sha256 = :sha256
  WHERE name = :name AND bmc = :bmc AND (:replace::boolean OR bmc_certificate_sha256 = '');
 
+-- name: bmcs.set_guid
+-- other: one statement; the address cannot change during the workflow that has learned it
+UPDATE machines SET bmc_guid = :guid WHERE name = :name;
+
 -- name: bmcs.set_power
 -- other: one statement; results may be noted out of order, and a gateway may date one ahead
 UPDATE machines SET power = :power, power_at = least(c.finished_at, compute_now())
@@ -13,7 +17,8 @@ UPDATE machines SET power = :power, power_at = least(c.finished_at, compute_now(
 
 -- name: bmcs.forget
 -- other: under machines.lock
-UPDATE machines SET bmc_certificate_sha256 = '', power = '', power_at = NULL WHERE name = ANY (:names::text[]);
+UPDATE machines SET bmc_certificate_sha256 = '', bmc_guid = '', power = '', power_at = NULL
+ WHERE name = ANY (:names::text[]);
 
 -- name: bmcs.set_passwords
 -- other: under machines.lock

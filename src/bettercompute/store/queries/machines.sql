@@ -5,13 +5,20 @@
 SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels::text AS labels,
        variables::text AS variables, state, image, hardware, to_ms(inspected_at) AS inspected_at_ms,
        to_ms(created_at) AS created_at_ms, created_by, image_disks::text AS image_disks,
-       bmc_certificate_sha256, bmc_next_password_ref, bmc_next_password_refused, power,
+       erased_disks::text AS erased_disks,
+       bmc_certificate_sha256, bmc_guid, bmc_next_password_ref, bmc_next_password_refused, power,
        to_ms(power_at) AS power_at_ms, tenant, unconfirmed, bmc_candidate_ref
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.set_state
 -- other: by the machine's one running workflow, or under machines.lock if it has none
-UPDATE machines SET state = :state, image = :image, image_disks = :image_disks::text::jsonb WHERE name = :name;
+UPDATE machines SET state = :state, image = :image, image_disks = :image_disks::text::jsonb,
+                    erased_disks = CASE WHEN :state = 'wiped' THEN erased_disks ELSE '[]' END
+ WHERE name = :name;
+
+-- name: machines.set_erased
+-- other: by the machine's one running workflow, or under machines.lock if it has none
+UPDATE machines SET erased_disks = :disks::text::jsonb WHERE name = :name;
 
 -- name: machines.set_tenant
 -- other: by the machine's one running workflow, or under machines.lock if it has none
@@ -30,7 +37,7 @@ SELECT pg_advisory_xact_lock(hashtextextended('machines', 1));
 SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels::text AS labels,
        variables::text AS variables, state, image, to_ms(inspected_at) AS inspected_at_ms,
        to_ms(created_at) AS created_at_ms, created_by,
-       bmc_certificate_sha256, bmc_next_password_ref, bmc_next_password_refused, power,
+       bmc_certificate_sha256, bmc_guid, bmc_next_password_ref, bmc_next_password_refused, power,
        to_ms(power_at) AS power_at_ms, tenant, unconfirmed, bmc_candidate_ref
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
@@ -68,7 +75,8 @@ ON CONFLICT (name) DO UPDATE
 
 -- name: machines.forget_hardware
 -- other: under machines.lock, for machines without a workflow
-UPDATE machines SET hardware = NULL, inspected_at = NULL, state = CASE state WHEN 'deployed' THEN state ELSE 'new' END
+UPDATE machines SET hardware = NULL, inspected_at = NULL, erased_disks = '[]',
+                    state = CASE state WHEN 'deployed' THEN state ELSE 'new' END
  WHERE name = ANY (:names::text[]);
 
 -- name: machines.delete
