@@ -7,6 +7,7 @@ from http import HTTPStatus
 
 import pytest
 
+from bettercompute.daemon.site.bmc.control import Pace
 from bettercompute.protocol import messages
 from bettercompute.testing.rack.quirks import KNOWN
 from bettercompute.testing.rack.redfish import Answer, Redfish, error
@@ -110,6 +111,7 @@ class Flaky(Redfish):
 
 async def rents_out_and_takes_back(agent, bmc, shape, *, fault="", at=-1):
     """Send what the workflows do, and return the number of requests."""
+    agent.pace(setting_s=Pace().setting_s)
     bmc.redfish = redfish = Flaky(tree_in(shape), password=OLD)
     redfish.fault, redfish.at, redfish.dice, redfish.quirks.keeps_override = fault, at, random.Random(at), True
     machine = (
