@@ -138,7 +138,7 @@ class Hgx:
         is_tied = self._has_switches() and FABRIC_MANAGER not in self.services() and gpus != self.addresses()
         for address in gpus:
             while self.has(address, "reset-hangs"):
-                time.sleep(0.1)
+                time.sleep(0.1)  # it hangs until a test removes the file
             is_used = has_drm or self.state(address)["PersistenceMode"] or self._openers(address)
             if is_tied or is_used or self.has(address, "refuses-reset") or self.has(address, "lost"):
                 why = "Its NVLink peers must be reset with it" if is_tied else "In use by another client"
@@ -178,14 +178,14 @@ class Hgx:
         script = f'exec {opened}; "{program}" 900 </dev/null >/dev/null 2>&1 & echo $!'
         pid = int(subprocess.check_output(["/bin/bash", "-c", script], start_new_session=True))
         while Path(f"/proc/{pid}/comm").read_text().strip() == "bash":
-            time.sleep(0.005)
+            time.sleep(0.005)  # it is no child of ours, so it cannot be waited for
         return pid
 
     def _stop(self, unit):
         if pid := self.services().get(unit):
             os.kill(pid, signal.SIGKILL)
             while _runs(pid):
-                time.sleep(0.005)
+                time.sleep(0.005)  # it is no child of ours, so it cannot be waited for
         (self.folder / "units" / unit).unlink(missing_ok=True)
 
     def _openers(self, address):
@@ -236,7 +236,7 @@ class Nvml:
     def nvmlSystemGetDriverVersion(self):
         return "570.158.01"
 
-    nvmlSystemGetNVMLVersion = nvmlSystemGetDriverVersion  # noqa: N815
+    nvmlSystemGetNVMLVersion = nvmlSystemGetDriverVersion  # noqa: N815 - NVML's name
 
     def nvmlSystemGetCudaDriverVersion(self):
         return 12080
@@ -254,7 +254,7 @@ class Nvml:
         if address not in self._machine.addresses():
             self._fail("NOT_FOUND")
         while self._machine.has(address, "hangs"):
-            time.sleep(0.05)
+            time.sleep(0.05)  # it hangs until a test removes the file
         if self._machine.has(address, "crashes"):
             os.kill(os.getpid(), signal.SIGKILL)
         return self._fail("GPU_IS_LOST") if self._machine.has(address, "lost") else address

@@ -57,6 +57,7 @@ def run_bcd(folder: Path, life: Life) -> None:
     path = {"PATH": f"{folder / 'programs'}:/usr/bin:/bin"}
     gpu_reset._ENVIRONMENT.update(path)
     _journalctl.ENVIRONMENT.update(path)
+    # bcd makes its handlers itself, so they get the stand-in for NVML by ways that their types do not declare.
     diag_nvml.HANDLER._load = lambda: AnyGpu(RecordedGpu())  # type: ignore[attr-defined]
     gpu_reset.GpuReset = partial(gpu_reset.GpuReset, load=diag_nvml.HANDLER._load)  # type: ignore[attr-defined]
     passed = _make_mortal(life.boundary, told=os.open(folder / PROMISED, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600))

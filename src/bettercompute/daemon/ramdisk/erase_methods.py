@@ -216,7 +216,8 @@ async def _purge_ata(context: HandlerContext, disk: FoundDisk, words: Sequence[i
 async def _sanitize_ata(context: HandlerContext, disk: FoundDisk, options: Sequence[str]) -> None:
     await run_tool(context, "hdparm", "--yes-i-know-what-i-am-doing", *options, disk.path)
     # SD2 is the state of a disk that sanitizes.
-    while "SD2" in (status := await run_tool(context, "hdparm", "--sanitize-status", disk.path)):  # noqa: ASYNC110
+    ask = partial(run_tool, context, "hdparm", "--sanitize-status", disk.path)
+    while "SD2" in (status := await ask()):  # noqa: ASYNC110 - a disk only answers when it is asked
         await asyncio.sleep(_SANITIZE_POLL_S)
     if "Completed Without Error" not in status:
         raise HandlerFailed("erase-failed", f"the disk does not confirm it: {' '.join(status.split()[-12:])}")
