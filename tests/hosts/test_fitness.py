@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from bettercompute.daemon.instance_settings import InstancesSettings
+from bettercompute.daemon.instances.network.cards import STAND_IN
 from tests.e2e.conftest import until
 from tests.hosts import sector
 from tests.hosts.machine import FIRMWARE
@@ -32,8 +33,14 @@ def mount_empty(machine, folder):
 
 def traces(provider):
     machine = provider.machine
+
+    def links():
+        """bcd probes the forward path by itself too, with a tap that is there for a moment."""
+        listed = machine.network.run("ip", "-brief", "link")
+        return STAND_IN.tap not in listed and listed
+
     files = [*provider.path().glob("check"), *machine.path("/run").glob("bcd-*/*check")]
-    return machine.virsh("list", "--all", "--name").split(), files, machine.network.run("ip", "-brief", "link")
+    return machine.virsh("list", "--all", "--name").split(), files, until(links, what="the end of the probe's tap")
 
 
 def until_lacks(provider, *reasons):

@@ -278,7 +278,7 @@ class NodeRuntime:
             ),
             asyncio.create_task(self.spec.report_regularly(reporter.report_soon), name="status"),
             asyncio.create_task(self.spec.desired.run(), name="desired state"),
-            asyncio.create_task(reporter.watch_pressure(), name="pressure"),
+            asyncio.create_task(reporter.run(), name="reports"),
             asyncio.create_task(rotation, name="identity"),
             asyncio.create_task(self._follow_config(), name="configuration"),
             asyncio.create_task(prune_regularly(self._state_dir, self._parts.world), name="old output"),

@@ -108,6 +108,15 @@ def test_a_jump_is_twenty_points(percent: float, jumps: bool) -> None:
     assert pressure_jumped(now, before) is jumps
 
 
+async def test_the_status_is_repeated_once_after_the_start(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conditions_module, "REPEAT_AFTER_S", 0)
+    running = asyncio.create_task(bench.reporter.run())
+    for _ in range(20):
+        await asyncio.sleep(0)  # turns of the loop
+    assert (len(bench.told), running.done()) == (1, False)
+    running.cancel()
+
+
 async def test_only_a_jump_of_pressure_is_reported(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conditions_module, "PRESSURE_INTERVAL_S", 0)
     watching = asyncio.create_task(bench.reporter.watch_pressure())

@@ -18,6 +18,7 @@ from bettercompute.daemon.journal.records import JOURNAL_DISK_FULL, JOURNAL_FULL
 from bettercompute.daemon.status.server import ConditionStatus
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_CONDITIONS, MAX_SENTENCE_CHARS
+from bettercompute.session.node.clock import STORE_EVERY_MS
 from bettercompute.session.node.inputs import JournalRoom, StatusChanged
 
 log = structlog.get_logger("bcd")
@@ -25,6 +26,8 @@ log = structlog.get_logger("bcd")
 # The change of the pressure, in percentage points, that causes a report.
 PRESSURE_JUMP_PERCENT = 20.0
 PRESSURE_INTERVAL_S = 60.0
+# A restart sets the node's time back by up to one interval of storing it.
+REPEAT_AFTER_S = 2 * STORE_EVERY_MS / 1000
 
 
 @dataclass(slots=True)
@@ -117,6 +120,15 @@ class StatusReporter:
         for name in (JOURNAL_FULL, JOURNAL_DISK_FULL):
             self._conditions.set(name, holds=name == health.condition, reason="no-room", message=health.message)
         self._submit(JournalRoom(full=not health.accepting))
+
+    async def run(self) -> None:
+        """Make the reports that no change causes, until cancelled."""
+        await asyncio.gather(self._repeat_after_start(), self.watch_pressure())
+
+    async def _repeat_after_start(self) -> None:
+        """Report once more, because the control plane ignores a report that is dated before one that it has."""
+        await asyncio.sleep(REPEAT_AFTER_S)
+        self.report_soon()
 
     async def watch_pressure(self) -> None:
         """Check the host's pressure each minute, and report a jump."""
