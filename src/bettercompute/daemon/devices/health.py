@@ -71,6 +71,8 @@ class Health:
         """The most NVLinks that each card has had up."""
         self._xid_sequence = -1
         self._passing: dict[str, messages.DeviceFault] = {}
+        self._cleared: dict[str, messages.DeviceFault] = {}
+        """These count until their GPU has been read again."""
         self._spared_until_s: dict[str, float] = {}
         self._cleared_ms = 0
         self._stored = b""
@@ -91,7 +93,7 @@ class Health:
 
     def fault_of(self, address: str) -> messages.DeviceFault | None:
         """Return why a GPU is off sale."""
-        return self._lasting.get(self._card(address)) or self._passing.get(address)
+        return self._found(address) or self._cleared.get(address)
 
     def spare(self, addresses: Iterable[str], *, for_s: float) -> None:
         """Give GPUs so long to have the driver and the fabric again, unless they lack these already."""
@@ -101,13 +103,13 @@ class Health:
     async def check(self, addresses: Collection[str]) -> Mapping[str, Reading]:
         """Read these GPUs and the kernel's log, and return the readings. One that is being reset has none."""
         readings = await self._driver.examine(addresses)
-        before = dict(self._lasting), dict(self._passing)
+        before = dict(self._lasting), dict(self._passing), dict(self._cleared)
         for address, reading in readings.items():
             self._take(address, reading)
         async with self._checking:
             for xid in await self._ports.gpus.xids():
                 self._take_xid(xid)
-        if before != (self._lasting, self._passing):
+        if before != (self._lasting, self._passing, self._cleared):
             self._changed()
         await self.save()
         return readings
@@ -119,14 +121,15 @@ class Health:
         await self.save()
 
     def clear(self, cleared: Iterable[messages.ClearedFault]) -> set[str]:
-        """Forget the faults that are named, and return their GPUs. The next check finds those that are still there."""
+        """Return the GPUs of the faults that are named. The next check forgets these, or finds them again."""
         found = set()
         for one in cleared:
-            if (fault := self.fault_of(one.device_id)) is not None and fault.since_ms == one.since_ms:
+            if (fault := self._found(one.device_id)) is not None and fault.since_ms == one.since_ms:
                 _log.info("the fault of a GPU was cleared", device=one.device_id, reason=fault.reason)
                 self._lasting.pop(self._card(one.device_id), None)
                 self._links.pop(self._card(one.device_id), None)
                 self._passing.pop(one.device_id, None)
+                self._cleared[one.device_id] = fault
                 found.add(one.device_id)
             self._cleared_ms = max(self._cleared_ms, one.since_ms)
         return found
@@ -151,7 +154,11 @@ class Health:
     def _card(self, address: str) -> str:
         return self._uuids.get(address, address)
 
+    def _found(self, address: str) -> messages.DeviceFault | None:
+        return self._lasting.get(self._card(address)) or self._passing.get(address)
+
     def _take(self, address: str, reading: Reading) -> None:
+        self._cleared.pop(address, None)
         if reading.uuid:
             if address in self._lasting:  # it was found before the card had a name
                 self._lasting[reading.uuid] = self._lasting.pop(address)

@@ -102,6 +102,7 @@ class Watch:
                 held = {key for allocation in host.allocations.values() for key in allocation.held}
                 booked = {key for one in host.allocations.values() if not one.record.guest for key in one.held}
                 faulty = {key for key in host.devices if host.fault_of(key) is not None}
+                faulty -= {key for key, device in host.devices.items() if address_of(device) in given_up}
                 devices = rules.offered(seen, before=host.devices, held=held, remembered=booked | faulty)
                 if devices != host.devices:
                     host.devices = devices
@@ -147,11 +148,11 @@ class Watch:
         host = self._host
         if cleared := host.health.clear(self._cleared()):
             await self.look(given_up=cleared)
-            host.changed()
-            host.wake()
         for allocation in lending.with_guests(host):
             host.health.spare(allocation.record.held, for_s=host.ports.timing.fabric_s)
         readings = await host.health.check(host.addresses(host.devices))
+        if cleared:
+            host.wake()
         with contextlib.suppress(OSError):  # it is tried again
             await self._count_deliveries()
         await host.cleaner.resume()

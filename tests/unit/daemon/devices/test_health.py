@@ -130,6 +130,17 @@ async def test_a_cleared_fault_returns_if_it_persists_and_an_old_xid_does_not(be
 
 
 @on_bench
+async def test_a_cleared_gpu_stays_off_sale_until_it_has_been_read_again(bench):
+    bench.node.faults[G0] = "remap-failed"
+    await bench.wait(60)
+    bench.node.hangs.add(G1)  # so that reading takes a while
+    bench.clear(G0)
+    bench.reports.clear()
+    await bench.wait(60)
+    assert {report.room.devices[0].fault.reason for report in bench.reports} == {"remap-failed"}
+
+
+@on_bench
 async def test_a_fault_belongs_to_the_card_and_one_that_was_removed_leaves_when_it_is_cleared(bench):
     bench.node.log_xid(G0, 95)
     await bench.wait(60)
