@@ -40,14 +40,14 @@ def test_packages_and_hooks_are_added_but_not_their_rules_that_start_volumes(tmp
     for tool in ("mmdebstrap", "cpio", "zstd"):
         skip_unless_it_runs("unshare", "--mount", "--pid", "--fork", tool, "--version")
     hook = tmp_path / "my hook"
-    hook.write_bytes(b"#!/bin/sh\r\ncp /usr/sbin/lvm /opt/hooked\r\n")
+    hook.write_bytes(b"#!/bin/sh\r\ncp /usr/bin/btrfs /opt/hooked\r\n")
     release = write_release(tmp_path / "release.tar.gz", "linux-x86_64")
-    options = ("--release", release, "--package", "lvm2", "--hook", hook, "--out", tmp_path)
+    options = ("--release", release, "--package", "btrfs-progs", "--hook", hook, "--out", tmp_path)
     assert subprocess.check_output([BUILD, *options], text=True) == f"{tmp_path}/ramdisk-1.2.3-linux-x86_64.tar\n"
 
     with tarfile.open(tmp_path / "ramdisk-1.2.3-linux-x86_64.tar") as archive:
-        assert archive.getnames() == ["kernel", "ramdisk", "undionly.kpxe", "ipxe.efi"]
+        assert archive.getnames() == ["kernel", "ramdisk", "undionly.kpxe", "ipxe.efi", "shimx64.efi", "grubx64.efi"]
         initramfs = archive.extractfile("ramdisk").read()
     names = subprocess.check_output(["sh", "-c", "zstd -d | cpio --list"], input=initramfs).decode().split()
     assert "opt/hooked" in names
-    assert not [name for name in names if name.endswith(("lvm.rules", "md-raid-assembly.rules"))]
+    assert not [name for name in names if name.endswith(("69-lvm.rules", "btrfs.rules", "raid-assembly.rules"))]

@@ -1,7 +1,7 @@
 """Builds a Debian cloud image that has cloud-init and mdadm, and no bcd.
 
-It is laid out as Debian's own: a GPT with the root as partition 1 at the end, GRUB for BIOS, shim and GRUB for UEFI,
-and file systems named by PARTUUID. It is assembled from files, so no device of this machine is written.
+It is laid out as Debian's own: a GPT with the root as partition 1 at the end, GRUB for BIOS, signed shim and GRUB for
+UEFI, and file systems named by PARTUUID. It is assembled from files, so no device of this machine is written.
 """
 
 import shutil
@@ -12,8 +12,8 @@ from tests.hosts import debian
 
 PACKAGES = (
     *("linux-image-cloud-amd64", "systemd-sysv", "udev", "dbus", "iproute2", "mdadm", "fdisk", "e2fsprogs"),
-    *("cloud-init", "cloud-guest-utils", "netplan.io", "openssh-server", "sudo", "grub-pc-bin", "grub-efi-amd64-bin"),
-    "shim-unsigned",
+    *("cloud-init", "cloud-guest-utils", "netplan.io", "openssh-server", "sudo", "grub-pc-bin"),
+    *("grub-efi-amd64-signed", "shim-signed"),
 )
 MIB, SECTOR = 2**20, 512
 GRUB_START, ESP_START, ROOT_START, ROOT_END = MIB, 2 * MIB, 34 * MIB, 720 * MIB
@@ -29,10 +29,12 @@ EARLY_FILES = debian.EARLY_FILES | {
     # Otherwise the package looks for this machine's arrays.
     "etc/mdadm/mdadm.conf": "HOMEHOST <system>\n",
 }
+FIND_ROOT = f"search --no-floppy --fs-uuid --set=root {ROOT_UUID}\nset prefix=($root)/boot/grub\n"
 FILES = debian.FILES | {
     "etc/fstab": f"PARTUUID={ROOT_PARTUUID} / ext4 rw 0 1\nPARTUUID={ESP_PARTUUID} /boot/efi vfat defaults 0 0\n",
     "boot/efi/.keep": "",
-    "boot/grub/find.cfg": f"search --no-floppy --fs-uuid --set=root {ROOT_UUID}\nset prefix=($root)/boot/grub\n",
+    "boot/grub/find.cfg": FIND_ROOT,
+    "boot/grub/efi.cfg": f"{FIND_ROOT}configfile $prefix/grub.cfg\n",
 }
 
 
@@ -52,7 +54,9 @@ def build(folder):
     _install_grub_for_bios(root, disk)
     _install_grub_for_uefi(root, disk)
     size = f"{(ROOT_END - ROOT_START) // MIB}M"
-    _run("mke2fs", "-qF", "-t", "ext4", "-U", ROOT_UUID, "-d", root, "-E", f"offset={ROOT_START}", disk, size)
+    _run(
+        "mke2fs", "-qF", "-t", "ext4", "-b", 4096, "-U", ROOT_UUID, "-d", root, "-E", f"offset={ROOT_START}", disk, size
+    )
     _run("qemu-img", "convert", "-f", "raw", "-O", "qcow2", disk, folder / "disk.qcow2")
     return folder / "disk.qcow2"
 
@@ -112,11 +116,12 @@ def _install_grub_for_uefi(root, disk):
     shim = root / "usr/lib/shim"
     for name, source in {
         # Where the firmware has no entry, shim starts this fallback, which adds one and puts it first.
-        "BOOT/BOOTX64.EFI": shim / "shimx64.efi",
-        "BOOT/fbx64.efi": shim / "fbx64.efi",
+        "BOOT/BOOTX64.EFI": shim / "shimx64.efi.signed",
+        "BOOT/fbx64.efi": shim / "fbx64.efi.signed",
         "debian/BOOTX64.CSV": shim / "BOOTX64.CSV",
-        "debian/shimx64.efi": shim / "shimx64.efi",
-        "debian/grubx64.efi": _grub(root, "x86_64-efi"),
+        "debian/shimx64.efi": shim / "shimx64.efi.signed",
+        "debian/grubx64.efi": root / "usr/lib/grub/x86_64-efi-signed/grubx64.efi.signed",
+        "debian/grub.cfg": root / "boot/grub/efi.cfg",
     }.items():
         (files / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(source, files / name)

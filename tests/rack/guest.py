@@ -10,6 +10,8 @@ from pathlib import Path
 from tests.e2e.conftest import until
 
 OVMF_CODE, OVMF_VARS = Path("/usr/share/OVMF/OVMF_CODE_4M.fd"), Path("/usr/share/OVMF/OVMF_VARS_4M.fd")
+# With Secure Boot on, and Microsoft's keys.
+SECURE_CODE, SECURE_VARS = (path.with_suffix(".ms.fd") for path in (OVMF_CODE, OVMF_VARS))
 # It says only that something will never come: an emulated machine shares two cores with other work.
 BOOT_S = 900
 
@@ -19,6 +21,7 @@ class Disk:
     serial: str
     bus: str = "virtio-blk-pci"
     size_bytes: int = 2 << 30
+    sector_bytes: int = 512
 
 
 class Guest:
@@ -27,16 +30,16 @@ class Guest:
     Without `network_first` the boot order is the firmware's own, which a system may change.
     """
 
-    def __init__(self, folder, network, *, name, firmware, disks, cards=1, network_first=True):
+    def __init__(self, folder, network, *, name, firmware, disks, cards=1, network_first=True, secure_boot=False):
         self.folder, self.network, self.name, self.firmware, self.disks = folder, network, name, firmware, list(disks)
         self.macs = [f"52:54:00:7a:c4:{number + 1:02x}" for number in range(cards)]
         self.uuid, self.serial = str(uuid.uuid4()), "SN7A0012"
-        self.network_first = network_first
+        self.network_first, self.secure_boot = network_first, secure_boot
         self._process = None
         self._console_from = 0
         folder.mkdir()
         (folder / "console.log").touch()
-        shutil.copy(OVMF_VARS, folder / "variables.fd")
+        shutil.copy(SECURE_VARS if secure_boot else OVMF_VARS, folder / "variables.fd")
         for disk in disks:
             with self.file_of(disk).open("wb") as file:
                 file.truncate(disk.size_bytes)
@@ -102,8 +105,14 @@ class Guest:
         yield from ("-display", "none", "-uuid", self.uuid, "-smbios", f"type=1,serial={self.serial}")
         yield from ("-chardev", f"file,id=console,path={self.folder}/console.log,append=on")
         yield from ("-serial", "chardev:console", "-device", "virtio-rng-pci", "-monitor", "stdio")
+        yield from ("-serial", f"file:{self.folder}/second-port.log")
+        if self.secure_boot:
+            yield from ("-machine", "smm=on", "-global", "driver=cfi.pflash01,property=secure,value=on")
         if self.firmware == "uefi":
-            yield from ("-drive", f"if=pflash,format=raw,readonly=on,file={OVMF_CODE}")
+            yield from (
+                "-drive",
+                f"if=pflash,format=raw,readonly=on,file={SECURE_CODE if self.secure_boot else OVMF_CODE}",
+            )
             yield from ("-drive", f"if=pflash,format=raw,file={self.folder}/variables.fd")
             yield from ("-fw_cfg", "name=opt/org.tianocore/IPv6PXESupport,string=n")
         for number, mac in enumerate(self.macs):
@@ -116,4 +125,5 @@ class Guest:
             order = f",bootindex={number}" if self.network_first else ""
             drive = f"if=none,id=disk{number},format=raw,cache=unsafe,discard=unmap,file={self.file_of(disk)}"
             yield from ("-drive", drive)
-            yield from ("-device", f"{disk.bus},drive=disk{number},serial={disk.serial}{order}")
+            sectors = f"logical_block_size={disk.sector_bytes},physical_block_size={disk.sector_bytes}"
+            yield from ("-device", f"{disk.bus},drive=disk{number},serial={disk.serial},{sectors}{order}")

@@ -50,27 +50,49 @@ def routed_rack(network):
 
 @contextlib.contextmanager
 def vlan(network):
-    """Put a router into a VLAN of the rack. A thread tags its frames, because not every kernel has 802.1Q."""
+    """Put a router into a VLAN of the rack."""
+    with _tap(network, "trunk") as trunk, _tap(network, "access") as access:
+        network.ip("link set trunk master rack", f"address add {VLAN_ROUTER}/24 dev access")
+        with _tagging(trunk, access, native=threading.Event()):
+            yield
+
+
+@contextlib.contextmanager
+def tagged_rack(network):
+    """Yield a further rack that has the boot network as a tagged VLAN, and an event that makes it untagged meanwhile.
+
+    A server's firmware is set to tag its frames. That of a guest cannot be.
+    """
+    with Namespace() as rack, _tap(rack, "trunk") as trunk, _tap(network, "access") as access:
+        rack.ip("link add rack up type bridge", "link set trunk master rack")
+        network.ip("link set access master rack")
+        with _tagging(trunk, access, native=(native := threading.Event())):
+            yield rack, native
+
+
+@contextlib.contextmanager
+def _tagging(trunk, access, *, native):
+    """A thread tags the frames, because not every kernel has 802.1Q."""
     tag, stopped = struct.pack("!HH", 0x8100, VLAN_ID), threading.Event()
 
     def carry():
         while not stopped.is_set():
             for source in select.select([trunk, access], [], [], 0.2)[0]:
                 frame = os.read(source, 1 << 16)
-                if source == access:
+                if native.is_set():
+                    os.write(trunk if source == access else access, frame)
+                elif source == access:
                     os.write(trunk, frame[:12] + tag + frame[12:])
                 elif frame[12:16] == tag:
                     os.write(access, frame[:12] + frame[16:])
 
-    with _tap(network, "trunk") as trunk, _tap(network, "access") as access:
-        network.ip("link set trunk master rack", f"address add {VLAN_ROUTER}/24 dev access")
-        thread = threading.Thread(target=carry)
-        thread.start()
-        try:
-            yield
-        finally:
-            stopped.set()
-            thread.join()
+    thread = threading.Thread(target=carry)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        thread.join()
 
 
 def _add_bridge(network, address):

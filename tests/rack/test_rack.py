@@ -17,8 +17,10 @@ runcmd:
 FIREWALL = "table ip firewall { chain forward { type filter hook forward priority 0; tcp dport 8443 drop; }; }"
 REAL_HARDWARE_IS_KNOWN = """
 modprobe --all --dry-run ahci megaraid_sas mpi3mr mpt3sas smartpqi vmd bnx2x bnxt_en i40e ice igb ixgbe mlx5_core tg3
+modprobe --resolve-alias pci:v00008086d000057B0sv0sd0bc02sc00i00 | grep ixgbe # Intel's E610
 cd /usr/lib/firmware
 ls -L intel/ice/ddp/ice.pkg bnx2x/*.fw qed/*.bin
+xfs_repair -V; cryptsetup --version; lvm version
 """
 VLAN_ON_BOND = f"""\
 version: 2
@@ -104,6 +106,58 @@ def test_uefi_from_an_empty_disk_to_a_node(site):
         )
 
 
+def test_secure_boot_from_an_empty_machine_to_a_node(site):
+    with addresses_from("agent", site):
+        guest = site.rack_guest(firmware="uefi", secure_boot=True, disks=[Disk("SYSTEM")], network_first=False)
+        site.add(guest, "--secure-boot")
+        site.carry_out("inspect", guest)
+        assert "Secure boot enabled" in guest.console()
+        site.carry_out("deploy", guest, *debian(site))
+        assert site.exec(guest.name, "od -An -j4 -tu1 /sys/firmware/efi/efivars/SecureBoot-*") == "1"
+
+
+def test_secure_boot_refuses_ipxe_and_takes_grub_beside_a_dhcp_server(site):
+    with addresses_from("server", site):
+        guest = site.rack_guest(firmware="uefi", secure_boot=True, disks=[Disk("SYSTEM")])
+        site.add(guest)
+        site.press_power(guest, inspecting := site.begin("inspect", guest))
+        guest.wait_for("Access Denied")
+        site.run("machines", "cancel", guest.name)
+        site.finish(guest, inspecting)
+
+        site.add(guest, "--secure-boot")
+        site.press_power(guest, site.begin("inspect", guest))
+        guest.until(lambda: site.machine(guest)["boot_step"] in {"kernel", "ramdisk", "secret"}, what="the kernel")
+
+
+def test_sectors_of_4096_bytes_take_an_ordinary_image(site):
+    with addresses_from("agent", site):
+        guest = inspected(site, firmware="uefi", disks=[Disk("NATIVE", "nvme", sector_bytes=4096)], network_first=False)
+        site.carry_out("deploy", guest, *debian(site))
+        site.exec(guest.name, "cloud-init status --wait; findmnt /boot/efi")
+        assert site.exec(guest.name, "cat /sys/block/nvme0n1/queue/logical_block_size") == "4096"
+        assert int(site.exec(guest.name, "findmnt --bytes --noheadings --output SIZE /")) > 1800 * MIB
+
+
+def test_vlan_carries_the_ramdisk_and_the_system_and_both_serial_ports_show_it(site):
+    def boot(action, *options):
+        firmware_runs.set()
+        site.press_power(guest, command := site.begin(action, guest, *options))
+        guest.wait_for("Linux version")
+        firmware_runs.clear()
+        assert site.finish(guest, command) == 0
+
+    with addresses_from("agent", site), networks.tagged_rack(site.network) as (rack, firmware_runs):
+        guest = site.rack_guest(rack, firmware="bios", disks=[Disk("SYSTEM")])
+        site.add(guest, "--tagged-vlan", networks.VLAN_ID, "--kernel-args", "pci=realloc")
+        boot("inspect")
+        assert "pci=realloc" in guest.console()
+        for shown in (guest.console(), (guest.folder / "second-port.log").read_text(errors="replace")):
+            assert f"ramdisk: asking for an address on vlan{networks.VLAN_ID}" in shown
+        boot("deploy", *debian(site))
+        assert f"dev boot0.{networks.VLAN_ID}" in site.exec(guest.name, f"ip route get {networks.SERVER}")
+
+
 def test_silence_lets_a_deployed_machine_boot_its_disk(site):
     with addresses_from("agent", site):
         guest = inspected(site, firmware="uefi", disks=[Disk("SYSTEM")])
@@ -167,7 +221,9 @@ def test_mirror_boots_with_either_disk_removed(site):
         before = [guest.file_of(disk).stat().st_mtime_ns for disk in disks]
         site.carry_out("inspect", guest, "--interrupt", "--stay")
         assert [guest.file_of(disk).stat().st_mtime_ns for disk in disks] == before
-        assert not site.exec(site.read("machines", "show", guest.name)[0]["ramdisk_node"], "find /dev -name 'md*'")
+        ramdisk = site.read("machines", "show", guest.name)[0]["ramdisk_node"]
+        assert not site.exec(ramdisk, "find /dev -name 'md*'")
+        assert "raid1" in site.exec(ramdisk, "mdadm --assemble --scan --readonly || true; cat /proc/mdstat")
 
 
 def test_wipe_removes_a_pattern_and_never_takes_a_weaker_method(site):

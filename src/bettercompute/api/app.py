@@ -42,6 +42,7 @@ from bettercompute.api import (
     node_table,
     nodes,
     pending_reasons,
+    port_profiles,
     problems,
     recovery,
     reference,
@@ -188,6 +189,7 @@ def create_app(context: ApiContext) -> FastAPI:
         machines.router,
         machine_bmcs.router,
         machine_rollouts.router,
+        port_profiles.router,
     ):
         app.include_router(part)
         routes += part.routes

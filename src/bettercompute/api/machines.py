@@ -254,7 +254,8 @@ def _entries(request: AddRequest) -> list[Entry]:
         more = [f"and {len(listed.faults) - _FAULTS_MAX:,} more"] if len(listed.faults) > _FAULTS_MAX else []
         raise refuse(Reason.BAD_REQUEST, "\n".join(["nothing was added, because the list has faults:", *lines, *more]))
     return [
-        Entry(**{key: value for key, value in asdict(row).items() if value and key != "line"}) for row in listed.rows
+        Entry(**{key: value for key, value in asdict(row).items() if value not in ("", None) and key != "line"})
+        for row in listed.rows
     ]
 
 
@@ -313,6 +314,10 @@ async def _details(queries: Queries, name: str) -> MachineDetails:
         variables=dict(machine.variables),
         bmc=machine.bmc,
         bmc_user=machine.bmc_user,
+        kernel_args=machine.kernel_args,
+        tagged_vlan=machine.tagged_vlan,
+        secure_boot=machine.secure_boot,
+        port_profile=machine.port_profile,
         has_password=bool(machine.bmc_password_ref),
         bmc_certificate_sha256=machine.bmc_certificate_sha256.hex(),
         rotation_open=bool(machine.bmc_next_password_ref),

@@ -12,7 +12,10 @@ from bettercompute.rollouts.workflows import WorkflowType
 
 __all__ = ["SECURE_BOOT", "check_off", "clean_up", "cycle", "has_rested", "hear", "leaves_off"]
 
-SECURE_BOOT: Final = "its BMC says that Secure Boot is on, which refuses iPXE: switch it off"
+SECURE_BOOT: Final = (
+    "its BMC says that Secure Boot is on, which refuses iPXE: switch it off, or run `better-compute machines add NAME "
+    "--secure-boot`"
+)
 
 # Only a person can mend these, and a few more logins would lock the account.
 _REFUSALS: Final = frozenset(
@@ -42,7 +45,7 @@ def hear(progress: Progress, seen: Seen) -> GoTo | None:
         bmc_ms=seen.now_ms,
         override=progress.override and command.reason not in _REFUSALS,
         # A later try may find the machine off only because an earlier one got that far.
-        found_off=progress.found_off or (progress.cycles == 1 and command.power_before == "off"),
+        found_off=progress.found_off or (progress.cycles + progress.offs == 1 and command.power_before == "off"),
         secure_boot=progress.secure_boot or command.secure_boot,
     )
     return GoTo(heard, (Effect.NOTE_BMC,))
@@ -63,7 +66,7 @@ def cycle(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | None:
     if tried is not None and tried.state is CommandState.SUCCEEDED:
         is_new = system is not None and system.boot_id != progress.asked_boot_id and not system.predates_command
         if waited_ms < BOOT_MS and not (runs_node and is_new):
-            return Wait(SECURE_BOOT if progress.secure_boot else "")
+            return Wait(SECURE_BOOT if progress.secure_boot and not order.secure_boot else "")
     elif tried is not None and (tried.state is CommandState.CANCELLED or tried.reason in _NOT_REPEATED):
         return None
     if progress.cycles >= order.reboots_max:
@@ -92,6 +95,8 @@ def has_rested(progress: Progress) -> bool:
 
 def leaves_off(order: Order, progress: Progress) -> bool:
     """Return whether the machine is off when its workflow ends."""
+    if order.ends_off:
+        return True
     if progress.cancellation:
         return progress.found_off
     if order.action is WorkflowType.INSPECT:

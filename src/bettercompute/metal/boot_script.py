@@ -1,15 +1,18 @@
-"""The iPXE script that loads a ramdisk. It holds no secret, and its URLs are relative to the machine's own folder."""
+"""The scripts with which iPXE and GRUB load a ramdisk. They hold no secret, and no address of the site agent."""
 
 from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["folder_of", "ipxe_script"]
+from bettercompute.metal.boot_options import VLAN_ARGUMENT, BootOptions
+
+__all__ = ["folder_of", "grub_config", "grub_script", "ipxe_script"]
 
 # Two minutes outlast the restart of a site agent. Then the firmware goes on to the disk, so that no machine is held
 # by an agent that stays dead or by a lease that has ended.
 _TRIES_MAX: Final = 24
 _PAUSE_S: Final = 5
+_USUAL: Final = BootOptions()
 
 
 def folder_of(mac_address: str) -> str:
@@ -17,15 +20,12 @@ def folder_of(mac_address: str) -> str:
     return f"/boot/{mac_address.replace(':', '-')}"
 
 
-def ipxe_script(mac_address: str) -> str:
+def ipxe_script(mac_address: str, options: BootOptions = _USUAL) -> str:
     """Return the script for the machine with this hardware address, which is in lower case with colons."""
     # Under UEFI the kernel loads only the files that `initrd=` names.
-    arguments = (
-        f"initrd=ramdisk initrd=secret BOOTIF=01-{mac_address.replace(':', '-')} console=tty0 console=ttyS0,115200"
-    )
     return f"""\
 #!ipxe
-kernel kernel {arguments} || goto again
+kernel kernel initrd=ramdisk initrd=secret {_arguments(mac_address, options)} || goto again
 initrd ramdisk || goto again
 initrd secret || goto again
 boot || goto again
@@ -36,3 +36,36 @@ iseq ${{tries}} {_TRIES_MAX} && exit 1 ||
 sleep {_PAUSE_S}
 chain --replace --autofree script?uuid=${{uuid}} || goto again
 """
+
+
+def grub_config(*, address: str, port: int) -> str:
+    """Return what GRUB reads first, by TFTP. It asks the site agent for the machine's script until that boots."""
+    tries = " ".join(map(str, range(_TRIES_MAX)))
+    return f"""\
+set root=(http,{address}:{port})
+smbios --type 1 --get-uuid 8 --set uuid
+for try in {tries}; do
+  source "/boot/$net_default_mac/grub?uuid=$uuid"
+  sleep {_PAUSE_S}
+done
+exit 1
+"""
+
+
+def grub_script(mac_address: str, options: BootOptions) -> str:
+    """Return the script for a machine with Secure Boot."""
+    folder = folder_of(mac_address)
+    return f"""\
+echo "Loading the ramdisk ..."
+if linux {folder}/kernel {_arguments(mac_address, options)}; then
+  if initrd {folder}/ramdisk {folder}/secret; then boot; fi
+fi
+"""
+
+
+def _arguments(mac_address: str, options: BootOptions) -> str:
+    given = options.kernel_args.split()
+    # Linux takes only the first serial port that is named as a console.
+    serial = [] if any(each.startswith("console=ttyS") for each in given) else ["console=ttyS0,115200"]
+    vlan = [f"{VLAN_ARGUMENT}={options.tagged_vlan}"] if options.tagged_vlan else []
+    return " ".join([f"BOOTIF=01-{mac_address.replace(':', '-')}", "console=tty0", *serial, *vlan, *given])

@@ -6,12 +6,13 @@ Leases are not stored by themselves. They follow from the steps of running workf
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from bettercompute.metal.boot_script import ipxe_script
+from bettercompute.metal.boot_options import BootOptions
+from bettercompute.metal.boot_script import grub_script, ipxe_script
 from bettercompute.metal.step_types import Agent, Step
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import DISCOVERY_REF
@@ -37,6 +38,7 @@ class Lease:
     ramdisk_sha256: bytes
     image_sha256: bytes
     stay: bool
+    options: BootOptions = field(default_factory=BootOptions)
 
 
 def section_of(leases: Iterable[Lease]) -> messages.site.SiteSpec:
@@ -46,7 +48,8 @@ def section_of(leases: Iterable[Lease]) -> messages.site.SiteSpec:
             messages.site.BootEntry(
                 mac_address=lease.mac_address,
                 workflow_id=lease.workflow_id,
-                ipxe_script=ipxe_script(lease.mac_address),
+                ipxe_script=ipxe_script(lease.mac_address, lease.options),
+                grub_script=grub_script(lease.mac_address, lease.options) if lease.options.secure_boot else "",
                 not_after_ms=lease.not_after_ms,
                 ramdisk_sha256=lease.ramdisk_sha256,
                 image_sha256=lease.image_sha256,

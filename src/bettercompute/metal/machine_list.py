@@ -14,13 +14,17 @@ from typing import Final
 
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
+from bettercompute.metal.boot_options import check_kernel_args, check_vlan
 from bettercompute.pki.identity import NAME_LENGTH_MAX, is_name, is_node_id
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import shown
 
 __all__ = ["Fault", "ListedMachine", "MachineList", "parse_mac", "read", "variable_name"]
 
-_FIELDS: Final = ("name", "mac", "serial", "site", "agent", "bmc", "bmc_user", "bmc_password")
+_TEXTS: Final = ("name", "mac", "serial", "site", "agent", "bmc", "bmc_user", "bmc_password")
+_FIELDS: Final = (*_TEXTS, "kernel_args", "port_profile", "tagged_vlan", "secure_boot")
+_YES: Final = ("yes", "y", "true", "on", "enabled", "1", "x")
+_NO: Final = ("no", "n", "false", "off", "disabled", "0")
 _REQUIRED: Final = ("name", "mac")
 _UNIQUE: Final = ("name", "mac", "bmc")
 _BMC_TITLES: Final = {
@@ -53,6 +57,7 @@ _VARIABLE: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _INVISIBLE: Final = re.compile("[\u200b\u200e\u200f\u2060\ufeff]")
 # Exports write ="0012" so that a spreadsheet keeps the text.
 _TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')
+_WHOLE_NUMBER: Final = re.compile(r"([0-9]{1,9})(?:[.,]00?)?")
 _EXPONENT: Final = re.compile(r"\d(?:[.,]\d+)?e\+\d+", re.IGNORECASE)
 _ROUNDED: Final = (
     "a spreadsheet has rounded it to a number like 5.254E+11: format the column as text, and fill it in again"
@@ -74,6 +79,10 @@ class ListedMachine:
     bmc_password: str = field(default="", repr=False)
     labels: Mapping[str, str] = field(default_factory=dict)
     variables: Mapping[str, str] = field(default_factory=dict)
+    kernel_args: str = ""
+    port_profile: str = ""
+    tagged_vlan: int | None = None
+    secure_boot: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +270,11 @@ def _read_rows(lines: Sequence[str], header: _Header) -> Iterator[ListedMachine 
                 line=line,
                 labels=_with_prefix(values, "label."),
                 variables=_with_prefix(values, "var."),
-                **{name: values.get(name, "") for name in _FIELDS},
+                kernel_args=values.get("kernel_args", ""),
+                port_profile=values.get("port_profile", "").lower(),
+                tagged_vlan=int(values["tagged_vlan"]) if "tagged_vlan" in values else None,
+                secure_boot=values["secure_boot"].lower() in _YES if "secure_boot" in values else None,
+                **{name: values.get(name, "") for name in _TEXTS},
             )
 
 
@@ -286,10 +299,17 @@ def _values(cells: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
 def _value(name: str, cell: str) -> str:
     if name == "mac":
         return parse_mac(cell.removeprefix("'"))
+    if name == "kernel_args":
+        return check_kernel_args(cell)
+    if name == "tagged_vlan":
+        number = _WHOLE_NUMBER.fullmatch(cell)
+        return str(check_vlan(int(number[1]) if number else -1))
     if name in {"name", "site", "agent"}:
         if cell.isascii() and (is_name if name == "site" else is_node_id)(cell.lower()):
             return cell.lower()
         cause = f"use at most {NAME_LENGTH_MAX} letters, digits and '-', beginning with a letter or digit"
+    elif name == "secure_boot" and cell.lower() not in {*_YES, *_NO}:
+        cause = "write yes or no"
     elif not cell.isprintable():
         cause = "it contains a line break or another invisible character; remove that"
     elif _EXPONENT.fullmatch(cell):

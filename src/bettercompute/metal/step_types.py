@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 from typing import Final, TypeAlias
 
@@ -78,6 +79,12 @@ class Order:
     """It had a tenant when the order was given."""
     frees: bool = False
     """Its wipe leaves no data on any disk."""
+    secure_boot: bool = False
+    """It boots by shim and GRUB."""
+    port_requests: Mapping[str, str] = field(default_factory=dict)
+    """The requests that move its switch port: the name of each, and what its answer must have."""
+    ends_off: bool = False
+    """It leaves the ramdisk by switching off, because its port is moved afterwards."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,6 +126,15 @@ class Progress:
     """The workflow's own ramdisk was asked to end."""
     cancellation: str = ""
     """Says who has cancelled it. Empty: nobody has."""
+    port_step: str = ""
+    """The command of `port_steps` that was made last, or where the switch port has arrived."""
+    port_tries: int = 0
+    port_ms: int = 0
+    """When that command was made."""
+    offs: int = 0
+    """How often its BMC was asked to switch it off."""
+    ending: tuple[str, ...] = ()
+    """The state, the reason and the message with which it ends once its port is the tenant's."""
 
 
 class SystemKind(Enum):
@@ -164,11 +180,15 @@ class Command:
     sent: bool = True
     attestation: Attestation = Attestation.NONE
     image_bytes: int = 0
-    """From the result of `boot.prepareRamdisk`."""
+    """From the result of `boot.prepareRamdisk`, like the next."""
+    signed_loaders: bool = False
     power_before: str = ""
     """From the result of a command for the BMC, like the next two."""
     power: str = ""
     secure_boot: bool = False
+    http_status: int = 0
+    """From the answer of a switch, like the next."""
+    http_body: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,6 +216,8 @@ class Seen:
     root_on_array: bool | None = None
     """None: the deployed system has not sent its inventory."""
     old_node_connected: bool = False
+    rented: bool = False
+    """The machine has a tenant now."""
     has_instances: bool = False
     """The machine's node has instances or bookings, and the order would destroy them."""
     cancellation: str = ""
@@ -217,6 +239,8 @@ class Effect(Enum):
     READ_POWER = auto()
     NOTE_BMC = auto()
     """Store what the last command has learned of the BMC."""
+    MOVE_PORT = auto()
+    """Send the command that the new progress names as its `port_step`."""
     RESTART_RAMDISK = auto()
     """End the ramdisk of an earlier workflow."""
     ACCEPT_HARDWARE = auto()

@@ -15,7 +15,7 @@ from types import MappingProxyType
 from typing import Final
 
 from bettercompute.delivery.commands import TERMINAL, CommandState
-from bettercompute.metal import bmc_steps
+from bettercompute.metal import bmc_steps, port_steps
 from bettercompute.metal.step_types import (
     BOOT_MS,
     REBOOTS_MAX,
@@ -59,6 +59,16 @@ def next_step(order: Order, progress: Progress, seen: Seen) -> Decision:
     """Return what follows for a running workflow."""
     if (heard := bmc_steps.hear(progress, seen)) is not None:
         return heard
+    if progress.ending:
+        return _return_port(order, progress, seen)
+    if not (seen.rented and progress.port_step):
+        return _decide(order, progress, seen)
+    # A tenant's system must not start before its port has left the boot network, so its node cannot be awaited either.
+    decision = _decide(replace(order, ends_off=True, with_bcd=False), progress, seen)
+    return _before_ending(order, progress, seen, decision) if isinstance(decision, End) else decision
+
+
+def _decide(order: Order, progress: Progress, seen: Seen) -> Decision:
     if seen.cancellation and may_cancel(progress):
         boot_step = (seen.agent and seen.agent.boot_step) or progress.boot_step
         cancelled = replace(progress, cancellation=seen.cancellation, boot_step=boot_step)
@@ -103,6 +113,12 @@ def _prepare(order: Order, progress: Progress, seen: Seen) -> Decision:
     if command.image_bytes > order.disk_bytes:
         sizes = f"the image has {format_size(command.image_bytes)}, and the disk {format_size(order.disk_bytes)}"
         return _fail(order, progress, seen, "too-small", f"{sizes}: name a larger disk")
+    if order.secure_boot and not command.signed_loaders:
+        message = (
+            "the ramdisk has no shim and GRUB, or the site agent is too old for them: upgrade the agent, build the "
+            "ramdisk again, and add it with --replace"
+        )
+        return _fail(order, progress, seen, "no-signed-loaders", message)
     if seen.misfit is not None:
         return _fail(order, progress, seen, *seen.misfit)
     return GoTo(_enter(Step.BOOT, progress, seen))
@@ -131,6 +147,10 @@ def _boot(order: Order, progress: Progress, seen: Seen) -> Decision:
     reported = replace(progress, leased=True, boots=agent.boots, boot_step=agent.boot_step)
     if reported != progress:
         return GoTo(reported)
+    if isinstance(moving := port_steps.to_boot(order, progress, seen), port_steps.Stuck):
+        return _fail(order, progress, seen, moving.reason, moving.message)
+    if moving is not None:
+        return moving
     if order.bmc and (cycling := bmc_steps.cycle(order, progress, seen)) is not None:
         return cycling
     if order.bmc and not _runs(seen, SystemKind.OWN_RAMDISK):
@@ -210,13 +230,14 @@ def _writing(order: Order) -> tuple[Effect, ...]:
 
 def _not_joined(order: Order, progress: Progress, seen: Seen, what: str) -> End:
     last = f"the last step of its boot was {progress.boot_step}" if progress.boot_step else "it has not asked to boot"
-    cure = bmc_steps.SECURE_BOOT if progress.secure_boot else _BOOT_CURES.get(progress.boot_step, "look at its console")
+    refuses_ipxe = progress.secure_boot and not order.secure_boot
+    cure = bmc_steps.SECURE_BOOT if refuses_ipxe else _BOOT_CURES.get(progress.boot_step, "look at its console")
     return _fail(order, progress, seen, "ramdisk-not-joined", f"{what}, and {last}: {cure}")
 
 
 _BOOT_CURES: Final = {
     "": "check its power, its cable and its hardware address, and put the network first in its boot order",
-    "dhcp": "check that it gets an address and reaches the site agent by TFTP and HTTP, and switch Secure Boot off",
+    "dhcp": "check that it gets an address and reaches the site agent by TFTP and HTTP, and whether it has Secure Boot",
     "secret": "check that the ramdisk has a driver for its network card, and reaches the gateways",
 }
 
@@ -379,6 +400,53 @@ def _node_is_back(order: Order, progress: Progress, seen: Seen) -> bool:
         return True
     rebooting = not progress.leaving and seen.command is not None and seen.command.state not in TERMINAL
     return not progress.reboots or (_runs(seen, SystemKind.NODE) and not rebooting)
+
+
+# However the workflow of a rented machine ends, it leads the switch port out of the boot network first
+
+
+def _before_ending(order: Order, progress: Progress, seen: Seen, end: End) -> Decision:
+    if end.state is WorkflowState.FAILED and not port_steps.may_be_at_boot(progress):
+        return end
+    if end.state is WorkflowState.SUCCEEDED and order.stay:
+        cure = f"`better-compute machines inspect {order.name} --interrupt`"
+        return replace(end, message=f"its switch port stays in the boot network until {cure}")
+    if seen.void is not None or seen.agent is None:
+        reason, message = seen.void or (end.reason or "agent-forgotten", end.message or "its site agent was forgotten")
+        return End(WorkflowState.FAILED, reason, f"{message}; {port_steps.EXPOSED}", end.effects)
+    ending = replace(_enter(Step.START, progress, seen), ending=(end.state, end.reason, end.message))
+    return GoTo(ending, (*end.effects, Effect.CANCEL_COMMAND))
+
+
+def _return_port(order: Order, progress: Progress, seen: Seen) -> Decision:
+    state, reason, message = progress.ending
+    has_failed, overdue = state == WorkflowState.FAILED, _is_overdue(order, progress, seen)
+    moving = port_steps.to_tenant(
+        order, progress, seen, switch_on=not (has_failed or bmc_steps.leaves_off(order, progress))
+    )
+    if isinstance(moving, Wait) and overdue:
+        moving = port_steps.Stuck("no-answer", f"site agent {order.agent_id} has not answered in time")
+    if isinstance(moving, port_steps.Stuck):
+        return _port_stuck(order, progress, moving)
+    if moving is not None:
+        return moving
+    if has_failed:
+        return End(WorkflowState.FAILED, reason, f"{message}; its switch port is the tenant's, and it may be off")
+    if state == WorkflowState.SUCCEEDED and order.action is WorkflowType.DEPLOY and order.with_bcd:
+        return _joined(order, seen) or (_not_started(order, progress) if overdue else Wait(due=seen.joined))
+    return End(WorkflowState(state), reason, message)
+
+
+def _port_stuck(order: Order, progress: Progress, stuck: port_steps.Stuck) -> End:
+    state, reason, message = progress.ending
+    if progress.port_step == port_steps.ON:
+        cure = f"`better-compute machines power {order.name} on` starts it"
+        return End(WorkflowState.FAILED, stuck.reason, f"{stuck.message}; its switch port is the tenant's: {cure}")
+    if state == WorkflowState.FAILED:
+        return End(WorkflowState.FAILED, reason, f"{message}; {stuck.message}; {port_steps.EXPOSED}")
+    is_new = order.action is WorkflowType.DEPLOY and state == WorkflowState.SUCCEEDED
+    message = f"{'it was not handed over, because ' if is_new else ''}{stuck.message}; {port_steps.EXPOSED}"
+    return End(WorkflowState.FAILED, stuck.reason, message, (Effect.MARK_FAILED,) if is_new else ())
 
 
 _STEPS: Final[Mapping[Step, Callable[[Order, Progress, Seen], Decision]]] = MappingProxyType(

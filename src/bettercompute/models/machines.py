@@ -69,6 +69,14 @@ class MachineEntry(Body):
     """Its node gets them when it is deployed. Others stay, and null removes one."""
     variables: dict[_Value, _Value | None] = Field(default_factory=dict)
     """For `${KEY}` in a network configuration. Others stay, and null removes one."""
+    kernel_args: _Value | None = None
+    """For the ramdisk's kernel, such as `nomodeset iommu=pt`. Only those for hardware are taken."""
+    tagged_vlan: int | None = None
+    """The VLAN in which its boot network is tagged. 0: it is untagged."""
+    secure_boot: bool | None = None
+    """Its firmware has Secure Boot on, so it boots by the signed shim and GRUB."""
+    port_profile: LowerText | None = None
+    """Names the requests that move its switch port when it is rented out and taken back."""
 
 
 class ListRequest(Body):
@@ -176,6 +184,14 @@ class ListedShape(Model):
     """Its node gets them when it is deployed."""
     variables: dict[str, str]
     """For `${KEY}` in a network configuration."""
+    kernel_args: str = ""
+    """For the ramdisk's kernel."""
+    tagged_vlan: int | None = None
+    """The VLAN in which its boot network is tagged. Null: the list does not say."""
+    secure_boot: bool | None = None
+    """Its firmware has Secure Boot on. Null: the list does not say."""
+    port_profile: str = ""
+    """Names the requests that move its switch port."""
 
 
 class FaultShape(Model):
@@ -339,6 +355,14 @@ class MachineDetails(MachineShape):
     """The rest of what the last inspection found. Null: it was not inspected."""
     password_sought: bool = False
     """The database was restored, and no login has shown yet which password its BMC has."""
+    kernel_args: str = ""
+    """For the ramdisk's kernel."""
+    tagged_vlan: int = 0
+    """The VLAN in which its boot network is tagged. 0: it is untagged."""
+    secure_boot: bool = False
+    """It boots by the signed shim and GRUB."""
+    port_profile: str = ""
+    """Names the requests that move its switch port. Empty: none does."""
 
 
 class UnknownMachineShape(Model):

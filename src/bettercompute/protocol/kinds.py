@@ -39,6 +39,7 @@ BMC_STATUS_KIND = "bmc.status"
 BMC_POWER_KIND = "bmc.power"
 BMC_ROTATE_KIND = "bmc.rotate"
 BMC_CONSOLE_KIND = "bmc.console"
+HTTP_KIND = "site.httpProxy"
 
 SECOND_MS = 1_000
 MINUTE_MS = 60 * SECOND_MS
@@ -468,7 +469,7 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 internal=True,
             ),
             CommandKind(
-                name="site.httpProxy",
+                name=HTTP_KIND,
                 lane=messages.LANE_CONTROL,
                 retry_safe=False,
                 self_terminating=False,

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final, TypeVar
 
 from bettercompute.delivery.desired_state import NodeGenerations, overtaken_by
+from bettercompute.metal.boot_options import BootOptions
 from bettercompute.metal.leases import LEASED_STEPS, Lease
 from bettercompute.metal.step_types import Progress, Step
 from bettercompute.protocol import messages
@@ -47,7 +48,7 @@ RESTORED: Final = (
     "the database was restored from a backup, and the machine may be in use by now: look at it, and begin again"
 )
 
-_Record = TypeVar("_Record", "Target", Progress)
+_Record = TypeVar("_Record", "Target", Progress, BootOptions)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,13 +64,17 @@ class Target:
     """The fields of each `DiskTarget`."""
     all_disks: bool = False
     held: Mapping[str, str] = field(default_factory=dict)
-    """The commands that approvers sign, by kind."""
+    """The commands that approvers sign, by kind. Those that move the switch port have names of their own."""
     bmc: bool = False
     rented: bool = False
     wipe_level: str = ""
     """Takes the place of the rollout's level, and is that level unless the machine needs another."""
     completes: bool = False
     """It has `all_disks` only together with earlier wipes, since which the machine must have been off."""
+    boot_options: Mapping[str, Any] = field(default_factory=dict)
+    """The fields of its `BootOptions`."""
+    port_requests: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """The fields of each `PortRequest`, by its name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,6 +108,7 @@ class RunningMachine:
     """Only that of a site agent."""
     removed: bool
     """No machine has its name and hardware address any more."""
+    rented: bool
     system_id: str | None
     """Its ramdisk or its node, whichever has connected last. The session of the other may not have timed out yet."""
     system_connected: bool | None
@@ -171,6 +177,7 @@ def new_data(
 ) -> dict[str, Any]:
     """Return `data` for a new workflow."""
     lease = {"ramdisk_sha256": ramdisk_sha256.hex(), "image_sha256": image_sha256.hex(), "stay": stay}
+    lease |= target.boot_options
     return {"target": asdict(target), "network_config": network_config, "lease": lease}
 
 
@@ -257,6 +264,7 @@ async def leases(transaction: Transaction, *, agent_id: str) -> list[Lease]:
                 ramdisk_sha256=bytes.fromhex(files["ramdisk_sha256"]),
                 image_sha256=bytes.fromhex(files["image_sha256"]),
                 stay=files["stay"],
+                options=_known(BootOptions, files),
             )
         )
     return found

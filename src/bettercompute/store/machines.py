@@ -80,6 +80,12 @@ class NewMachine:
     bmc_password_ref: str = ""
     labels: Mapping[str, str] = field(default_factory=dict)
     variables: Mapping[str, str] = field(default_factory=dict)
+    kernel_args: str = ""
+    """This and the next two are its `BootOptions`."""
+    tagged_vlan: int = 0
+    secure_boot: bool = False
+    port_profile: str = ""
+    """Names the requests that move its switch port. Empty: none does."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -65,6 +65,10 @@ class MadeUpMachine:
     odd_disks: list[dict] = field(default_factory=list)
     """The fields of further disks."""
     bmc_guid: str = ""
+    network: str = "boot"
+    """Where its switch port is."""
+    met_boot_network: bool = False
+    """It was on, outside a ramdisk, when its port moved."""
 
     @property
     def ramdisk_id(self):
@@ -97,6 +101,9 @@ class MadeUpRack:
         self.signs = True
         self.image_facts = None
         """What the agent says of an image. None: nothing, like an agent of an earlier release."""
+        self.signed_loaders = False
+        self.switch_answers = []
+        """The status and the body of the switch's next answers. With these it does not move a port."""
         self.payloads = {}
         """The last payload of each kind."""
         self.controller = RolloutController(context)
@@ -281,7 +288,7 @@ class MadeUpRack:
 
     async def _boot(self, machine):
         from_network, machine.override = machine.network_first or machine.override, False
-        if from_network and self.agent_up and machine.mac in self.leases:
+        if from_network and self.agent_up and machine.mac in self.leases and machine.network == "boot":
             await self._boot_ramdisk(machine, self.leases[machine.mac].workflow_id)
         elif machine.installed and await self._redeem(machine):
             machine.runs = "node"
@@ -363,8 +370,12 @@ class MadeUpRack:
 
     async def _succeed(self, command, payload):
         kind, result, key = command["kind"], b"", None
-        if kind == "boot.prepareRamdisk" and payload.HasField("image"):
-            result = messages.site.BootPrepareRamdiskResult(image=self.image_facts).SerializeToString()
+        if kind == "boot.prepareRamdisk":
+            facts = self.image_facts if payload.HasField("image") else None
+            prepared = messages.site.BootPrepareRamdiskResult(image=facts, signed_loaders=self.signed_loaders)
+            result = prepared.SerializeToString()
+        if kind == "site.httpProxy":
+            return await self._ask_switch(command, payload)
         if hasattr(payload, "bmc"):
             return await self._end(command, SUCCEEDED, result=await self._ask_bmc(kind, payload))
         for machine in self.machines.values():
@@ -388,6 +399,18 @@ class MadeUpRack:
                 machine.on = getattr(payload, "method", None) != messages.LEAVE_METHOD_POWER_OFF
         return await self._end(command, SUCCEEDED, result=result, key=key)
 
+    async def _ask_switch(self, command, payload):
+        """The URL ends with a machine's name, and the body is a network."""
+        status, body = self.switch_answers.pop(0) if self.switch_answers else (200, "moved")
+        machine = self.machines[payload.url.rpartition("/")[2]]
+        machine.story.append(f"port to {payload.body}")
+        if body == "moved":
+            machine.network = payload.body
+            machine.met_boot_network |= machine.on and machine.runs != "ramdisk"
+        result = messages.site.SiteHttpProxyResult(status=status, body=body).SerializeToString()
+        state, reason = (FAILED, "http-status") if status >= 400 else (SUCCEEDED, "")
+        await self._end(command, state, reason=reason, result=result)
+
     async def _ask_bmc(self, kind, payload):
         [machine] = [each for each in self.machines.values() if each.mac in payload.bmc.machine.mac_addresses]
         machine.story.append(kind)
@@ -395,7 +418,7 @@ class MadeUpRack:
         if kind == "bmc.power":
             result.power_before = "on" if machine.on else "off"
             await self.restart(machine)
-            machine.on, machine.override = True, payload.network_boot
+            machine.on, machine.override = payload.action != messages.site.POWER_ACTION_OFF, payload.network_boot
         elif kind == "boot.cleanUp":
             machine.override = False
         result.contact.guid = machine.bmc_guid

@@ -44,7 +44,7 @@ def add(
     ] = None,
     variables: Annotated[
         list[str] | None,
-        typer.Option("--var", metavar="KEY=VALUE", help="Replaces ${KEY} in --network-config; may be repeated."),
+        typer.Option("--var", metavar="KEY=VALUE", help="For ${KEY} in a network or a port profile; may be repeated."),
     ] = None,
     serial: Annotated[str | None, typer.Option(help="Its serial number. No machine with another is written.")] = None,
     bmc: Annotated[
@@ -63,11 +63,24 @@ def add(
     forget_password: Annotated[
         bool, typer.Option("--forget-password", help="With --replace-passwords: also rotated ones, which nobody knows.")
     ] = False,
+    kernel_args: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="For the ramdisk's kernel: 'nomodeset iommu=pt'. '' clears them.")
+    ] = None,
+    tagged_vlan: Annotated[
+        int | None, typer.Option(metavar="ID", help="The VLAN in which its boot network is tagged. 0: untagged.")
+    ] = None,
+    secure_boot: Annotated[
+        bool | None, typer.Option("--secure-boot/--no-secure-boot", help="Boot it by the signed shim and GRUB.")
+    ] = None,
+    port_profile: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Moves its switch port for tenants. '' clears it.")
+    ] = None,
 ) -> None:
     """Add machines, or update them. Nothing boots until `machines inspect`.
 
-    A list has the columns name and mac, and may have serial, site, agent, bmc, bmc_user, bmc_password, label.KEY and
-    var.KEY. One bad row refuses all of it. --site, --agent, --label, --var and --bmc-user fill its empty cells.
+    A list has the columns name and mac, and may have serial, site, agent, bmc, bmc_user, bmc_password, kernel_args,
+    tagged_vlan, secure_boot, port_profile, label.KEY and var.KEY. One bad row refuses all of it. The options of these
+    names fill its empty cells.
 
     \b
     Examples:
@@ -87,6 +100,9 @@ def add(
     if file == "-" == bmc_password_file:
         raise typer.BadParameter("only one of --file and --bmc-password-file can be standard input")
     shared = {"site": site, "agent": agent, "bmc_user": bmc_user, "bmc_password": read_password(bmc_password_file)}
+    # These are cleared by an empty text, 0 or false.
+    settings = {"kernel_args": kernel_args, "tagged_vlan": tagged_vlan, "secure_boot": secure_boot}
+    settings = {key: value for key, value in (settings | {"port_profile": port_profile}).items() if value is not None}
     shared_labels = _pairs(labels, option="--label", example="rack=7")
     shared_variables = {
         variable_name(key): value for key, value in _pairs(variables, option="--var", example="ip=192.0.2.7").items()
@@ -98,7 +114,9 @@ def add(
         rows = _read_list(file, columns or ())
     machines = [
         _filled(shared)
+        | settings
         | _filled(row)
+        | {key: row[key] for key in ("tagged_vlan", "secure_boot") if row.get(key) is not None}
         | ({"bmc": ""} if bmc == "" else {})
         | _filled({"labels": shared_labels | row.get("labels", {})})
         | _filled({"variables": shared_variables | row.get("variables", {})})

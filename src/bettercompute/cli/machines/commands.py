@@ -12,7 +12,7 @@ from bettercompute.cli import confirmation, output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances.changes import remove_each, send_each
 from bettercompute.cli.instances.options import expand, given
-from bettercompute.cli.machines import adding, bmc, confirming, workflows
+from bettercompute.cli.machines import adding, bmc, confirming, port_profiles, workflows
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Csv, Json, Wide
 from bettercompute.cli.rollout_watch import describe_step
@@ -28,6 +28,7 @@ _Machine = Annotated[str, typer.Argument(help="Its name.")]
 _Machines = Annotated[list[str], typer.Argument(help="One name, several, or rack7-u[1-40].")]
 
 app.command()(adding.add)
+app.add_typer(port_profiles.app, name="port-profiles")
 
 
 @app.command("list")
@@ -161,6 +162,10 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
             "bmc user": found["bmc_user"],
             "bmc password": _password_state(found),
             "bmc certificate": found.get("bmc_certificate_sha256"),
+            "secure boot": "yes" if found.get("secure_boot") else None,
+            "tagged vlan": found.get("tagged_vlan") or None,
+            "kernel args": found.get("kernel_args"),
+            "port profile": found.get("port_profile"),
             "labels": _pairs(found["labels"]),
             "variables": _pairs(found["variables"]),
         }

@@ -39,7 +39,7 @@ def first_boot_files(
         "meta-data": document(
             {"instance-id": instance_id, "local-hostname": payload.hostname, "public-keys": list(payload.ssh_keys)}
         ),
-        "network-config": payload.network_config.encode() or document(_default_network(boot)),
+        "network-config": payload.network_config.encode() or document(_default_network(boot, vlan=machine.tagged_vlan)),
         "user-data": without_editor_marks(user_data),
     }
     if not payload.with_bcd:
@@ -77,8 +77,9 @@ def _size_mib(content_bytes: int) -> int:
     return content_bytes // MIB + 1 + _SPARE_MIB
 
 
-def _default_network(boot: BootFile) -> dict[str, object]:
-    interface: dict[str, object] = {"match": {"macaddress": boot.mac_address}}
+def _default_network(boot: BootFile, *, vlan: int) -> dict[str, object]:
+    port = {"match": {"macaddress": boot.mac_address}}
+    interface: dict[str, object] = {}
     if (given := boot.given_address) is not None and given.router:
         # The system must start without the site agent. With DHCP beside a fixed address, NetworkManager would drop
         # both when nobody answers.
@@ -88,7 +89,11 @@ def _default_network(boot: BootFile) -> dict[str, object]:
     else:
         # With the hardware address as its id, the system gets the address that its ramdisk had.
         interface |= {"dhcp4": True, "dhcp-identifier": "mac"}
-    return {"version": 2, "ethernets": {"boot0": interface}}
+    if not vlan:
+        return {"version": 2, "ethernets": {"boot0": port | interface}}
+    # Without netplan, cloud-init finds a VLAN's port only by its name.
+    tagged = {f"boot0.{vlan}": {"id": vlan, "link": "boot0", **interface}}
+    return {"version": 2, "ethernets": {"boot0": {**port, "set-name": "boot0"}}, "vlans": tagged}
 
 
 def _on_disk(path: Path, content: bytes | Path) -> Path:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,7 @@ from bettercompute.daemon.inventory.host import HostRoot, Unreadable
 from bettercompute.daemon.ramdisk.tools import run_tool
 from bettercompute.metal import claims, disk_choice
 from bettercompute.metal.boot_file import BootFile
+from bettercompute.metal.boot_options import VLAN_ARGUMENT
 from bettercompute.protocol import messages
 from bettercompute.text.quoting import shown
 
@@ -44,6 +46,14 @@ class Machine:
     def uefi(self) -> bool:
         """Whether UEFI has booted it, and not a BIOS."""
         return self.root.exists("sys/firmware/efi")
+
+    @property
+    def tagged_vlan(self) -> int:
+        """The VLAN in which its boot network is tagged. 0: it is untagged."""
+        with contextlib.suppress(Unreadable):
+            if found := re.search(rf" {re.escape(VLAN_ARGUMENT)}=([0-9]+)", self.root.text("proc/cmdline")):
+                return int(found[1])
+        return 0
 
     def claims(self) -> messages.MachineGuard:
         """Return what the machine says of itself."""

@@ -27,6 +27,7 @@ def write_settings(boot: BootFile, *, root: Path) -> Path:
         f"state_dir = {_quoted(root / _STATE_FOLDER)}\n\n"
         f"[access]\n{access}\n\n"
         "[reboot]\nallowed = false\n\n"
+        '[log]\nformat = "text"\n\n'  # people read it, on the machine's screen
         f"[instances]\nruntime = {_quoted(NO_RUNTIME)}\n" + websocket_table(boot, root=root),
         encoding="utf-8",
     )

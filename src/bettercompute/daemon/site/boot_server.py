@@ -35,16 +35,18 @@ __all__ = ["BootServer"]
 log = structlog.get_logger("bcd.site")
 
 _PATH: Final = re.compile(
-    r"/boot/(?P<mac>[0-9a-f]{2}(-[0-9a-f]{2}){5})/(?P<name>script|kernel|ramdisk|secret|image|image/manifest)"
+    r"/boot/(?P<mac>[0-9a-f]{2}([:-][0-9a-f]{2}){5})/(?P<name>script|grub|kernel|ramdisk|secret|image|image/manifest)"
 )
 # A large server takes minutes to unpack its ramdisk and find its disks.
 _ASSERTION_MS: Final = 30 * 60_000
+# GRUB asks for the secret before it reads the ramdisk, and it reads slowly.
+_ASSERTION_FOR_GRUB_MS: Final = discovery.LIFETIME_MS_MAX
 _NO_LEASE: Final = error_response(HTTPStatus.NOT_FOUND, "no lease: `better-compute machines inspect` makes one")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BootServer:
-    """Answers the requests of iPXE and of ramdisks."""
+    """Answers the requests of iPXE, GRUB and ramdisks."""
 
     leases: Leases
     cache: BootCache
@@ -67,10 +69,12 @@ class BootServer:
             return Response(self.cache.image(lease.entry.image_sha256) / (IMAGE if name == "image" else MANIFEST))
         if (lease := self.leases.bootable(mac_address)) is None:
             return _NO_LEASE
-        if name == "script":
+        if name == "script" or (name == "grub" and lease.entry.grub_script):
             lease.script = ServedScript(address=request.peer, uuid=firmware_uuid(request.query.removeprefix("uuid=")))
             self.leases.note(lease, "script")
-            return Response(lease.entry.ipxe_script.encode())
+            return Response((lease.entry.grub_script if name == "grub" else lease.entry.ipxe_script).encode())
+        if name == "grub":
+            return _NO_LEASE
         if name == "secret":
             return await self._secret(lease, request)
         self.leases.note(lease, "kernel" if name == "kernel" else "ramdisk")
@@ -105,7 +109,7 @@ class BootServer:
             uuid=script.uuid,
             nonce_sha256=sha256(join_token.parse_token(join_string).secret),
             issued_at_ms=now_ms,
-            not_after_ms=now_ms + _ASSERTION_MS,
+            not_after_ms=now_ms + (_ASSERTION_FOR_GRUB_MS if entry.grub_script else _ASSERTION_MS),
         )
         image_url = f"http://{request.host}:{request.port}{folder_of(entry.mac_address)}/image"
         return BootFile(

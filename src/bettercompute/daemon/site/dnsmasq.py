@@ -1,8 +1,9 @@
 """DHCP and TFTP, by a dnsmasq that lives no longer than the agent.
 
 Firmware gets an answer only if its hardware address is in the file of hosts, which follows the leases. It loads iPXE
-by TFTP, and iPXE asks again and is sent to its script. Where the agent gives addresses too, every client that is not
-firmware gets one, because a ramdisk or a deployed system needs it without a lease.
+by TFTP, and iPXE asks again and is sent to its script. With Secure Boot it loads shim and GRUB instead. Where the agent
+gives addresses too, every client that is not firmware gets one, because a ramdisk or a deployed system needs it
+without a lease.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ import contextlib
 import os
 import re
 import signal
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +22,8 @@ import structlog
 from bettercompute.daemon.boot_settings import BootSettings
 from bettercompute.daemon.commands.programs import Program, ProgramStarter
 from bettercompute.daemon.site.host import search_path
-from bettercompute.daemon.site.unpacking import BIOS_LOADER, UEFI_LOADER
+from bettercompute.daemon.site.unpacking import BIOS_LOADER, SHIM, SIGNED_LOADERS, UEFI_LOADER
+from bettercompute.metal.boot_script import grub_config
 from bettercompute.metal.dhcp import PXE_CLASS
 
 __all__ = ["Dnsmasq", "configuration"]
@@ -32,6 +35,8 @@ _ADDRESS_LEASE: Final = "infinite"
 # A relay of a network that is not listed, or a range that is full. Each is a warning once, because machines ask again.
 _COMPLAINT: Final = re.compile(r"no address range available.*|no address available|no leases left")
 _COMPLAINTS_MAX: Final = 64
+# Reserved by RFC 1112, so it is in no boot network.
+_NOWHERE: Final = IPv4Address("240.0.0.1")
 
 
 class Dnsmasq:
@@ -46,15 +51,19 @@ class Dnsmasq:
         self._loaders: Path | None = None
         self._complaints: set[str] = set()
 
-    def allow(self, mac_addresses: Iterable[str], *, loaders: Path | None) -> None:
-        """Let these machines boot, with the iPXE files of this folder. Raises OSError."""
+    def allow(self, mac_addresses: Iterable[str], *, loaders: Path | None, secure_boot: Collection[str] = ()) -> None:
+        """Let these machines boot, with the loaders of this folder. Raises OSError."""
         if loaders is not None and loaders != self._loaders:
-            with contextlib.suppress(FileNotFoundError):  # the boot server reports what is gone from the cache
-                for name in (BIOS_LOADER, UEFI_LOADER):
+            with contextlib.suppress(FileNotFoundError):  # an older archive, or one that is gone from the cache
+                for name in (BIOS_LOADER, UEFI_LOADER, *SIGNED_LOADERS):
                     self._write(f"tftp/{name}", (loaders / name).read_bytes())
-                self._loaders = loaders
-        # Each gets the tag `known`. With a tag of ours in this file, dnsmasq 2.90 crashes when it reads it again.
-        hosts = "".join(f"{mac_address}\n" for mac_address in sorted(mac_addresses))
+            self._loaders = loaders if (loaders / UEFI_LOADER).exists() else None
+        # With a tag of ours in this file, dnsmasq 2.90 crashes when it reads it again. So its own two tell machines
+        # apart: `known`, and `known-othernet` for a host whose address it cannot give.
+        hosts = "".join(
+            f"{mac_address},{_NOWHERE + number}\n" if mac_address in secure_boot else f"{mac_address}\n"
+            for number, mac_address in enumerate(sorted(mac_addresses))
+        )
         if hosts != self._hosts:
             self._write("hosts", hosts.encode())
             self._hosts = hosts
@@ -64,6 +73,7 @@ class Dnsmasq:
         """Serve until cancelled. Raises OSError with its last words if it ends. `allow` must have been called."""
         text = configuration(settings, folder=self._folder, address=address, port=port)
         self._write("dnsmasq.conf", os.fsencode(text))
+        self._write("tftp/grub/grub.cfg", grub_config(address=address, port=port).encode())
         program = Program(
             argv=("setpriv", "--pdeathsig", "KILL", "dnsmasq", f"--conf-file={self._folder / 'dnsmasq.conf'}"),
             environment={"PATH": search_path(), "LC_ALL": "C"},
@@ -98,7 +108,7 @@ class Dnsmasq:
                 os.kill(self._process_id, signal.SIGHUP)
 
     def _write(self, name: str, data: bytes) -> None:
-        (self._folder / "tftp").mkdir(parents=True, exist_ok=True)
+        (self._folder / "tftp/grub").mkdir(parents=True, exist_ok=True)
         partial = self._folder / "partial"
         partial.write_bytes(data)
         partial.chmod(0o644)  # as root, dnsmasq sends only what everybody may read
@@ -131,11 +141,13 @@ def configuration(settings: BootSettings, *, folder: Path, address: str, port: i
         "dhcp-match=set:bios,option:client-arch,0",
         "dhcp-match=set:uefi,option:client-arch,7",
         "dhcp-match=set:uefi,option:client-arch,9",
-        "dhcp-ignore=tag:firmware,tag:!known",
+        "tag-if=set:shim,tag:known-othernet",
+        "dhcp-ignore=tag:firmware,tag:!known,tag:!shim",
         "dhcp-ignore=tag:firmware,tag:!bios,tag:!uefi",
         "dhcp-ignore=tag:unsupported",
         f"dhcp-boot=tag:bios,tag:!ipxe,{BIOS_LOADER},,{address}",
-        f"dhcp-boot=tag:uefi,tag:!ipxe,{UEFI_LOADER},,{address}",
+        f"dhcp-boot=tag:uefi,tag:!ipxe,tag:!shim,{UEFI_LOADER},,{address}",
+        f"dhcp-boot=tag:uefi,tag:!ipxe,tag:shim,{SHIM},,{address}",
         f"dhcp-boot=tag:ipxe,{script_url},,{address}",
         # Some firmware does not look for the file's name among the options.
         "dhcp-no-override",
@@ -167,7 +179,8 @@ def _networks(settings: BootSettings) -> Iterator[str]:
     if any(network.range is None for network in settings.networks):
         # Only with a service does dnsmasq act as a proxy. BIOS and iPXE take `dhcp-boot`, and need no menu.
         for architecture in (7, 9):
-            yield f"pxe-service=tag:proxy,tag:!ipxe,{architecture},iPXE,{UEFI_LOADER}"
+            yield f"pxe-service=tag:proxy,tag:!ipxe,tag:!shim,{architecture},iPXE,{UEFI_LOADER}"
+            yield f"pxe-service=tag:proxy,tag:!ipxe,tag:shim,{architecture},shim,{SHIM}"
 
 
 def _quoted(path: Path) -> str:

@@ -31,6 +31,7 @@ from bettercompute.daemon.site.dnsmasq import Dnsmasq
 from bettercompute.daemon.site.host import check_host
 from bettercompute.daemon.site.leases import Leases
 from bettercompute.daemon.site.sightings import Sightings
+from bettercompute.daemon.site.unpacking import SIGNED_LOADERS
 from bettercompute.daemon.status.conditions import Conditions
 from bettercompute.daemon.tasks import cancel_all, run_all, wait_for_event
 from bettercompute.errors import Refused, Unavailable
@@ -143,12 +144,14 @@ class SitePart:
             raise HandlerFailed("no-boot-server", self._problem)
         await progress("fetching the ramdisk")
         await self._cache.prepare_ramdisk(payload.ramdisk)
+        signed = all((self._cache.ramdisk(payload.ramdisk.sha256) / name).exists() for name in SIGNED_LOADERS)
         if not payload.HasField("image"):
-            return messages.site.BootPrepareRamdiskResult()
+            return messages.site.BootPrepareRamdiskResult(signed_loaders=signed)
         await progress("fetching and converting the image")
         return messages.site.BootPrepareRamdiskResult(
             image_bytes=await self._cache.prepare_image(payload.image),
             image=await self._cache.image_facts(payload.image.sha256),
+            signed_loaders=signed,
         )
 
     def add_to_report(self, report: messages.StatusReport) -> None:
@@ -226,9 +229,11 @@ class SitePart:
 
     def _allow(self, dnsmasq: Dnsmasq) -> None:
         entries = [lease.entry for lease in self._leases.all_bootable()]
-        newest = max(entries, key=lambda entry: entry.not_after_ms, default=None)
+        # Only the ramdisk of a machine with Secure Boot is known to have all loaders.
+        newest = max(entries, key=lambda entry: (bool(entry.grub_script), entry.not_after_ms), default=None)
         loaders = None if newest is None else self._cache.ramdisk(newest.ramdisk_sha256)
-        dnsmasq.allow((entry.mac_address for entry in entries), loaders=loaders)
+        secure = {entry.mac_address for entry in entries if entry.grub_script}
+        dnsmasq.allow((entry.mac_address for entry in entries), loaders=loaders, secure_boot=secure)
 
     def _heard(self, request: BootRequest) -> None:
         if (lease := self._leases.bootable(request.mac_address)) is not None:

@@ -23,10 +23,23 @@ from bettercompute.metal.partitions import MIB
 from bettercompute.protocol import messages
 from bettercompute.text.quantities import format_size
 
-__all__ = ["BIOS_LOADER", "IMAGE", "MANIFEST", "UEFI_LOADER", "convert_image", "read_facts", "unpack_ramdisk"]
+__all__ = [
+    "BIOS_LOADER",
+    "IMAGE",
+    "MANIFEST",
+    "SHIM",
+    "SIGNED_LOADERS",
+    "UEFI_LOADER",
+    "convert_image",
+    "read_facts",
+    "unpack_ramdisk",
+]
 
 BIOS_LOADER: Final = "undionly.kpxe"
 UEFI_LOADER: Final = "ipxe.efi"
+SHIM: Final = "shimx64.efi"
+SIGNED_LOADERS: Final = (SHIM, "grubx64.efi")
+"""For Secure Boot. Older archives lack them."""
 IMAGE: Final = "image.zst"
 MANIFEST: Final = "manifest"
 
@@ -41,8 +54,8 @@ _COMPRESS_TIMEOUT_S: Final = 3600
 
 
 def unpack_ramdisk(archive: Path, folder: Path) -> None:
-    """Copy the four files of a ramdisk's archive. No name or link in the archive chooses where anything is written."""
-    missing = list(_RAMDISK_FILES)
+    """Copy the known files of a ramdisk's archive. No name or link in the archive chooses where anything is written."""
+    missing = [*_RAMDISK_FILES, *SIGNED_LOADERS]
     try:
         with tarfile.open(archive, "r:") as members:
             for member in itertools.islice(members, _MEMBERS_MAX):
@@ -55,8 +68,8 @@ def unpack_ramdisk(archive: Path, folder: Path) -> None:
                     missing.remove(name)
     except tarfile.TarError:
         raise _not_a_ramdisk("is not a whole, uncompressed tar archive") from None
-    if missing:
-        raise _not_a_ramdisk(f"lacks {', '.join(missing)}")
+    if needed := [name for name in missing if name in _RAMDISK_FILES]:
+        raise _not_a_ramdisk(f"lacks {', '.join(needed)}")
 
 
 async def convert_image(

@@ -18,7 +18,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, Status, refuse
 from bettercompute.services import occupancy
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import bmc_passwords, lookup, tenants
+from bettercompute.services.machines import bmc_passwords, lookup, port_profiles, tenants
 from bettercompute.services.machines.agents import agent_of, why_none
 from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
 from bettercompute.services.machines.occupants import check_names
@@ -113,7 +113,8 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
         if machine.unconfirmed
     ]
     planned.sort(key=lambda one: one.machine.name)
-    return [await tenants.amend(transaction, request, one) for one in planned]
+    planned = [await tenants.amend(transaction, request, one) for one in planned]
+    return await port_profiles.amend(context, transaction, request, planned)
 
 
 def _check_options(request: MachineRequest) -> None:

@@ -10,13 +10,22 @@ from typing import Any, Final
 
 from bettercompute.delivery.selectors import check_label
 from bettercompute.errors import Refused
+from bettercompute.metal.boot_options import check_kernel_args, check_vlan
 from bettercompute.metal.machine_list import parse_mac, variable_name
 from bettercompute.pki.identity import check_node_id, check_site
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.attestors.discovery import discovered_node_id
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import bmc_commands, bmc_passwords, bmcs, lookup, tenants, write_offs
+from bettercompute.services.machines import (
+    bmc_commands,
+    bmc_passwords,
+    bmcs,
+    lookup,
+    port_profiles,
+    tenants,
+    write_offs,
+)
 from bettercompute.services.machines.agents import agent_of, why_none
 from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
 from bettercompute.services.machines.occupants import check_names
@@ -71,6 +80,10 @@ class Entry:
     """Merged into the stored ones. None removes one."""
     variables: Mapping[str, str | None] = field(default_factory=dict)
     """As `labels`."""
+    kernel_args: str | None = None
+    tagged_vlan: int | None = None
+    secure_boot: bool | None = None
+    port_profile: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,6 +139,7 @@ async def add(
     changes = {machine.name: _changes(stored.get(machine.name), machine) for machine in wanted}
     changed = [machine for machine in wanted if changes[machine.name] or passwords.get(machine.name)]
     await _check_addresses(transaction, wanted)
+    await port_profiles.check_known(transaction, changed)
     moved = [machine for machine in changed if changes[machine.name].keys() & _IDENTITY]
     exchanged = await _check_moved(transaction, moved, stored)
     readdressed = [machine for machine in changed if _place(machine) != _place(stored.get(machine.name))]
@@ -219,10 +233,14 @@ def _merged(entry: Entry, stored: NewMachine | None, *, agents: Sequence[Agent],
     before = stored or NewMachine(name=entry.name, site="", mac_address="", ramdisk_id="")
     mac_address = parse_mac(before.mac_address if entry.mac is None else entry.mac)
     site = check_site(entry.site or before.site or _site_of(entry, agents) or default_site)
-    texts = {"agent_id": entry.agent, "serial": entry.serial, "bmc": entry.bmc, "bmc_user": entry.bmc_user}
+    given = {name: getattr(entry, name) for name in ("serial", "bmc", "bmc_user", "secure_boot", "port_profile")} | {
+        "agent_id": entry.agent,
+        "kernel_args": entry.kernel_args and check_kernel_args(entry.kernel_args),
+        "tagged_vlan": entry.tagged_vlan and check_vlan(entry.tagged_vlan),
+    }
     variables = {variable_name(key): value for key, value in entry.variables.items()}
     said: dict[str, Any] = {name: getattr(before, name) for name in _SAID}
-    said |= {name: text for name, text in texts.items() if text is not None}
+    said |= {name: value for name, value in given.items() if value is not None}
     said |= {
         "site": site,
         "mac_address": mac_address,

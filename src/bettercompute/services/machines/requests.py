@@ -9,6 +9,7 @@ from typing import Final
 from bettercompute.capacity.occupancy import Occupancy
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.metal.actions import Action, Start, WipeLevel
+from bettercompute.metal.port_requests import PortRequest
 from bettercompute.protocol import messages
 from bettercompute.store.machines import Machine
 
@@ -77,3 +78,5 @@ class PlannedMachine:
     """The writable disks that a deployment or a wipe leaves as they are."""
     erased_before: Sequence[messages.Disk] = ()
     """Those of them that earlier wipes have erased, if this wipe takes all the others."""
+    port_requests: Mapping[str, PortRequest] = field(default_factory=dict)
+    """Those that move its switch port, by name, with its values filled in."""

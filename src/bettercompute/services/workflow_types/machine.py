@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, fields, replace
 
 from bettercompute.delivery.commands import CommandState
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.metal import disk_choice, steps
+from bettercompute.metal.boot_options import BootOptions
 from bettercompute.metal.step_types import Progress, Step
 from bettercompute.pki.identity import ROLE_NODE
-from bettercompute.protocol.kinds import BMC_POWER_KIND, IMAGE_KIND, KINDS, PREPARE_KIND, WIPE_KIND
+from bettercompute.protocol.kinds import BMC_POWER_KIND, HTTP_KIND, IMAGE_KIND, KINDS, PREPARE_KIND, WIPE_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import ON_MACHINES, SUPERSEDED, WorkflowState, WorkflowType
 from bettercompute.services import occupancy, selector_keys
@@ -188,6 +189,7 @@ async def approvals_required(queries: Queries, request: MachineRequest, chosen: 
         REBOOT_KIND: request.interrupt and bool(await _node_ids(queries, ours)),
         WIPE_KIND: request.wipe_level or any(each.wipe_level for each in chosen),
         IMAGE_KIND: request.image,
+        HTTP_KIND: any(each.port_requests for each in chosen),
     }
     return await planned.approvals_required(queries, [kind for kind in wanted if wanted[kind] and chosen])
 
@@ -256,6 +258,8 @@ def _workflow(chosen: PlannedMachine, *, workflow_id: str, node_id: str | None, 
         bmc=bmcs.target_of(machine) is not None,
         rented=bool(machine.tenant),
         wipe_level=chosen.wipe_level or wipe_level,
+        boot_options={each.name: getattr(machine, each.name) for each in fields(BootOptions)},
+        port_requests={name: asdict(each) for name, each in chosen.port_requests.items()},
     )
     return MachineWorkflow(
         workflow_id=workflow_id,
@@ -285,17 +289,17 @@ async def _hold(
 ) -> dict[str, dict[str, str]]:
     """Make the restart, the wipe and the image of all machines one batch. Return its commands by machine and kind."""
     wanted = [
-        (workflow.name, terms.destructive(kind, workflow, each.machine))
+        (workflow.name, kind, terms.destructive(kind, workflow, each.machine))
         for each, workflow in pairs
         if not each.skipped
         for kind in terms.kinds_to_sign(workflow)
     ]
     command_ids = await planned.hold(
-        context, transaction, [each for _, each in wanted], batch_id=rollout.rollout_id, asked_by=rollout.created_by
+        context, transaction, [each for *_, each in wanted], batch_id=rollout.rollout_id, asked_by=rollout.created_by
     )
     held: dict[str, dict[str, str]] = {}
-    for (name, command), command_id in zip(wanted, command_ids, strict=True):
-        held.setdefault(name, {})[command.kind] = command_id
+    for (name, kind, _), command_id in zip(wanted, command_ids, strict=True):
+        held.setdefault(name, {})[kind] = command_id
     return held
 
 

@@ -6,10 +6,20 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Final, Self
 
-from bettercompute.metal import hardware
+from bettercompute.metal import hardware, port_steps
+from bettercompute.metal.port_requests import PortRequest
 from bettercompute.metal.step_types import REBOOTS_MAX, Order
 from bettercompute.protocol import messages
-from bettercompute.protocol.kinds import BMC_POWER_KIND, HOUR_MS, IMAGE_KIND, KINDS, LEAVE_KIND, PREPARE_KIND, WIPE_KIND
+from bettercompute.protocol.kinds import (
+    BMC_POWER_KIND,
+    HOUR_MS,
+    HTTP_KIND,
+    IMAGE_KIND,
+    KINDS,
+    LEAVE_KIND,
+    PREPARE_KIND,
+    WIPE_KIND,
+)
 from bettercompute.protocol.limits import MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowType
@@ -62,13 +72,16 @@ class Terms:
         return [kind for kind, wanted in ((WIPE_KIND, self.wipe_level), (IMAGE_KIND, self.image)) if wanted]
 
     def kinds_to_sign(self, workflow: MachineWorkflow) -> list[str]:
-        """Return the kinds that take one machine down and write to its disks, in their order."""
+        """Return the kinds that take one machine down and write to its disks, and the steps that move its port."""
         target = workflow.target
         wanted = {
+            port_steps.OFF: target.port_requests and target.rented,
             BMC_POWER_KIND: target.bmc,
             REBOOT_KIND: self.interrupt and target.has_node and not (target.bmc or target.rented),
             WIPE_KIND: self._level(workflow),
             IMAGE_KIND: self.image,
+            **dict.fromkeys(sorted(target.port_requests), True),
+            port_steps.ON: target.port_requests,
         }
         return [kind for kind in wanted if wanted[kind]]
 
@@ -93,6 +106,8 @@ class Terms:
             with_bcd=self.with_bcd,
             rented=target.rented,
             frees=target.all_disks and self.wipe_level in ERASING,
+            secure_boot=target.boot_options.get("secure_boot", False),
+            port_requests={name: each["expect"] for name, each in target.port_requests.items()},
         )
 
     def prepare(self, agent_id: str) -> PlannedCommand:
@@ -103,8 +118,15 @@ class Terms:
         return PlannedCommand(node_id=agent_id, kind=PREPARE_KIND, payload=payload)
 
     def destructive(self, kind: str, workflow: MachineWorkflow, machine: Machine) -> PlannedCommand:
-        """Return the reboot, the wipe or the writing of one machine."""
+        """Return one of the commands that `kinds_to_sign` names."""
         target = workflow.target
+        if kind in target.port_requests:
+            payload = PortRequest.of(target.port_requests[kind]).payload
+            return PlannedCommand(node_id=workflow.agent_id, kind=HTTP_KIND, payload=payload)
+        if kind in {port_steps.OFF, port_steps.ON}:
+            # A cycle also starts a machine whose BMC has not noticed yet that it is off.
+            action = messages.site.POWER_ACTION_OFF if kind == port_steps.OFF else messages.site.POWER_ACTION_CYCLE
+            return for_bmc(BMC_POWER_KIND, workflow, machine, action=action)
         if kind == BMC_POWER_KIND:
             uefi = None if machine.hardware is None else machine.hardware.system.uefi
             firmware = {"bios": uefi is False, "uefi": uefi is True}

@@ -10,9 +10,9 @@ from typing import Any, Final, assert_never
 from google.protobuf.message import DecodeError
 
 from bettercompute.errors import Refused
-from bettercompute.metal import bmc_steps
+from bettercompute.metal import bmc_steps, port_steps
 from bettercompute.metal.leases import LEASED_STEPS
-from bettercompute.metal.step_types import Effect, End, GoTo
+from bettercompute.metal.step_types import Effect, End, GoTo, Progress
 from bettercompute.pki import attestation, certificates
 from bettercompute.pki.identity import ROLE_NODE
 from bettercompute.protocol import messages
@@ -86,6 +86,8 @@ class Effects:
     found: messages.NodeInventory | None
     """The inventory of the workflow's ramdisk, in the step `boot`."""
     command_id: str | None = field(init=False)
+    progress: Progress = field(init=False)
+    """As the decision leaves it."""
     data: dict[str, Any] = field(init=False, default_factory=dict)
     remark: str = field(init=False, default="")
     """What the operator must know although the workflow has succeeded."""
@@ -95,13 +97,18 @@ class Effects:
 
     async def carry_out(self, decision: GoTo | End) -> Outcome:
         """Carry out the effects in their order. An ending workflow cancels all that it could still send."""
+        before = self.running.progress
+        self.progress = decision.progress if isinstance(decision, GoTo) else before
         try:
             for effect in decision.effects:
                 await self._apply(effect)
         except Refused as refused:  # for example, the ramdisk was forgotten. The other machines go on.
-            if isinstance(decision, GoTo) and decision.progress.written and self.running.progress.step in LEASED_STEPS:
+            is_exposed = self.running.rented and port_steps.may_be_at_boot(self.progress)
+            is_unfinished = before.step in LEASED_STEPS or (is_exposed and bool(self.terms.image))
+            if isinstance(decision, GoTo) and self.progress.written and is_unfinished:
                 await self._apply(Effect.MARK_FAILED)
-            decision = End(WorkflowState.FAILED, "refused", refused.message)
+            message = f"{refused.message}; {port_steps.EXPOSED}" if is_exposed else refused.message
+            decision = End(WorkflowState.FAILED, "refused", message)
         if isinstance(decision, End):
             await self._cancel([*self._own_command(), *self.running.workflow.target.held.values()])
             if self.running.progress.override:
@@ -117,6 +124,8 @@ class Effects:
                 await self._send_or_release(REBOOT_KIND, within_ms=SENT_WITHIN_MS)
             case Effect.CYCLE_POWER:
                 await self._send_or_release(BMC_POWER_KIND, within_ms=_BMC_SENT_WITHIN_MS)
+            case Effect.MOVE_PORT:
+                await self._send_or_release(self.progress.port_step, within_ms=_BMC_SENT_WITHIN_MS)
             case Effect.CLEAN_UP:
                 await self._ask_bmc(CLEAN_UP_KIND, within_ms=HOUR_MS)
             case Effect.READ_POWER:

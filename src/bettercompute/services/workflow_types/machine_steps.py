@@ -32,7 +32,7 @@ from bettercompute.metal.step_types import (
 from bettercompute.pki.attestation import Attestation
 from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import REBOOT
-from bettercompute.protocol.kinds import BMC_POWER_KIND, BMC_STATUS_KIND, PREPARE_KIND
+from bettercompute.protocol.kinds import BMC_POWER_KIND, BMC_STATUS_KIND, HTTP_KIND, PREPARE_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.pace import RolloutState
 from bettercompute.rollouts.workflows import SUPERSEDED, WorkflowState, WorkflowType
@@ -189,6 +189,7 @@ async def _take(
             joined=machine.joined,
             root_on_array=await _root_on_array(transaction, workflow.name) if order.mirror and machine.joined else None,
             old_node_connected=machine.old_node_connected,
+            rented=machine.rented,
             has_instances=workflow.target.node_id in hosting,
             cancellation=cancellation,
             void=_void(machine, restored=report is not None and agents[workflow.agent_id].restored),
@@ -288,7 +289,11 @@ def _command(machine: RunningMachine) -> Command | None:
     result = machine.command_result or b""
     with contextlib.suppress(DecodeError):
         if command.kind == PREPARE_KIND:
-            return replace(command, image_bytes=messages.site.BootPrepareRamdiskResult.FromString(result).image_bytes)
+            prepared = messages.site.BootPrepareRamdiskResult.FromString(result)
+            return replace(command, image_bytes=prepared.image_bytes, signed_loaders=prepared.signed_loaders)
+        if command.kind == HTTP_KIND:
+            answer = messages.site.SiteHttpProxyResult.FromString(result)
+            return replace(command, http_status=answer.status, http_body=answer.body)
         if command.kind == BMC_STATUS_KIND:
             return replace(command, power=messages.site.BmcStatusResult.FromString(result).contact.power)
         if command.kind == BMC_POWER_KIND:

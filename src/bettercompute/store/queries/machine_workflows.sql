@@ -13,6 +13,7 @@ SELECT w.workflow_id, w.subject, w.agent_id, (w.data - 'network_config')::text A
        c.message AS command_message, c.dispatched_at IS NOT NULL AS command_sent, c.attestation,
        CASE WHEN c.node_id = w.agent_id THEN c.result END AS command_result,
        NOT EXISTS (SELECT FROM machines m WHERE m.name = w.subject AND m.ramdisk_id = o.ramdisk_id) AS removed,
+       EXISTS (SELECT FROM machines m WHERE m.name = w.subject AND m.tenant <> '') AS rented,
        newest.node_id AS system_id, newest.connected AS system_connected, newest.is_new AS system_is_new,
        newest.connected_at < c.finished_at AS system_predates_command, newest.boot_id, newest.capabilities,
        EXISTS (SELECT FROM nodes n WHERE n.node_id = o.node_id AND n.state = 'connected'

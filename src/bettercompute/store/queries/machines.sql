@@ -7,7 +7,8 @@ SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc
        to_ms(created_at) AS created_at_ms, created_by, image_disks::text AS image_disks,
        erased_disks::text AS erased_disks,
        bmc_certificate_sha256, bmc_guid, bmc_next_password_ref, bmc_next_password_refused, power,
-       to_ms(power_at) AS power_at_ms, tenant, unconfirmed, bmc_candidate_ref
+       to_ms(power_at) AS power_at_ms, tenant, unconfirmed, bmc_candidate_ref,
+       kernel_args, tagged_vlan, secure_boot, port_profile
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.set_state
@@ -38,7 +39,8 @@ SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc
        variables::text AS variables, state, image, to_ms(inspected_at) AS inspected_at_ms,
        to_ms(created_at) AS created_at_ms, created_by,
        bmc_certificate_sha256, bmc_guid, bmc_next_password_ref, bmc_next_password_refused, power,
-       to_ms(power_at) AS power_at_ms, tenant, unconfirmed, bmc_candidate_ref
+       to_ms(power_at) AS power_at_ms, tenant, unconfirmed, bmc_candidate_ref,
+       kernel_args, tagged_vlan, secure_boot, port_profile
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.choose
@@ -64,14 +66,16 @@ SELECT mac_address, name FROM machines WHERE mac_address = ANY (:mac_addresses::
 -- name: machines.put
 -- other: under machines.lock
 INSERT INTO machines (name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels,
-                      variables, created_by)
+                      variables, kernel_args, tagged_vlan, secure_boot, port_profile, created_by)
 SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc_password_ref, labels, variables,
-       :created_by
+       kernel_args, tagged_vlan, secure_boot, port_profile, :created_by
   FROM jsonb_populate_recordset(NULL::machines, :rows::text::jsonb) ORDER BY name
 ON CONFLICT (name) DO UPDATE
    SET site = excluded.site, agent_id = excluded.agent_id, mac_address = excluded.mac_address,
        ramdisk_id = excluded.ramdisk_id, serial = excluded.serial, bmc = excluded.bmc, bmc_user = excluded.bmc_user,
-       bmc_password_ref = excluded.bmc_password_ref, labels = excluded.labels, variables = excluded.variables;
+       bmc_password_ref = excluded.bmc_password_ref, labels = excluded.labels, variables = excluded.variables,
+       kernel_args = excluded.kernel_args, tagged_vlan = excluded.tagged_vlan, secure_boot = excluded.secure_boot,
+       port_profile = excluded.port_profile;
 
 -- name: machines.forget_hardware
 -- other: under machines.lock, for machines without a workflow

@@ -94,6 +94,7 @@ class BootEntry(_message.Message):
     TOKEN_REF_FIELD_NUMBER: _builtins.int
     STAY_FIELD_NUMBER: _builtins.int
     IMAGE_SHA256_FIELD_NUMBER: _builtins.int
+    GRUB_SCRIPT_FIELD_NUMBER: _builtins.int
     mac_address: _builtins.str
     """Hardware address, lower case with colons."""
     workflow_id: _builtins.str
@@ -110,6 +111,8 @@ class BootEntry(_message.Message):
     """True to let the ramdisk run programs as root."""
     image_sha256: _builtins.bytes
     """SHA-256 of the only image that the machine may fetch; empty: none."""
+    grub_script: _builtins.str
+    """The script for GRUB. With one, UEFI is offered the signed shim and GRUB in place of iPXE."""
     def __init__(
         self,
         *,
@@ -121,10 +124,11 @@ class BootEntry(_message.Message):
         token_ref: _builtins.str = ...,
         stay: _builtins.bool = ...,
         image_sha256: _builtins.bytes = ...,
+        grub_script: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_sha256", b"image_sha256", "ipxe_script", b"ipxe_script", "mac_address", b"mac_address", "not_after_ms", b"not_after_ms", "ramdisk_sha256", b"ramdisk_sha256", "stay", b"stay", "token_ref", b"token_ref", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grub_script", b"grub_script", "image_sha256", b"image_sha256", "ipxe_script", b"ipxe_script", "mac_address", b"mac_address", "not_after_ms", b"not_after_ms", "ramdisk_sha256", b"ramdisk_sha256", "stay", b"stay", "token_ref", b"token_ref", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -260,8 +264,11 @@ class BootPrepareRamdiskResult(_message.Message):
 
     IMAGE_BYTES_FIELD_NUMBER: _builtins.int
     IMAGE_FIELD_NUMBER: _builtins.int
+    SIGNED_LOADERS_FIELD_NUMBER: _builtins.int
     image_bytes: _builtins.int
     """The size of the disk in the image; 0: there is no image."""
+    signed_loaders: _builtins.bool
+    """True if the ramdisk's archive has shim and GRUB, and the agent can serve them."""
     @_builtins.property
     def image(self) -> Global___ImageFacts:
         """What the image needs of a machine; absent: there is no image, or the agent does not tell."""
@@ -271,10 +278,11 @@ class BootPrepareRamdiskResult(_message.Message):
         *,
         image_bytes: _builtins.int = ...,
         image: Global___ImageFacts | None = ...,
+        signed_loaders: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "image_bytes", b"image_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "image_bytes", b"image_bytes", "signed_loaders", b"signed_loaders"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,147 @@
+"""Keep port profiles, and fill them in for the machines of a plan. See docs/switches.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from bettercompute.errors import Refused
+from bettercompute.metal import port_steps
+from bettercompute.metal.port_requests import VALUE, PortRequest, variables_of
+from bettercompute.pki.identity import NAME_LENGTH_MAX, is_name
+from bettercompute.protocol.references import references_in
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.access import Caller
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines import bmcs
+from bettercompute.services.machines.lookup import refuse_each
+from bettercompute.services.machines.requests import MachineRequest, PlannedMachine, Start
+from bettercompute.services.secrets import rules
+from bettercompute.store import machines, port_profiles
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.machines import NewMachine
+from bettercompute.store.port_profiles import PortProfile
+from bettercompute.text.quoting import shown
+
+__all__ = ["add", "amend", "check_known", "find", "remove"]
+
+_NAMED_MAX: Final = 3
+_GIVE: Final = "give it with `better-compute machines add NAME --var KEY=VALUE`, or in a column var.KEY of the list"
+
+
+async def add(
+    context: ServiceContext, transaction: Transaction, profile: PortProfile, *, caller: Caller, replacing: bool
+) -> None:
+    """Store a profile. Rollouts that have begun keep the requests that they have."""
+    if not is_name(profile.name):
+        cure = f"use at most {NAME_LENGTH_MAX} lower-case letters, digits and '-', beginning with a letter or digit"
+        raise refuse(Reason.BAD_REQUEST, f"{shown(profile.name)} cannot name a port profile: {cure}")
+    for name, request in _named(profile).items():
+        request.check(what=name)
+        await rules.check_references(context, transaction, request.payload, node_ids=[], caller=caller)
+    await machines.lock(transaction)
+    if not replacing and await port_profiles.get_many(transaction, names=[profile.name]):
+        raise refuse(Reason.CONFLICT, f"there is a port profile {profile.name} already: --replace changes it")
+    await port_profiles.put(transaction, profile, updated_by=caller.name)
+    await context.record(
+        transaction,
+        actor=caller.name,
+        action="port-profile.add",
+        target=f"port-profile/{profile.name}",
+        details={name: f"{each.method} {each.url}" for name, each in _named(profile).items()},
+    )
+
+
+async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None:
+    """Remove a profile that no machine names."""
+    async with context.database.transaction() as transaction:
+        await machines.lock(transaction)
+        await find(transaction, name)
+        if users := await port_profiles.users(transaction, name=name, limit=_NAMED_MAX):
+            cure = "first run `better-compute machines add NAME --port-profile ''` for each, or name another"
+            raise refuse(Reason.CONFLICT, f"machines such as {', '.join(users)} have the port profile {name}: {cure}")
+        await port_profiles.delete(transaction, name=name)
+        await context.record(transaction, actor=removed_by, action="port-profile.remove", target=f"port-profile/{name}")
+
+
+async def find(queries: Queries, name: str) -> PortProfile:
+    """Return a profile. Refuses an unknown name."""
+    if (found := (await port_profiles.get_many(queries, names=[name])).get(name)) is None:
+        raise _unknown(name)
+    return found
+
+
+async def check_known(queries: Queries, wanted: Sequence[NewMachine]) -> None:
+    """Refuse machines that name a profile which does not exist."""
+    names = sorted({machine.port_profile for machine in wanted} - {""})
+    if names and (unknown := set(names) - (await port_profiles.get_many(queries, names=names)).keys()):
+        raise _unknown(min(unknown))
+
+
+async def amend(
+    context: ServiceContext, queries: Queries, request: MachineRequest, planned: Sequence[PlannedMachine]
+) -> list[PlannedMachine]:
+    """Add its requests to the plan of each machine that has a profile, and is or becomes a tenant's."""
+    moved = [
+        one for one in planned if one.machine.port_profile and (request.tenant or one.machine.tenant) if not one.skipped
+    ]
+    if not moved:
+        return list(planned)
+    refuse_each(
+        "no-bmc",
+        {one.machine.name: "its port moves only while it is off" for one in moved if not bmcs.target_of(one.machine)},
+        cure="give it a BMC, or run `better-compute machines add NAME --port-profile ''` and move the port yourself",
+    )
+    profiles = await port_profiles.get_many(queries, names=sorted({one.machine.port_profile for one in moved}))
+    for profile in profiles.values():
+        references = sorted({text for each in profile.requests for text in references_in(each.payload)})
+        agent_ids = sorted({one.agent_id for one in moved if one.machine.port_profile == profile.name})
+        await rules.check_node_access(queries, references, node_ids=agent_ids, allowed=context.allowed_references)
+    values = {one.machine.name: _values(request, one) for one in moved}
+    problems = {
+        one.machine.name: _problem(profiles[one.machine.port_profile], values[one.machine.name]) for one in moved
+    }
+    refuse_each("missing-variable", {name: problem for name, problem in problems.items() if problem}, cure=_GIVE)
+    return [
+        _with_requests(request, one, profiles[one.machine.port_profile], values[one.machine.name])
+        if one.machine.name in values
+        else one
+        for one in planned
+    ]
+
+
+def _values(request: MachineRequest, planned: PlannedMachine) -> dict[str, str]:
+    machine = planned.machine
+    own = {"name": machine.name, "mac": machine.mac_address, "tenant": request.tenant or machine.tenant}
+    return {**machine.variables, **own}
+
+
+def _problem(profile: PortProfile, values: Mapping[str, str]) -> str:
+    needed = sorted(variables_of(profile.requests))
+    if missing := [name for name in needed if name not in values]:
+        return f"the port profile {profile.name} needs a value for {', '.join(missing)}"
+    if odd := [name for name in needed if not VALUE.fullmatch(values[name])]:
+        return f"the port profile {profile.name} needs {', '.join(odd)} in letters, digits and any of . _ : / @ + ~ -"
+    return ""
+
+
+def _with_requests(
+    request: MachineRequest, planned: PlannedMachine, profile: PortProfile, values: Mapping[str, str]
+) -> PlannedMachine:
+    slower = "it starts by its firmware, because it is off while its port moves" if request.start is Start.KEXEC else ""
+    return replace(
+        planned,
+        port_requests={name: each.filled(values) for name, each in _named(profile).items()},
+        warning="; ".join(filter(None, (planned.warning, slower))),
+    )
+
+
+def _named(profile: PortProfile) -> dict[str, PortRequest]:
+    names = port_steps.request_names(to_boot=len(profile.to_boot), to_tenant=len(profile.to_tenant))
+    return dict(zip(names, profile.requests, strict=True))
+
+
+def _unknown(name: str) -> Refused:
+    cure = "`better-compute machines port-profiles list` shows them"
+    return refuse(Reason.NOT_FOUND, f"there is no port profile {shown(name)}: {cure}")

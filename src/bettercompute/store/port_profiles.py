@@ -1,0 +1,62 @@
+"""The requests that move machines' switch ports."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+
+from bettercompute.metal.port_requests import PortRequest
+from bettercompute.store.database import Queries, Row, Transaction
+
+__all__ = ["PortProfile", "delete", "get_many", "page", "put", "users"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PortProfile:
+    """The requests for both directions, each in their order."""
+
+    name: str
+    to_boot: Sequence[PortRequest]
+    to_tenant: Sequence[PortRequest]
+
+    @property
+    def requests(self) -> list[PortRequest]:
+        """All of them."""
+        return [*self.to_boot, *self.to_tenant]
+
+
+async def get_many(queries: Queries, *, names: Sequence[str]) -> dict[str, PortProfile]:
+    """Return those that exist, by name."""
+    return {row["name"]: _profile(row) for row in await queries.fetch("port_profiles.get_many", names=list(names))}
+
+
+async def page(queries: Queries, *, after: str, page_size: int) -> list[PortProfile]:
+    """Return the next profiles after the name `after`."""
+    return [_profile(row) for row in await queries.fetch("port_profiles.page", after=after, page_size=page_size)]
+
+
+async def put(transaction: Transaction, profile: PortProfile, *, updated_by: str) -> None:
+    """Store a profile, in place of one with its name."""
+    await transaction.execute(
+        "port_profiles.put",
+        name=profile.name,
+        to_boot=json.dumps([asdict(each) for each in profile.to_boot]),
+        to_tenant=json.dumps([asdict(each) for each in profile.to_tenant]),
+        updated_by=updated_by,
+    )
+
+
+async def delete(transaction: Transaction, *, name: str) -> None:
+    """Remove a profile."""
+    await transaction.execute("port_profiles.delete", name=name)
+
+
+async def users(queries: Queries, *, name: str, limit: int) -> list[str]:
+    """Return the first machines that name a profile."""
+    return [row["name"] for row in await queries.fetch("port_profiles.users", name=name, limit=limit)]
+
+
+def _profile(row: Row) -> PortProfile:
+    to_boot, to_tenant = ([PortRequest.of(each) for each in json.loads(row[key])] for key in ("to_boot", "to_tenant"))
+    return PortProfile(name=row["name"], to_boot=to_boot, to_tenant=to_tenant)
