@@ -150,6 +150,26 @@ async def test_only_firmware_with_a_lease_is_answered_and_every_system_gets_an_a
         await rack.until(OTHER_MAC, answered=True)
 
 
+@pytest.mark.parametrize("network", [LOCAL, {"cidr": LOCAL["cidr"]}])
+async def test_only_a_machine_with_secure_boot_is_offered_shim(host, rack, tmp_path, network):
+    async def loader(mac):
+        if "range" in network:
+            return (await rack.ask(mac, firmware(7))).file
+        again = request(mac, {53: b"\x03", **firmware(7)}, client=socket.inet_aton(RACK))
+        return parsed(await rack.exchange(again, port=4011, own_port=4011)).file
+
+    async with serving(host, tmp_path, network) as site:
+        assert not (await site.prepare()).signed_loaders
+        site.ramdisk = source(site.images, archive(FILES | {"shimx64.efi": b"shim", "grubx64.efi": b"grub"}), "ramdisk")
+        assert (await site.prepare()).signed_loaders
+        site.lease(OTHER_MAC, WITNESS)
+        site.spec.boot_entries[0].grub_script = "boot"
+        await rack.until(OTHER_MAC, answered=True)
+        assert [await loader(mac) for mac in (OTHER_MAC, WITNESS)] == ["shimx64.efi", "ipxe.efi"]
+        assert [await rack.tftp(name) for name in ("shimx64.efi", "grubx64.efi")] == [b"shim", b"grub"]
+        assert f"(http,{AGENT}:8680)".encode() in await rack.tftp("grub/grub.cfg")
+
+
 async def test_an_address_stays_taken_for_good_and_moves_with_the_file_of_addresses(host, rack, tmp_path):
     wish = {50: socket.inet_aton("192.0.2.150")}
     async with serving(host, tmp_path / "old", LOCAL) as site:

@@ -45,7 +45,7 @@ class BothRuntimes(Provider):
         }.items():
             (self.bus.folder / name).parent.mkdir(parents=True, exist_ok=True)
             (self.bus.folder / name).write_text(text)
-        for program in ("systemctl", "nvidia-smi", "modprobe"):  # This machine's own must not be found.
+        for program in ("nvidia-smi", "modprobe"):  # This machine's own must not be found.
             (self.bus.folder / "usr/local/bin" / program).symlink_to("/bin/false")
 
     def start_bcd(self):

@@ -30,10 +30,17 @@ def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
                 for name in ("machine", "disks", "level", "image_sha256", "hostname", "with_bcd"):
                     rest.pop(name, None)
             elif isinstance(payload, messages.site.BmcPowerPayload | messages.site.BmcRotatePayload):
-                yield from _by_bmc(node_id, payload)
+                if (
+                    identity := _identity(f"BMC {payload.bmc.url} at agent {node_id}", payload.bmc.machine)
+                ) not in told:
+                    told.add(identity)
+                    yield f"    is       {identity}"
+                yield _by_bmc(payload)
                 rest = {f"bmc {name}": value for name, value in rest.pop("bmc", {}).items()} | rest
                 for name in ("action", "network_boot", "factory_password", "bmc url", "bmc machine"):
                     rest.pop(name, None)
+            elif isinstance(payload, messages.site.SiteHttpProxyPayload):
+                yield f"    request  {rest.pop('method', 'GET')} {rest.pop('url', '')}, by agent {node_id}"
             else:
                 yield f"    restart  node {node_id}"
             for name, value in rest.items():
@@ -43,14 +50,11 @@ def describe(machines: Sequence[MachineReview]) -> Iterator[str]:
                 yield f"             {text if first == machine.name else f'{name} as for {first}'}"
 
 
-def _by_bmc(node_id: str, payload: messages.site.BmcPowerPayload | messages.site.BmcRotatePayload) -> Iterator[str]:
-    bmc = _identity(f"BMC {payload.bmc.url} at agent {node_id}", payload.bmc.machine)
-    yield f"    is       {bmc}"
+def _by_bmc(payload: messages.site.BmcPowerPayload | messages.site.BmcRotatePayload) -> str:
     if isinstance(payload, messages.site.BmcRotatePayload):
-        yield f"    rotate   the password of its BMC{', before that has named its machine' * payload.factory_password}"
-    else:
-        action = str(MessageToDict(payload).get("action", "unspecified")).removeprefix("POWER_ACTION_")
-        yield f"    power    {action.lower().replace('_', '-')}{', and boot from the network' * payload.network_boot}"
+        return f"    rotate   the password of its BMC{', before that has named its machine' * payload.factory_password}"
+    action = str(MessageToDict(payload).get("action", "unspecified")).removeprefix("POWER_ACTION_")
+    return f"    power    {action.lower().replace('_', '-')}{', and boot from the network' * payload.network_boot}"
 
 
 def _identity(place: str, guard: messages.MachineGuard) -> str:

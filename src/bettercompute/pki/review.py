@@ -20,6 +20,7 @@ from bettercompute.protocol.frames import has_unknown_fields
 from bettercompute.protocol.kinds import (
     BMC_POWER_KIND,
     BMC_ROTATE_KIND,
+    HTTP_KIND,
     IMAGE_KIND,
     KINDS,
     WIPE_KIND,
@@ -28,10 +29,11 @@ from bettercompute.protocol.kinds import (
 )
 from bettercompute.protocol.statuses import Reason, refuse
 
-# A batch with one of the first is a deployment or a wipe. Only that may mix kinds.
+# A batch with one of the first is a deployment or a wipe. Only that may mix kinds, and the move of a switch port.
 _DISK_KINDS = frozenset({WIPE_KIND, IMAGE_KIND})
 _BMC_KINDS = frozenset({BMC_POWER_KIND, BMC_ROTATE_KIND})
-_MACHINE_KINDS = _DISK_KINDS | {"node.reboot", BMC_POWER_KIND}
+_PORT_KINDS = frozenset({BMC_POWER_KIND, HTTP_KIND})
+_MACHINE_KINDS = _DISK_KINDS | _PORT_KINDS | {"node.reboot"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,7 +95,7 @@ def review(*, batch_id: str, scope_root: bytes, not_after_ms: int, commands: Seq
     if any(body.not_before_ms >= not_after_ms for body in bodies):
         raise _bad_batch(batch_id, "some commands are scheduled to start after the approval expires")
     names, domains = {body.kind for body in bodies}, {body.trust_domain for body in bodies}
-    of_machines = names <= _MACHINE_KINDS and not names.isdisjoint(_DISK_KINDS)
+    of_machines = names == _PORT_KINDS or (names <= _MACHINE_KINDS and not names.isdisjoint(_DISK_KINDS))
     if (len(names) != 1 and not of_machines) or len(domains) != 1:
         raise _bad_batch(batch_id, f"it mixes kinds or trust domains: {', '.join(sorted(names | domains))}")
     if bodies[0].kind not in KINDS:
@@ -123,8 +125,11 @@ def _by_machine(
     commands: Sequence[OfferedCommand], bodies: Sequence[messages.CommandBody]
 ) -> tuple[MachineReview, ...]:
     found: dict[str, list[tuple[str, messages.ProtoMessage]]] = defaultdict(list)
+    name = ""
     for command, body in sorted(zip(commands, bodies, strict=True), key=lambda pair: pair[1].seq):
-        found[command.machine or body.node_id].append((body.node_id, unpack_payload(KINDS[body.kind], body)))
+        if body.kind != HTTP_KIND or not name:  # a request to a switch follows the other commands of its machine
+            name = command.machine or body.node_id
+        found[name].append((body.node_id, unpack_payload(KINDS[body.kind], body)))
     return tuple(MachineReview(name=name, commands=tuple(found[name])) for name in sorted(found))
 
 

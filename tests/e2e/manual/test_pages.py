@@ -19,7 +19,7 @@ from tests import clouds, swtpm
 from tests.e2e.conftest import WAIT_S, until
 from tests.e2e.installing import skip_unless_it_runs
 from tests.e2e.manual.output import ID
-from tests.e2e.manual.pages import ROOT
+from tests.e2e.manual.pages import ROOT, blocks
 from tests.e2e.manual.player import Player
 from tests.e2e.metal.rack import require_programs
 from tests.e2e.sshd import running_sshd
@@ -207,6 +207,25 @@ def test_tenants(page):
     page.run("machines power", answer=("[y/N]", "y"))
     page.run("machines wipe", answer=(HOW_MANY_MACHINES, "1"))
     assert "acme" in page.run("machines erasures")
+
+
+@plays("boot-options.md", commands=1)
+def test_boot_options(page):
+    stack = page.start_stack()
+    stack.run("machines", "add", "rack7-u12", "--mac", "52:54:00:12:34:56")
+    page.play()
+    assert "nomodeset iommu=pt" in stack.run("machines", "show", "rack7-u12").stdout
+
+
+@plays("switches.md", commands=2)
+def test_switches(page):
+    stack = page.start_stack()
+    stack.run("machines", "add", "rack7-u12", "--mac", "52:54:00:12:34:56")
+    stack.run("secrets", "set", "switch-login", "--file", str(page.write("login", "Basic dXNlcjpwYXNzd29yZA==")))
+    [request] = (block.text for block in blocks("switches.md") if block.text.startswith("{"))
+    page.write("tenant.json", request)
+    page.write("boot.json", request.replace("${vlan}", "70"))
+    assert "port, switch, vlan" in page.run("port-profiles add")
 
 
 @plays("capacity.md", commands=2)

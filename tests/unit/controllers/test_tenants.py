@@ -187,6 +187,16 @@ async def test_approvers_sign_the_cycle_with_the_rest_and_the_old_node_is_forgot
     assert await nodes.get(rack.database, node_id="m1") is None
 
 
+async def test_secure_boot_needs_a_ramdisk_with_signed_loaders_before_the_power_is_cut(rack):
+    await rack.database.query("UPDATE machines SET secure_boot = true, tagged_vlan = 70")
+    await rack.do("inspect")
+    assert (await rack.outcome(), rack.machines["m1"].story) == (("inspected", "no-signed-loaders"), [])
+    rack.signed_loaders = True
+    rack.stalls.add("bmc.power")
+    await rack.do("inspect")
+    assert "bcd.vlan=70" in rack.leases[rack.machines["m1"].mac].grub_script
+
+
 async def test_a_tenant_needs_a_name_and_a_bmc(rack):
     await rack.database.query("UPDATE machines SET bmc_user = ''")
     for asked, says in (

@@ -74,20 +74,23 @@ function approval(batch) {
 /** What happens to each machine. @param {string} id @param {any[]} commands @param {number} more */
 function byMachine(id, commands, more) {
   /** @type {any[]} */ const scope = read(`/v1/approvals/${id}/scope?limit=500`, 60_000).value?.items ?? [];
-  const names = new Map(scope.map(({ node_id, machine }) => [node_id, machine]));
+  const names = new Map(scope.map(({ command_id, machine }) => [command_id, machine]));
   /** @type {Map<string, any>} */ const machines = new Map();
-  for (const { node_id, kind, payload } of commands) {
-    const name = names.get(node_id) || node_id;
+  const requests = commands.filter(({ kind }) => kind === "site.httpProxy").length;
+  for (const { id: commandId, node_id, kind, payload } of commands) {
+    if (kind === "site.httpProxy") continue;
+    const name = names.get(commandId) || node_id;
     machines.set(name, { ...machines.get(name), name, [kind]: payload });
   }
   const rows = [...machines.values()].sort((one, other) => one.name.localeCompare(other.name));
   return [
     table(rows, "name", {
       machine: (row) => row.name,
-      restart: (row) => row["node.reboot"] && "yes",
+      restart: (row) => (row["node.reboot"] || row["bmc.power"]) && "yes",
       wipe: ({ "disk.wipe": wipe }) => wipe && `${disks(wipe)}: ${wipe.level.replace("WIPE_LEVEL_", "").toLowerCase()}`,
       "image onto": ({ "deploy.image": image }) => image && disks(image),
     }),
+    requests > 0 && quiet(`With ${counted(requests, "request")} to switches, which the command below shows.`),
     commands.length > 0 && more > 0 && quiet(`And ${counted(more, "more command")}. The command below shows them all.`),
   ];
 }

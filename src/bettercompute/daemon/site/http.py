@@ -182,7 +182,8 @@ async def _writable(connection: socket.socket) -> None:
 def _head(status: HTTPStatus, body_bytes: int, *headers: str) -> bytes:
     lines = (
         f"HTTP/1.1 {status.value} {status.phrase}",
-        f"content-length: {body_bytes}",
+        # GRUB knows this header only in this spelling, and hangs without a length.
+        f"Content-Length: {body_bytes}",
         "cache-control: no-store",
         "connection: close",
         *headers,

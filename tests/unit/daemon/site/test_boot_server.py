@@ -82,6 +82,14 @@ async def test_a_machine_with_a_lease_gets_all_that_its_ramdisk_needs(site, tmp_
     assert boot.join_string not in f"{script}{logs}{site.documents}{boot!r}"
 
 
+async def test_grub_gets_a_script_only_for_a_machine_with_secure_boot(site):
+    site.lease(MAC)
+    assert (await site.get("grub")).status_code == 404
+    site.lease(MAC, workflow_id="w2", grub_script="boot")
+    assert (await site.get(f"grub?uuid={UUID}")).text == "boot"
+    assert BootFile.from_initramfs((await site.get("secret")).content).workflow_id == "w2"
+
+
 async def test_without_a_lease_there_is_nothing(site):
     await lease_with_image(site)
     assert await site.statuses(*EVERYTHING, mac=OTHER_MAC) == [404] * 6
