@@ -225,7 +225,7 @@ def test_switches(page):
     [request] = (block.text for block in blocks("switches.md") if block.text.startswith("{"))
     page.write("tenant.json", request)
     page.write("boot.json", request.replace("${vlan}", "70"))
-    assert "port, switch, vlan" in page.run("port-profiles add")
+    assert "port,switch,vlan" in page.run("port-profiles add")
 
 
 @plays("capacity.md", commands=2)

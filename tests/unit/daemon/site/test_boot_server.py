@@ -86,7 +86,9 @@ async def test_grub_gets_a_script_only_for_a_machine_with_secure_boot(site):
     site.lease(MAC)
     assert (await site.get("grub")).status_code == 404
     site.lease(MAC, workflow_id="w2", grub_script="boot")
-    assert (await site.get(f"grub?uuid={UUID}")).text == "boot"
+    script = await site.get(f"grub?uuid={UUID}")
+    assert script.text == "boot"
+    assert (b"Content-Length", b"4") in script.headers.raw, "GRUB reads no other spelling"
     assert BootFile.from_initramfs((await site.get("secret")).content).workflow_id == "w2"
 
 
