@@ -69,7 +69,7 @@ require_token_or_identity() {
     if [ -z "$token" ] && ! { [ -x "$bcd" ] && "$bcd" check >/dev/null 2>&1; }; then
         # With `curl ... | sh`, standard input was the script.
         if [ -z "$token_file" ] && (: </dev/tty) 2>/dev/null; then
-            say "paste the token that \`better-compute token create\` printed, then press Enter"
+            say "paste the token that \`better-compute join-tokens create\` printed, then press Enter"
             read -r token </dev/tty || :
         fi
         [ -n "$token" ] || refuse "the join token is missing: give it on standard input or by --token-file FILE"
@@ -107,12 +107,12 @@ download() {
         done
     done
     fail "bcd cannot be downloaded: check that this machine reaches$sources. If the release is gone (404), make a new" \
-        "line with \`better-compute token create --install\`"
+        "line with \`better-compute join-tokens create --install\`"
 }
 
 # /opt/bcd appears by one rename, so it is either complete or missing.
 install_release() {
-    [ -n "$sources" ] || refuse "no gateway is named: use the line of \`better-compute token create --install\`"
+    [ -n "$sources" ] || refuse "no gateway is named: use the line of \`better-compute join-tokens create --install\`"
     [ -n "$sha256" ] || refuse "there is no release of bcd for $platform: add one with \`better-compute releases add\`"
     [ ! -e /opt/bcd ] || rmdir /opt/bcd || refuse "/opt/bcd has other files than a release of bcd: move them away"
     download "$scratch/bcd.tar.gz"
@@ -167,7 +167,12 @@ install_bcd() {
     before=$(settings)
     configure
     # printf is part of the shell, so the token is in no process's arguments.
-    [ -z "$token" ] || printf %s "$token" | "$bcd" join
+    if [ -n "$token" ]; then
+        said=$(printf %s "$token" | "$bcd" join 2>&1) && joined=0 || joined=$?
+        # Its advice to start the service is left out, because that comes next.
+        printf '%s\n' "$said" | sed 's/; run `.*` if it is not up$//' >&2
+        [ "$joined" = 0 ] || exit "$joined"
+    fi
     if [ "$(settings)" != "$before" ]; then
         systemctl daemon-reload
         systemctl try-restart bcd

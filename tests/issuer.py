@@ -59,6 +59,8 @@ class Issuer:
                 **{name: f"{self.url}/{name}" for name in (*names, "jwks_uri")},
                 **self.configuration,
             }
+        if path == "/userinfo_endpoint" and self.user_info is None:
+            return 401, {}
         if path in {"/jwks_uri", "/userinfo_endpoint"}:
             return 200, {"keys": self._keys()} if path == "/jwks_uri" else self.user_info
         secret = form.get("client_secret") or unquote(base64.b64decode(authorization[6:]).decode().partition(":")[2])

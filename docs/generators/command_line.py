@@ -10,6 +10,7 @@ from typing import Any
 import typer.main
 
 from bettercompute.cli import application, bcd
+from bettercompute.cli.grammar import placeholder, shown_names
 from bettercompute.cli.program_words import ProgramCommand
 from docs.generators.markdown import code, generated, table
 
@@ -59,7 +60,8 @@ def _commands(command: Any, names: tuple[str, ...]) -> Iterator[tuple[tuple[str,
         yield names, command
         return
     for name, member in members.items():
-        yield from _commands(member, (*names, name))
+        if not member.hidden:
+            yield from _commands(member, (*names, name))
 
 
 def _typer_command(names: tuple[str, ...], command: Any) -> Iterator[str]:
@@ -89,19 +91,15 @@ def _typer_command(names: tuple[str, ...], command: Any) -> Iterator[str]:
 
 
 def _typer_usage(parameter: Any) -> str:
-    shown = parameter.name.upper()
-    return shown if parameter.param_type_name == "argument" else f"{parameter.opts[0]} {_metavar(parameter)}"
+    shown = placeholder(parameter)
+    return shown if parameter.param_type_name == "argument" else f"{parameter.opts[0]} {shown}"
 
 
 def _typer_name(parameter: Any) -> str:
     if parameter.param_type_name == "argument":
-        return code(parameter.name.upper())
-    names = ", ".join(code(name) for name in (*parameter.opts, *parameter.secondary_opts))
-    return names if parameter.is_flag else f"{names} {code(_metavar(parameter))}"
-
-
-def _metavar(parameter: Any) -> str:
-    return str(parameter.metavar or parameter.opts[0].lstrip("-").upper())
+        return code(placeholder(parameter))
+    names = ", ".join(map(code, shown_names(parameter)))
+    return names if parameter.is_flag else f"{names} {code(placeholder(parameter))}"
 
 
 def _typer_default(parameter: Any) -> str:

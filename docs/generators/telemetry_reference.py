@@ -76,7 +76,7 @@ WHAT_TO_DO = {
     Reason.UNKNOWN_METHOD: "check the path and the versions of both sides",
     Reason.NOT_FOUND: "check the id; listings show what there is",
     Reason.CONFLICT: "the message names what stands in the way",
-    Reason.NO_ROOM: "the message counts the reasons against the hosts; `capacity show` has their free room",
+    Reason.NO_ROOM: "the message counts the reasons against the hosts; `capacity list` has their free room",
     Reason.SUPERSEDED: "find the second machine, or the second `bcd`, with this identity",
     Reason.BUG: "report it, with the log of the control plane",
 }

@@ -30,7 +30,7 @@ To give them another name, do this before the first one joins:
   runuser -u better-compute -- better-compute pki issue-gateway --san NAME $*
   systemctl restart better-compute
 To add a machine:
-  better-compute token create --install
+  better-compute join-tokens create --install
 END
 }
 

@@ -15,8 +15,15 @@ say() { echo "$name: $*" >&2; }
 # False while an image is built.
 systemd_runs() { [ -d /run/systemd/system ]; }
 
+# Debian's way to forbid that packages start and stop services.
+is_forbidden() {
+  [ $# = 2 ] && [ -x /usr/sbin/policy-rc.d ] || return 1
+  /usr/sbin/policy-rc.d "${2%.service}" "${1#try-}" >/dev/null 2>&1 || [ $? != 101 ] && return 1
+  say "policy-rc.d forbids \`systemctl $*\`"
+}
+
 manage() {
-  ! systemd_runs || systemctl "$@" || say "\`systemctl $*\` failed: \`journalctl -u '$name*'\` says why"
+  ! systemd_runs || is_forbidden "$@" || systemctl "$@" || say "\`systemctl $*\` failed: \`journalctl -u '$name*'\` says why"
 }
 
 # Prints the units in /etc that run this package's program, such as those of single roles, and their timers.

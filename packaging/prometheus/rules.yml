@@ -34,7 +34,7 @@ groups:
           severity: warning
         annotations:
           summary: The gateway at {{ $labels.instance }} lags by {{ $value | humanizeDuration }}. At 2 s it refuses new sessions.
-          description: Find out what else uses that server's processor, or add a gateway. `better-compute gateway list` shows the sessions of each.
+          description: Find out what else uses that server's processor, or add a gateway. `better-compute gateways list` shows the sessions of each.
 
       - alert: BetterComputeGatewayQueueing
         expr: max by (job, instance) (avg_over_time(better_compute_gateway_queue_seconds[2m])) > 2

@@ -185,6 +185,28 @@ def test_the_other_areas_reach_their_routes(cloud):
     assert cloud.nodes.get(NODE).inventory
 
 
+def test_changes_take_a_key_and_wait(cloud):
+    cloud.instances.create("shop", image="demo", wait="1m")
+    assert cloud.instances.set_password("shop", wait="1m").password
+    rescued = cloud.instances.rescue("shop", image="demo", wait="1m")
+    assert (rescued.state, rescued.rescue_image, bool(rescued.password)) == ("running", "demo", True)
+    assert not cloud.instances.cancel_rescue("shop", wait="1m").rescue_image
+    assert cloud.instances.backup("shop", name="nightly", wait="1m").state == "succeeded"
+    assert cloud.instances.update("shop", suspended=True, wait="1m").state == "stopped"
+    for _ in range(2):
+        cloud.instances.update("shop", add_volumes=[1 << 30], idempotency_key="order-7")
+    assert len(cloud.instances.get("shop").volumes) == 1
+    assert [workflow.image for workflow in cloud.instances.workflows("shop")] == ["nightly"]
+    assert next(cloud.instances.timeline("shop")).text
+    assert [host.node_id for host in cloud.capacity.list()] == [cloud.capacity.preview().node_id] == [NODE]
+    assert cloud.networks.add("lab", ranges=["198.51.100.8-198.51.100.9"]).addresses_total == 2
+    booking = cloud.bookings.create(gpus=1, duration="1h", wait="1m")
+    assert (booking.state, cloud.bookings.end(booking.booking_id, wait="1m").state) == ("active", "ended")
+    cloud.instances.delete("shop", wait="1m")
+    cloud.images.remove("nightly")
+    cloud.networks.remove("lab")
+
+
 async def test_events_are_listed_and_followed(cloud):
     listed = list(cloud.events.list())[:3]
     assert next(cloud.events.follow(after=listed[0].position)) == listed[1]

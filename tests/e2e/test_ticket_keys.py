@@ -114,7 +114,9 @@ async def test_a_node_that_is_away_is_named_with_the_cure(in_process_site, conte
     monkeypatch.setattr(access, "PUBLISHED_S", 0.5)
     node = await in_process_site.join("n1")
     await node.stop()
-    with pytest.raises(Refused, match=r"node n1 has not accepted the keys .* `better-compute spec get n1`") as refused:
+    with pytest.raises(
+        Refused, match=r"node n1 has not accepted the keys .* `better-compute specs show n1`"
+    ) as refused:
         await ensure_ticket_keys(context, node_id="n1")
     assert refused.value.reason == "access-pending"
     with pytest.raises(Refused, match="no node nope"):

@@ -33,7 +33,7 @@ def test_a_secret_is_taken_out(text: str) -> None:
     [
         "a bearer token is needed (set BETTER_COMPUTE_TOKEN)",
         "the API at http://127.0.0.1:8420 did not answer",
-        "there is no node web-7; `better-compute token create` makes a token",
+        "there is no node web-7; `better-compute join-tokens create` makes a token",
         "it begins with bcj1_, and an API token with bct1_",
     ],
 )

@@ -2,6 +2,7 @@
 
 import json
 from contextlib import suppress
+from functools import reduce
 
 import pytest
 from hypothesis import given, seed, settings
@@ -83,6 +84,26 @@ def test_a_mistake_in_toml_is_named_with_its_place_and_cause(text: str, says: st
     with pytest.raises(ValueError) as caught:
         files.parse_toml(text)
     assert says in str(caught.value)
+
+
+def test_a_block_that_is_pasted_at_the_end_joins_its_table() -> None:
+    text = '[a]\nx = 1\n[[a.list]]\nn = 1\n[a.b]\n[c]\n\n[a]\ny = """\n[a]\n"""\n[[a.list]]\nn = 2\n[a.b]\nz = 3\n[c]'
+    assert files.parse_toml(text) == {"a": {"x": 1, "y": "[a]\n", "list": [{"n": 1}, {"n": 2}], "b": {"z": 3}}, "c": {}}
+    with pytest.raises(ValueError, match=r"'a\.x' is set twice"):
+        files.parse_toml("[a]\nx = 1\n[a]\nx = 2\n")
+    with pytest.raises(ValueError, match="line 4"):
+        files.parse_toml("[a]\nx = 1\n[a]\ny = no\n")
+    with pytest.raises(ValueError, match="repeats more than 99 headers"):
+        files.parse_toml("[a]\n" * 1000)
+
+
+@seed(1)
+@settings(max_examples=50)
+@given(st.lists(st.sampled_from(["a", "b", "a.c", "a.c.d"]), max_size=12))
+def test_tables_may_come_in_any_order_and_again(tables: list[str]) -> None:
+    values = files.parse_toml("".join(f"[{table}]\nk{number} = {number}\n" for number, table in enumerate(tables)))
+    for number, table in enumerate(tables):
+        assert reduce(dict.get, [*table.split("."), f"k{number}"], values) == number
 
 
 def test_the_name_that_windows_gave_is_told(tmp_path) -> None:

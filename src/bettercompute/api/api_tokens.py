@@ -69,7 +69,7 @@ async def get_api_token(name: _Name, context: Context, _: Admin) -> ApiTokenShap
     """Show a token without its secret. A revoked one has `revoked_at`."""
     token = await api_tokens.newest_named(context.database, name=name)
     if token is None:
-        raise refuse(Reason.NOT_FOUND, f"no token {name}: `api-token list` shows all tokens")
+        raise refuse(Reason.NOT_FOUND, f"no token {name}: `api-tokens list` shows all tokens")
     return _shape(token)
 
 

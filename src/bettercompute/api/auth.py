@@ -136,7 +136,7 @@ class Access:
             cure = (
                 "add you to a group with this role; then sign in again"
                 if caller.name.startswith(users.PREFIX)
-                else f"create a token with `better-compute api-token create NAME --role {needed}`"
+                else f"create a token with `better-compute api-tokens create NAME --role {needed}`"
             )
             raise refuse(
                 Reason.ACCESS_DENIED,

@@ -36,7 +36,7 @@ A later release may add operations, fields and values of enums. Ignore those tha
 _BEARER = {
     "type": "http",
     "scheme": "bearer",
-    "description": "An API token, as `better-compute api-token create` prints it, or the token of a session.",
+    "description": "An API token, as `better-compute api-tokens create` prints it, or the token of a session.",
 }
 _IDEMPOTENCY_KEY = (
     "A text of your choice, new for each request. If the answer is lost, send the same request with the same key "

@@ -16,11 +16,11 @@ from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.instances import VisibleInstance
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
-from bettercompute.api.timeline import TimelineEntry
 from bettercompute.capacity import entries
 from bettercompute.capacity.states import State
 from bettercompute.models.fields import Id
 from bettercompute.models.model import Model
+from bettercompute.models.timeline import TimelineEntry
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
 from bettercompute.store import audit, instance_views

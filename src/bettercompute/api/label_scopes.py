@@ -39,7 +39,7 @@ async def check_nodes(queries: Queries, caller: Principal, node_ids: Sequence[st
             Reason.ACCESS_DENIED,
             f"the token of {caller.name} is for nodes with {caller.scope_text} only, not for "
             f"{', '.join(outside[:SHOWN_MAX])}{more}: an administrator can create another with "
-            "`better-compute api-token create`",
+            "`better-compute api-tokens create`",
         )
 
 
@@ -67,7 +67,7 @@ async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) ->
                 raise refuse(
                     Reason.ACCESS_DENIED,
                     f"the token of {caller.name} is for nodes with {caller.scope_text} only, and this rollout follows "
-                    "other nodes too: an administrator can create another with `better-compute api-token create`",
+                    "other nodes too: an administrator can create another with `better-compute api-tokens create`",
                 )
             return
         if any(rollout.type in ON_MACHINES for rollout in found):

@@ -318,6 +318,7 @@ async def _details(queries: Queries, name: str) -> MachineDetails:
         tagged_vlan=machine.tagged_vlan,
         secure_boot=machine.secure_boot,
         port_profile=machine.port_profile,
+        port_at_boot=machine.port_at_boot,
         has_password=bool(machine.bmc_password_ref),
         bmc_certificate_sha256=machine.bmc_certificate_sha256.hex(),
         rotation_open=bool(machine.bmc_next_password_ref),

@@ -109,7 +109,7 @@ def _sections(sections: dict[str, Any]) -> messages.NodeSpec:
     if removed:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"spec: {removed[0]} is null: a rollout sets sections; `better-compute spec set` removes one from a node",
+            f"spec: {removed[0]} is null: a rollout sets sections; `better-compute specs set` removes one from a node",
         )
     return with_sections(messages.NodeSpec(), read_parts(sections))
 

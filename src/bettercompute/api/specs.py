@@ -188,7 +188,7 @@ async def get_spec(
         raise refuse(
             Reason.NOT_FOUND,
             f"generation {generation} of node {node_id} is not kept, its newest is {newest.generations.generation}: "
-            f"`spec history {node_id}` lists the available ones",
+            f"`specs history {node_id}` lists the available ones",
         )
     return _replaced_shape(newest, *found)
 

@@ -6,7 +6,7 @@ import json
 import re
 from heapq import merge
 from itertools import islice
-from typing import Annotated, Any, Final, Literal, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 from fastapi import APIRouter, Depends, Query
 from pydantic import StringConstraints
@@ -21,7 +21,7 @@ from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery.event_sentences import describe_event
 from bettercompute.models.fields import Storable
-from bettercompute.models.model import Model, Time
+from bettercompute.models.timeline import Source, TimelineEntry
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_NAME_CHARS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.unknown_node import no_node
@@ -38,24 +38,8 @@ COVERED_BY_EVENTS: Final = frozenset({"node.join", "node.lock", "node.unlock", "
 
 _CURSOR = re.compile(r"([0-9a-f-]{0,36})~([0-9a-f-]{0,36})~([0-9a-f-]{0,36})~(?:([0-9]{1,19}):(.*))?", re.DOTALL)
 
-Source = Literal["event", "command", "audit", "node"]
 
 router = APIRouter(prefix="/v1/nodes", tags=["nodes"])
-
-
-class TimelineEntry(Model):
-    """Something that happened to a node."""
-
-    at: Time | None
-    """When it happened. Events that the node reported use the node's clock."""
-    source: Source
-    """`event`: an event of the control plane. `node`: an event that the node reported."""
-    type: str
-    """The type of the event, the kind of the command, or the action of the audit entry."""
-    text: str
-    """A readable description."""
-    details: dict[str, Any]
-    """More facts. Their keys depend on `source` and `type`."""
 
 
 class _Cursor(NamedTuple):

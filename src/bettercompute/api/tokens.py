@@ -152,7 +152,7 @@ async def get_join_token(
     """Show a join token without its secret."""
     token = await tokens.get(context.database, token_id=token_id)
     if token is None:
-        raise refuse(Reason.NOT_FOUND, f"no token {token_id}: `token list` shows all tokens")
+        raise refuse(Reason.NOT_FOUND, f"no token {token_id}: `join-tokens list` shows all tokens")
     return token_shape(token)
 
 

@@ -67,7 +67,7 @@ _MESSAGES: Final = {
     HOST_LOST: "node {} was declared lost",
     _NOT_REPORTED: "node {} has not yet reported what it holds",
     _OLD_DAEMON: "the daemon on {} is too old to carry this booking out: upgrade it",
-    _REFUSES: "node {} takes no bookings: `better-compute capacity show` and `bcd doctor` say why",
+    _REFUSES: "node {} takes no bookings: `better-compute capacity list` and `bcd doctor` say why",
 }
 
 

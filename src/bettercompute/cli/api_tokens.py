@@ -8,6 +8,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.config_file import ConfigFile
 from bettercompute.cli.durations import parse_duration_ms
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
@@ -107,10 +108,14 @@ def revoke(
     keep_work: Annotated[
         bool, typer.Option("--keep-work", help="Keep its queued work, join tokens and webhooks, as in a rotation.")
     ] = False,
+    json: Json = False,
 ) -> None:
     """Revoke an API token, with its queued work and unused join tokens. Its tunnels end and its rollouts pause."""
     query = {"report": "true", "keep_work": str(keep_work).lower()}
     revoked = output.run(lambda: ApiClient.from_environment(api).delete(path_of("api-tokens", name), **query))
+    if json:
+        output.print_json({"name": name, "revoked": True, **(revoked or {})})
+        return
     output.console.print(f"{name}: revoked", markup=False)
     if revoked is None:  # an older control plane cancels nothing
         return
@@ -124,6 +129,23 @@ def revoke(
         output.note(f"webhooks that it has added or changed are paused: {', '.join(paused)}. See `webhooks show NAME`")
     if revoked["api_tokens_left"]:
         output.note(f"API tokens that it has created are not revoked: {', '.join(revoked['api_tokens_left'])}")
+    if revoked.get("was_last_admin"):
+        output.note("no admin token is left: `better-compute api-tokens recover` on the server creates one")
+
+
+@app.command()
+def recover(config: ConfigFile = None, json: Json = False) -> None:
+    """Create an admin token when all are lost. Run it on the server: it writes to the database directly."""
+    from bettercompute.cli.database import with_dsn
+    from bettercompute.server.keys import recover_admin_token
+    from bettercompute.system import system_world
+
+    _, (name, token) = with_dsn(config, lambda dsn: recover_admin_token(dsn, world=system_world()))
+    if json:
+        output.print_json({"name": name, "token": token})
+    else:
+        output.console.print(token, markup=False)
+        output.note(f"{name}, admin, until it is revoked. Revoke the lost ones: `better-compute api-tokens list`")
 
 
 def note_interrupted_work(revoked: dict[str, Any]) -> None:

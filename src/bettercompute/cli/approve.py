@@ -32,8 +32,8 @@ def approve(
     batch: Annotated[str | None, typer.Argument(help="The batch. Default: list those awaiting approval.")] = None,
     key: KeyFile = None,
     refuse: Annotated[bool, typer.Option("--refuse", help="Refuse the batch: none of it will run.")] = False,
-    reason: Annotated[str, typer.Option(help="Why it is refused.")] = "",
-    everything: Annotated[bool, typer.Option("--all", help="Show every node and every payload.")] = False,
+    reason: Annotated[str, typer.Option("--why", "--reason", help="Why it is refused.")] = "",
+    everything: Annotated[bool, typer.Option("--full", "--all", help="Show every node and every payload.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Sign without a confirmation prompt.")] = False,
     api: Api = None,
     json: Json = False,
@@ -45,7 +45,7 @@ def approve(
         return
     if refuse:
         if not reason:
-            output.fail("--refuse needs --reason: the person who asked for the run will see it", code=output.EXIT_USAGE)
+            output.fail("--refuse needs --why: the person who asked for the run will see it", code=output.EXIT_USAGE)
         refused = output.run(lambda: client.post(path_of("approvals", batch, "refusal"), {"reason": reason}))
         output.print_json(refused) if json else output.note(f"batch {batch} is refused: none of it will run")
         return
@@ -56,7 +56,9 @@ def approve(
     review = output.run(lambda: _build_review(client, pending))
     _print_review(review, pending, everything=everything)
     if len(review.payloads) > PAYLOADS_SHOWN_MAX and not (everything or review.machines):
-        output.fail(f"the batch has {len(review.payloads)} payloads: read them all, with --all", code=output.EXIT_USAGE)
+        output.fail(
+            f"the batch has {len(review.payloads)} payloads: read them all, with --full", code=output.EXIT_USAGE
+        )
     approver_keys.confirm("Approve exactly this?", yes=yes)
     approved = output.run(
         lambda: client.post(path_of("approvals", batch, "signatures"), _signature(review, private_key))
@@ -169,13 +171,13 @@ def _print_nodes_and_payloads(review: Review, *, everything: bool) -> None:
     payloads_shown = len(review.payloads) if everything else PAYLOADS_SHOWN_MAX
     names = output.printable(", ".join(review.node_ids[:nodes_shown]), keep="")
     more = len(review.node_ids) - nodes_shown
-    output.note(f"  nodes      {names}" + (f" and {more} more: --all names them" if more > 0 else ""))
+    output.note(f"  nodes      {names}" + (f" and {more} more: --full names them" if more > 0 else ""))
     for payload, count in review.payloads[:payloads_shown]:
         count_note = f"  ({count} of them)" if len(review.payloads) > 1 else ""
         for name, text in _payload(review.kind.name, payload).items():
             output.note(f"  {name:<9}  {f'{chr(10)}{chr(32) * 13}'.join(text.splitlines())}{count_note}")
     if len(review.payloads) > payloads_shown:
-        output.note(f"  payload    and {len(review.payloads) - payloads_shown} other payloads: --all shows them")
+        output.note(f"  payload    and {len(review.payloads) - payloads_shown} other payloads: --full shows them")
 
 
 def _describe_pace(pending: dict[str, Any]) -> dict[str, str]:

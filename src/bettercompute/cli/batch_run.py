@@ -10,10 +10,12 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, TypeVar
 
+from bettercompute.api_access.patience import pauses
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.errors import Refused, Unavailable
@@ -197,12 +199,8 @@ def stop_rest(client: ApiClient, run: Run, *, within_s: float = RESTART_S) -> st
 def retry_unavailable(action: Callable[[], T], *, until: float) -> T:
     """Call `action`, retrying with back-off while the API is unreachable, as during a restart."""
     gives_up_at = min(until, time.monotonic() + RESTART_S)
-    retry_s = RETRY_S_MIN
-    while True:
-        try:
+    for pause_s in pauses(until_s=gives_up_at, first_s=RETRY_S_MIN, longest_s=RETRY_S_MAX):
+        with suppress(Unavailable):
             return action()
-        except Unavailable:
-            if time.monotonic() + retry_s > gives_up_at:
-                raise
-        time.sleep(retry_s)
-        retry_s = min(2 * retry_s, RETRY_S_MAX)
+        time.sleep(pause_s)
+    return action()

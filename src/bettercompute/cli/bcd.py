@@ -304,7 +304,7 @@ def tpm_show(options: argparse.Namespace) -> int:
         _print_json(facts)
         return 0
     _print_facts(facts)
-    _note(f"to register it:  better-compute token create --attestor tpm --ek-sha256 {digest} --node-id NODE")
+    _note(f"to register it:  better-compute join-tokens create --attestor tpm --ek-sha256 {digest} --node-id NODE")
     return 0
 
 
@@ -348,7 +348,7 @@ def _parser() -> PlainParser:
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
     for name, rejoin, help_ in (
-        ("join", False, "get this machine an identity, with a token from `better-compute token create`"),
+        ("join", False, "get this machine an identity, with a token from `better-compute join-tokens create`"),
         ("rejoin", True, "replace this machine's identity, even while the daemon runs; the journal is kept"),
     ):
         join_parser = _command(commands, name, join, help_)
@@ -417,7 +417,9 @@ def _parser() -> PlainParser:
     check_parser = _command(journal, "check", journal_check, "read the whole journal; the daemon must be stopped")
     check_parser.add_argument("--json", action="store_true", help="print JSON")
     tpm = _group(commands, "tpm", "the TPM of this machine")
-    show_parser = _command(tpm, "show", tpm_show, "print the digest for `better-compute token create --attestor tpm`")
+    show_parser = _command(
+        tpm, "show", tpm_show, "print the digest for `better-compute join-tokens create --attestor tpm`"
+    )
     show_parser.add_argument("--json", action="store_true", help="print JSON")
     clock = _group(commands, "clock", "the node's estimate of the control plane's time")
     _command(
@@ -470,7 +472,7 @@ def _token(options: argparse.Namespace) -> str:
         return str(token).strip()
     if options.token_file is None:
         if sys.stdin.isatty():
-            _note("paste the token that `better-compute token create` printed, then press Enter")
+            _note("paste the token that `better-compute join-tokens create` printed, then press Enter")
             return _read_pasted_token()
         try:
             return files.decode(sys.stdin.buffer.read(TOKEN_BYTES_MAX)).strip()

@@ -16,6 +16,7 @@ from typing import Any
 
 from bettercompute.api_access import connection, profile
 from bettercompute.api_access.http_client import HttpError, HttpResponse
+from bettercompute.api_access.patience import read_page
 from bettercompute.api_access.requests import client_for, not_the_api
 from bettercompute.api_access.requests import explain_answer as explain_answer  # noqa: PLC0414 - exported
 from bettercompute.api_access.requests import path_of as path_of  # noqa: PLC0414 - exported
@@ -99,8 +100,8 @@ class ApiClient:
             page = self.get(path, **{**query, "after": after, "limit": PAGE_ROWS})
             if not isinstance(page, _Document):
                 raise _missing_field("items")
-            yield from page["items"]
-            after = page.get("next")
+            items, after = read_page(page)
+            yield from items
             if after is None:
                 return
 

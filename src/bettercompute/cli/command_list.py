@@ -27,60 +27,91 @@ class LazyCommand(NamedTuple):
     """It is a `LightCommand`, which starts without typer."""
     more: _MoreCommands | None = None
     """Further commands of this group, whose module takes too long to import for the others."""
+    hidden: bool = False
+    """It is the spelling of an earlier release, which works but is not listed."""
 
 
-ABOUT = "The control plane of a fleet: run it, join nodes, run commands on them."
+ABOUT = "Sell virtual machines, GPUs and bare metal, and run the fleet behind them."
 API_HELP: Final = "The API's address. Default: BETTER_COMPUTE_API, or the profile."
 
 _CLI = "bettercompute.cli"
 
-# In the order in which `--help` lists them.
-COMMANDS = {
-    "run": LazyCommand(f"{_CLI}.run:run", "Run a command on nodes and wait for the results."),
-    "script": LazyCommand(f"{_CLI}.script:script", "Run a program or a script on nodes.", takes_program=True),
-    "resume": LazyCommand(f"{_CLI}.run:resume", "Resume a run that was paused or has halted."),
-    "rollouts": LazyCommand(f"{_CLI}.rollouts:app", "Apply changes to many nodes, a few at a time."),
-    "recovery": LazyCommand(f"{_CLI}.recovery:app", "After a database restore: decide what goes on."),
-    "dispatch": LazyCommand(f"{_CLI}.dispatch:app", "The kill switch: stop sending commands to nodes."),
-    "exec": LazyCommand(f"{_CLI}.exec:COMMAND", "Run a program on a node, or open a shell.", light=True),
-    "ssh": LazyCommand(f"{_CLI}.ssh:COMMAND", "SSH into a node through a tunnel.", light=True),
-    "forward": LazyCommand(f"{_CLI}.forward:COMMAND", "Forward local ports to a node.", light=True),
-    "cp": LazyCommand(f"{_CLI}.copy:COMMAND", "Copy files to nodes, or from one.", light=True),
-    "logs": LazyCommand(f"{_CLI}.logs:logs", "Print the logs of a node, or follow them."),
-    "events": LazyCommand(f"{_CLI}.events:events", "List what happened in the fleet, or follow it."),
-    "webhooks": LazyCommand(f"{_CLI}.webhooks:app", "Have events posted to a program or a chat."),
-    "audit": LazyCommand(f"{_CLI}.audit:audit", "List who changed what, and why."),
-    "approve": LazyCommand(f"{_CLI}.approve:approve", "Review and approve destructive runs."),
-    "nodes": LazyCommand(f"{_CLI}.nodes:app", "The fleet's nodes."),
-    "commands": LazyCommand(f"{_CLI}.commands:app", "Commands and their results."),
-    "spec": LazyCommand(f"{_CLI}.spec:app", "Desired state of nodes."),
-    "tunnels": LazyCommand(f"{_CLI}.tunnels:app", "Tunnels into nodes: terminals, programs and ports."),
-    "machines": LazyCommand(f"{_CLI}.machines.commands:app", "Physical machines: inspect, deploy and wipe them."),
-    "instances": LazyCommand(
-        f"{_CLI}.instances.commands:app",
-        "Virtual machines on the fleet's hosts.",
-        more=_MoreCommands(f"{_CLI}.instance_tunnels:COMMANDS", ("ssh", "forward", "console", "vnc")),
-    ),
-    "images": LazyCommand(f"{_CLI}.instances.images:app", "The disk images that instances are made from."),
-    "networks": LazyCommand(f"{_CLI}.instances.networks:app", "The address pools of instances."),
-    "bookings": LazyCommand(f"{_CLI}.instances.bookings:app", "GPUs that are booked for a time."),
-    "capacity": LazyCommand(f"{_CLI}.instances.capacity:app", "Which nodes host instances, and their free room."),
-    "token": LazyCommand(f"{_CLI}.tokens:app", "Join tokens for machines."),
-    "daemon": LazyCommand(f"{_CLI}.install_script:app", "Install bcd on machines."),
-    "api-token": LazyCommand(f"{_CLI}.api_tokens:app", "API tokens: who may do what, on which nodes."),
-    "login": LazyCommand(f"{_CLI}.login:login", "Sign in with your company account."),
-    "logout": LazyCommand(f"{_CLI}.login:logout", "End the session that login has saved."),
-    "users": LazyCommand(f"{_CLI}.users:app", "People who sign in with a company account."),
-    "gateway": LazyCommand(f"{_CLI}.gateways:app", "The gateways that hold the nodes' sessions."),
-    "secrets": LazyCommand(f"{_CLI}.secrets:app", "Secrets that commands refer to."),
-    "releases": LazyCommand(f"{_CLI}.releases:app", "Signed releases of bcd."),
-    "doctor": LazyCommand(f"{_CLI}.doctor:doctor", "Check database, gateways, keys and nodes."),
-    "dev": LazyCommand(f"{_CLI}.dev:dev", "Run database, control plane and nodes on this machine."),
-    "serve": LazyCommand(f"{_CLI}.serve:serve", "Run the control plane until it is stopped."),
-    "install-units": LazyCommand(f"{_CLI}.install_units:install_units", "Install systemd units for the control plane."),
-    "db": LazyCommand(f"{_CLI}.database:app", "The database's schema and roles."),
-    "pki": LazyCommand(f"{_CLI}.pki:app", "The control plane's keys and the gateways' certificates."),
-    "sim": LazyCommand(f"{_CLI}.sim:app", "Simulate a fleet on virtual time."),
+# By job, in the order in which `--help` lists them.
+_JOBS: Final = {
+    "Sell": {
+        "instances": LazyCommand(
+            f"{_CLI}.instances.commands:app",
+            "Virtual machines on the fleet's hosts.",
+            more=_MoreCommands(f"{_CLI}.instance_tunnels:COMMANDS", ("ssh", "forward", "console", "vnc")),
+        ),
+        "bookings": LazyCommand(f"{_CLI}.instances.bookings:app", "GPUs that are booked for a time."),
+        "machines": LazyCommand(f"{_CLI}.machines.commands:app", "Bare metal: inspect, deploy, rent out and wipe it."),
+        "capacity": LazyCommand(
+            f"{_CLI}.instances.capacity:app", "The hosts of instances and GPUs, and their free room."
+        ),
+        "images": LazyCommand(f"{_CLI}.instances.images:app", "The disk images that instances are made from."),
+        "networks": LazyCommand(f"{_CLI}.instances.networks:app", "The address pools of instances."),
+    },
+    "Work on nodes": {
+        "nodes": LazyCommand(f"{_CLI}.nodes:app", "The fleet's nodes."),
+        "script": LazyCommand(f"{_CLI}.script:script", "Run a program or a script on nodes.", takes_program=True),
+        "run": LazyCommand(f"{_CLI}.run:run", "Run a command on nodes and wait for the results."),
+        "exec": LazyCommand(f"{_CLI}.exec:COMMAND", "Run a program on a node, or open a shell.", light=True),
+        "ssh": LazyCommand(f"{_CLI}.ssh:COMMAND", "SSH into a node through a tunnel.", light=True),
+        "forward": LazyCommand(f"{_CLI}.forward:COMMAND", "Forward local ports to a node.", light=True),
+        "cp": LazyCommand(f"{_CLI}.copy:COMMAND", "Copy files to nodes, or from one.", light=True),
+        "logs": LazyCommand(f"{_CLI}.logs:logs", "Print the logs of a node, or follow them."),
+    },
+    "Change many nodes": {
+        "rollouts": LazyCommand(f"{_CLI}.rollouts:app", "Apply changes to many nodes, a few at a time."),
+        "specs": LazyCommand(f"{_CLI}.spec:app", "Desired state of nodes."),
+        "commands": LazyCommand(f"{_CLI}.commands:app", "Commands and their results."),
+        "approve": LazyCommand(f"{_CLI}.approve:approve", "Review and approve destructive runs."),
+        "secrets": LazyCommand(f"{_CLI}.secrets:app", "Secrets that commands refer to."),
+        "releases": LazyCommand(f"{_CLI}.releases:app", "Signed releases of bcd."),
+    },
+    "Add nodes": {
+        "join-tokens": LazyCommand(f"{_CLI}.tokens:app", "Join tokens for machines."),
+        "daemon": LazyCommand(f"{_CLI}.install_script:app", "Install bcd on machines."),
+    },
+    "Watch": {
+        "doctor": LazyCommand(f"{_CLI}.doctor:doctor", "Check database, gateways, keys and nodes."),
+        "events": LazyCommand(f"{_CLI}.events:events", "List what happened in the fleet, or follow it."),
+        "audit": LazyCommand(f"{_CLI}.audit:audit", "List who changed what, and why."),
+        "tunnels": LazyCommand(f"{_CLI}.tunnels:app", "Tunnels into nodes: terminals, programs and ports."),
+        "webhooks": LazyCommand(f"{_CLI}.webhooks:app", "Have events posted to a program or a chat."),
+    },
+    "Give access": {
+        "login": LazyCommand(f"{_CLI}.login:login", "Sign in with your company account."),
+        "logout": LazyCommand(f"{_CLI}.login:logout", "End the session that login has saved."),
+        "api-tokens": LazyCommand(f"{_CLI}.api_tokens:app", "API tokens: who may do what, on which nodes."),
+        "users": LazyCommand(f"{_CLI}.users:app", "People who sign in with a company account."),
+    },
+    "In an incident": {
+        "dispatch": LazyCommand(f"{_CLI}.dispatch:app", "The kill switch: stop sending commands to nodes."),
+        "recovery": LazyCommand(f"{_CLI}.recovery:app", "After a database restore: decide what goes on."),
+    },
+    "Run the control plane": {
+        "serve": LazyCommand(f"{_CLI}.serve:serve", "Run the control plane until it is stopped."),
+        "install-units": LazyCommand(
+            f"{_CLI}.install_units:install_units", "Install systemd units for the control plane."
+        ),
+        "gateways": LazyCommand(f"{_CLI}.gateways:app", "The gateways that hold the nodes' sessions."),
+        "db": LazyCommand(f"{_CLI}.database:app", "The database's schema and roles."),
+        "pki": LazyCommand(f"{_CLI}.pki:app", "The control plane's keys and the gateways' certificates."),
+    },
+    "Try it out": {
+        "dev": LazyCommand(f"{_CLI}.dev:dev", "Run database, control plane and nodes on this machine."),
+        "sim": LazyCommand(f"{_CLI}.sim:app", "Simulate a fleet on virtual time."),
+    },
+}
+_SHOWN: Final = {name: command for job in _JOBS.values() for name, command in job.items()}
+FORMER_NAMES: Final = {"token": "join-tokens", "api-token": "api-tokens", "gateway": "gateways", "spec": "specs"}
+
+COMMANDS: Final = {
+    **_SHOWN,
+    **{former: _SHOWN[name]._replace(hidden=True) for former, name in FORMER_NAMES.items()},
+    "resume": LazyCommand(f"{_CLI}.run:resume", "Resume a run that was paused or has halted.", hidden=True),
 }
 
 # Matches the layout of typer's help pages.
@@ -108,11 +139,18 @@ def help_text() -> str:
         "",
         "Options:",
         *_definitions(_OPTIONS.items(), columns),
-        "",
-        "Commands:",
-        *_definitions([(name, entry.summary) for name, entry in COMMANDS.items()], columns),
+        *help_sections(columns),
     ]
     return "\n".join(lines) + "\n"
+
+
+def help_sections(columns: int) -> list[str]:
+    """Return the lines that list the commands by job."""
+    lines, width = [], max(map(len, _SHOWN))
+    for title, job in _JOBS.items():
+        rows = [(name.ljust(width), command.summary) for name, command in job.items()]
+        lines += ["", f"{title}:", *_definitions(rows, columns)]
+    return lines
 
 
 def _definitions(rows: Iterable[tuple[str, str]], columns: int) -> list[str]:

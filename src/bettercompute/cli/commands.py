@@ -32,7 +32,7 @@ def list_commands(
     batch: Annotated[str | None, typer.Option(help="Only commands of this run.")] = None,
     selector: Annotated[str | None, typer.Option(help="Only commands of nodes with these labels.")] = None,
     limit: Annotated[int, typer.Option(help="How many, newest first.", min=1)] = 50,
-    all_commands: Annotated[bool, typer.Option("--all", help="List them all.")] = False,
+    all_commands: Annotated[bool, typer.Option("--no-limit", "--all", help="List them all.")] = False,
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
@@ -129,7 +129,7 @@ def show(command_id: str, api: Api = None, json: Json = False) -> None:
         output.console.print("\nResult", style="bold")
         print_result(command["kind"], command["result"])
     if command.get("withheld"):
-        output.note("only a token that may run this script can see it and its output: `api-token create --help`")
+        output.note("only a token that may run this script can see it and its output: `api-tokens create --help`")
     elif command["kind"] in script_payload.KINDS and command["result"] is not None:
         _print_streams(command)
     else:
@@ -175,7 +175,7 @@ def _print_output(client: ApiClient, command_id: str) -> None:
 def cancel(
     command_id: Annotated[str | None, typer.Argument(show_default=False)] = None,
     batch: Annotated[str | None, typer.Option(help="Cancel every command of this run instead.")] = None,
-    reason: Annotated[str, typer.Option(help="Why, for the node's log and the audit log.")] = "",
+    reason: Annotated[str, typer.Option("--why", "--reason", help="Why, for the node's log and the audit log.")] = "",
     api: Api = None,
     json: Json = False,
 ) -> None:
@@ -234,7 +234,7 @@ def why(command_id: str, api: Api = None, json: Json = False) -> None:
 @app.command()
 def abandon(
     command_id: str,
-    reason: Annotated[str, typer.Option(help="Why, for the audit log.")],
+    reason: Annotated[str, typer.Option("--why", "--reason", help="Why, for the audit log.")],
     api: Api = None,
     json: Json = False,
 ) -> None:

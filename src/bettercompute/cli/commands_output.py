@@ -63,7 +63,7 @@ def _scripts(client: ApiClient, command_id: str | None, batch: str | None) -> It
         if command["kind"] not in script_payload.KINDS:
             output.fail(f"{command['id']} is a {command['kind']}, not a script: use `better-compute commands show`")
         if command.get("withheld"):
-            output.fail("only a token that may run this script can see its output: `api-token create --help`")
+            output.fail("only a token that may run this script can see its output: `api-tokens create --help`")
         if command_id is not None and command["state"] not in TERMINAL:
             output.fail("the script has not ended: `better-compute commands show` prints its latest output")
         yield command

@@ -14,7 +14,7 @@ from bettercompute.cli import output
 
 _HELP = "Skip the confirmation prompt. There is no prompt without a terminal."
 Yes = Annotated[bool, typer.Option("--yes", help=_HELP)]
-Force = Annotated[bool, typer.Option("--force", "--yes", help=_HELP)]
+Force = Annotated[bool, typer.Option("--yes", "--force", help=_HELP)]
 
 
 def should_prompt(*, yes: bool) -> bool:

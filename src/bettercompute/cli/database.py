@@ -33,7 +33,7 @@ def migrate(
     from bettercompute.store import migrations
 
     database_label, applied = output.run(
-        lambda: _with_dsn(config, lambda dsn: migrations.migrate(dsn, contract=contract), make=True)
+        lambda: with_dsn(config, lambda dsn: migrations.migrate(dsn, contract=contract), make=True)
     )
     if json:
         output.print_json({"applied": [migration.name for migration in applied], "database": database_label})
@@ -49,7 +49,7 @@ def status(config: ConfigFile = None, json: Json = False) -> None:
     """Show which migrations are applied and which are pending. Exit code 1 when the schema is not current."""
     from bettercompute.store import migrations
 
-    database_label, schema = output.run(lambda: _with_dsn(config, migrations.status))
+    database_label, schema = output.run(lambda: with_dsn(config, migrations.status))
     pending = [migration.name for migration in schema.pending]
     version = max((item.version for item in schema.applied), default=0)
     if json:
@@ -88,7 +88,7 @@ def roles(
     if show:
         typer.echo(store_roles.script(), nl=False)
         return
-    database_label, _ = output.run(lambda: _with_dsn(config, store_roles.grant))
+    database_label, _ = output.run(lambda: with_dsn(config, store_roles.grant))
     output.console.print(
         f"role {store_roles.GATEWAY} has a gateway's privileges in {database_label}; for each gateway: "
         f"CREATE ROLE name LOGIN PASSWORD '...' IN ROLE {store_roles.GATEWAY}",
@@ -185,7 +185,7 @@ def mark_restored(config: ConfigFile = None, json: Json = False) -> None:
     """
     from bettercompute.server import backup as backups
 
-    database_label, waiting = output.run(lambda: _with_dsn(config, backups.mark_restored))
+    database_label, waiting = output.run(lambda: with_dsn(config, backups.mark_restored))
     if json:
         output.print_json({"database": database_label, "waiting": dict(waiting)})
         return
@@ -201,7 +201,7 @@ def _note_recovery(waiting: Mapping[str, int], config: Path | None) -> None:
     output.note(f"Next: {serve_command(config)}, and then better-compute recovery list")
 
 
-def _with_dsn(config_path: Path | None, work: Callable[[str], Awaitable[T]], *, make: bool = False) -> tuple[str, T]:
+def with_dsn(config_path: Path | None, work: Callable[[str], Awaitable[T]], *, make: bool = False) -> tuple[str, T]:
     """Run `work` on the configured database, and return that database's description and the result."""
     from bettercompute.server.config import load
     from bettercompute.server.postgres import database, describe

@@ -22,7 +22,7 @@ app = typer.Typer(no_args_is_help=True, help="The kill switch: stop sending comm
 
 @app.command()
 def pause(
-    reason: Annotated[str, typer.Option(help="Why. Everybody whose command waits is shown this.")],
+    reason: Annotated[str, typer.Option("--why", "--reason", help="Why. Everybody whose command waits is shown this.")],
     kind: Annotated[str | None, typer.Option(help="Hold back only this kind of command, such as node.reboot.")] = None,
     ttl: Annotated[str | None, typer.Option(help="Resume after this long, such as 30m. Default: never.")] = None,
     api: Api = None,
@@ -92,5 +92,5 @@ def _print(state: dict[str, Any], *, json: bool) -> None:
 def _describe_heedless(state: dict[str, Any]) -> str:
     return (
         f"gateways of an older release go on sending commands: {', '.join(state['heedless_gateways'])}. Stop them, or "
-        "move their nodes with `better-compute gateway drain ID`"
+        "move their nodes with `better-compute gateways drain ID`"
     )

@@ -34,7 +34,9 @@ def events(
     json: Json = False,
     types: Annotated[
         list[str] | None,
-        typer.Option("--type", metavar="TYPE", help="Only this type, with * for any text: 'node.*'; may be repeated."),
+        typer.Option(
+            "--event", "--type", metavar="TYPE", help="Only this type, with * for any text: 'node.*'; may be repeated."
+        ),
     ] = None,
 ) -> None:
     """Show what happened in the fleet, the newest last. --json prints all fields, each event with its position."""

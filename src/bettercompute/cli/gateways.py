@@ -57,9 +57,14 @@ def list_gateways(api: Api = None, json: Json = False, wide: Wide = False) -> No
 
 @app.command()
 def drain(
-    gateway_id: Annotated[str, typer.Argument(help="The gateway's id, as `gateway list` shows it.")],
-    undo: Annotated[bool, typer.Option("--undo", help="Let it take sessions again, and do not wait.")] = False,
-    timeout: Annotated[str, typer.Option(help="How long to wait until its nodes have moved.")] = "10m",
+    gateway_id: Annotated[str, typer.Argument(help="The gateway's id, as `gateways list` shows it.")],
+    undo: Annotated[
+        bool, typer.Option("--cancel", "--undo", help="Let it take sessions again, and do not wait.")
+    ] = False,
+    timeout: Annotated[
+        str,
+        typer.Option("--wait", "--timeout", metavar="DURATION", help="How long to wait until its nodes have moved."),
+    ] = "10m",
     force: confirmation.Force = False,
     api: Api = None,
     json: Json = False,
@@ -68,7 +73,7 @@ def drain(
 
     It takes no new session from now on, until it is stopped or the drain is undone. Running commands continue.
     """
-    timeout_s = parse_duration_ms(timeout, option="--timeout") / 1000
+    timeout_s = parse_duration_ms(timeout, option="--wait") / 1000
     client = output.run(lambda: ApiClient.from_environment(api))
     if undo:
         gateway = output.run(lambda: client.delete(path_of("gateways", gateway_id, "drain")))
@@ -93,7 +98,7 @@ def drain(
     except typer.Exit as stopped:
         if stopped.exit_code == 130:
             output.note(
-                f"stopped waiting; the drain continues: better-compute gateway drain {gateway_id} --undo ends it"
+                f"stopped waiting; the drain continues: better-compute gateways drain {gateway_id} --cancel ends it"
             )
         raise
     if not _is_drained(gateway):
@@ -161,7 +166,7 @@ def _describe_missing(gateway: dict[str, Any]) -> str:
         lines.append(f"an old bcd that may know only this gateway's address runs on {_first_names(old)}: upgrade it")
     if len(old) < missing:
         lines.append("`bcd status` on a node says why: a firewall, or an address in its own configuration")
-    lines.append(f"to let them come back: better-compute gateway drain {gateway_id} --undo")
+    lines.append(f"to let them come back: better-compute gateways drain {gateway_id} --cancel")
     return "\n".join(lines)
 
 

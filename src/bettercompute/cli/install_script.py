@@ -1,4 +1,4 @@
-"""`better-compute daemon install-script`, and the choices that it shares with `token create --install`."""
+"""`better-compute daemon install-script`, and the choices that it shares with `join-tokens create --install`."""
 
 from __future__ import annotations
 

@@ -13,12 +13,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, cast
 
 import typer
-from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
+from typer.core import TyperArgument, TyperGroup, TyperOption
 from typer.main import get_group
 
 from bettercompute.cli import output, usage_errors
 from bettercompute.cli.ca_file import add_ca_file_option
-from bettercompute.cli.command_list import LazyCommand
+from bettercompute.cli.command_list import LazyCommand, help_sections
+from bettercompute.cli.grammar import SAME_VERBS, Command
 from bettercompute.cli.program_words import ProgramCommand
 from bettercompute.errors import BetterComputeError, Bug
 
@@ -45,6 +46,7 @@ class _LazyCommands(Mapping[str, Any]):
             target = getattr(import_module(module), attribute)
             target = target[name] if isinstance(target, Mapping) else target
             command = self._cache[name] = _command(name, target, takes_program=entry.takes_program)
+            command.hidden = entry.hidden
             if entry.more:
                 table = dict.fromkeys(entry.more.names, LazyCommand(entry.more.where, ""))
                 command.commands = ChainMap(cast("Any", _LazyCommands(table)), command.commands)
@@ -82,6 +84,8 @@ class CommandGroup(TyperGroup):
             # Drop the command's arguments: after them, `exec` and `script` would pass `--help` to the node.
             is_group = isinstance(self.commands.get(args[1]), TyperGroup)
             args = [args[1], "help", *args[2:]] if is_group else [args[1], "--help"]
+        if args and args[0] not in self.commands and SAME_VERBS.get(args[0]) in self.commands:
+            args = [SAME_VERBS[args[0]], *args[1:]]
         if args and args[0] not in self.commands:
             ctx.fail(usage_errors.unknown_command(args[0], self))
         return super().resolve_command(ctx, args)
@@ -95,7 +99,10 @@ def lazy_group_class(table: Mapping[str, LazyCommand]) -> type[TyperGroup]:
             super().__init__(**{**options, "commands": _LazyCommands(table)})
 
         def summaries(self) -> list[tuple[str, str]]:
-            return [(name, entry.summary) for name, entry in table.items()]
+            return [(name, entry.summary) for name, entry in table.items() if not entry.hidden]
+
+        def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002 - typer's signature
+            formatter.write("\n".join([*help_sections(formatter.width), ""]))
 
         def main(self, *arguments: Any, **options: Any) -> Any:
             return usage_errors.run_with_plain_errors(super().main, *arguments, **options)
@@ -103,7 +110,7 @@ def lazy_group_class(table: Mapping[str, LazyCommand]) -> type[TyperGroup]:
     return LazyGroup
 
 
-class _LightCommandAdapter(TyperCommand):
+class _LightCommandAdapter(Command):
     """Wraps a `LightCommand` for typer's help and completion. argparse still parses the arguments."""
 
     def __init__(self, light: LightCommand) -> None:
@@ -155,13 +162,23 @@ def _command(name: str, target: Any, *, takes_program: bool) -> Any:
     # Help without rich's frames: drawing them costs more than everything else that `--help` does.
     wrapper_app = typer.Typer(add_completion=False, rich_markup_mode=None)
     if isinstance(target, typer.Typer):
+        _use_our_classes(target)
         wrapper_app.add_typer(target, name=name, cls=CommandGroup)
     else:
-        wrapper_app.command(name, cls=ProgramCommand if takes_program else None)(target)
+        wrapper_app.command(name, cls=ProgramCommand if takes_program else Command)(target)
     command = get_group(wrapper_app).commands[name]
     add_ca_file_option(command)
     _report_errors(command)
     return command
+
+
+def _use_our_classes(group: typer.Typer) -> None:
+    for command in group.registered_commands:
+        command.cls = Command
+    for inner in group.registered_groups:
+        assert inner.typer_instance is not None, "`add_typer` sets it"
+        inner.cls = CommandGroup
+        _use_our_classes(inner.typer_instance)
 
 
 def _report_errors(command: Any) -> None:

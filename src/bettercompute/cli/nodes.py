@@ -95,7 +95,7 @@ def list_nodes(
         wide=wide,
         empty=(lambda: _no_match_message(client, filters))
         if any(filters.values())
-        else "no nodes: create a join token with `better-compute token create`, then run `bcd join` on a machine",
+        else "no nodes: create a join token with `better-compute join-tokens create`, then run `bcd join` on a machine",
     )
 
 
@@ -232,7 +232,7 @@ def _health(node: dict[str, Any]) -> dict[str, object]:
         facts["spec"] = f"generation {node['spec_generation']}, " + (
             "applied"
             if converged
-            else f"node is at {node['applied_generation']}: `spec get {node['node_id']}` says why"
+            else f"node is at {node['applied_generation']}: `specs show {node['node_id']}` says why"
         )
     return facts
 
@@ -431,7 +431,7 @@ def provision(
 def lock(
     node_id: node_groups.Nodes = None,
     ttl: Annotated[str | None, typer.Option(help="For how long: 30m, 24h, 7d. Default: until `nodes unlock`.")] = None,
-    reason: Annotated[str, typer.Option(help="Why, for the node's log and the audit log.")] = "",
+    reason: Annotated[str, typer.Option("--why", "--reason", help="Why, for the node's log and the audit log.")] = "",
     api: Api = None,
     json: Json = False,
     node: options.Node = None,
@@ -475,7 +475,7 @@ def unlock(
 @app.command()
 def revoke(
     node_id: str,
-    reason: Annotated[str, typer.Option(help="Why, for the node's log and the audit log.")] = "",
+    reason: Annotated[str, typer.Option("--why", "--reason", help="Why, for the node's log and the audit log.")] = "",
     api: Api = None,
     json: Json = False,
 ) -> None:
@@ -489,7 +489,7 @@ def revoke(
 @app.command()
 def forget(
     node_id: str,
-    reason: Annotated[str, typer.Option(help="Why, for the audit log.")] = "",
+    reason: Annotated[str, typer.Option("--why", "--reason", help="Why, for the audit log.")] = "",
     api: Api = None,
     json: Json = False,
 ) -> None:

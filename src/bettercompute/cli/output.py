@@ -117,6 +117,14 @@ def check_one_format(**chosen: bool) -> None:
         fail(f"{' and '.join(names)} each choose the format: leave one out", code=EXIT_USAGE)
 
 
+def print_done(key: str, name: str, done: str, *, json: bool) -> None:
+    """Print that a thing is removed, revoked or the like: `web: removed`, or `{"name": "web", "removed": true}`."""
+    if json:
+        print_json({key: name, done: True})
+    else:
+        console.print(f"{name}: {done}", markup=False)
+
+
 def print_facts(facts: Mapping[str, object], *, title: str = "") -> None:
     """Print `name  value` lines, skipping None and empty values. With a title, print them as a section."""
     shown = {name: str(value) for name, value in facts.items() if value not in (None, "", [], {})}

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from typer.core import TyperCommand
+from bettercompute.cli.grammar import Command
 
 _KEY = f"{__name__}.words"
 
 
-class ProgramCommand(TyperCommand):
+class ProgramCommand(Command):
     """A command whose words after `--` are a program and its arguments."""
 
     # Typed as Any because typer vendors click, whose classes have no public name.

@@ -28,7 +28,7 @@ def keygen(
         output.print_json({"key": str(out), "public_key": str(public)})
     else:
         output.note(
-            f"made {out}; new machines get its public half from `token create --install --release-key {public}`. "
+            f"made {out}; new machines get its public half from `join-tokens create --install --release-key {public}`. "
             "On those that have joined, name a copy of that file in [update] release_keys of bcd's configuration"
         )
 
@@ -77,10 +77,12 @@ def list_releases(api: Api = None, json: Json = False, wide: Wide = False) -> No
 
 
 @app.command()
-def remove(version: Annotated[str, typer.Argument(help="As `releases list` shows it.")], api: Api = None) -> None:
+def remove(
+    version: Annotated[str, typer.Argument(help="As `releases list` shows it.")], api: Api = None, json: Json = False
+) -> None:
     """Remove a version for all platforms. Nodes that run it keep it, and a rollout of it halts."""
     output.run(lambda: ApiClient.from_environment(api).delete(path_of("releases", version)))
-    output.console.print(f"{version}: removed", markup=False)
+    output.print_done("version", version, "removed", json=json)
 
 
 def _read_and_sign(archive: Path, *, key: Path) -> tuple[bytes, bytes]:

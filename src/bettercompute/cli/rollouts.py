@@ -260,6 +260,7 @@ def upgrade(
     json: Json = False,
     pause: options.Pause = None,
     watch: options.Watch = None,
+    dry_run: options.DryRun = False,
 ) -> None:
     """Upgrade bcd on many nodes. It skips nodes that already run the version, are pinned or have no release keys."""
     run_options = RunOptions(
@@ -277,7 +278,32 @@ def upgrade(
         not_before=not_before,
         not_after=not_after,
     )
-    _begin({"version": version, "why": why}, run_options, detach=detach, api=api, json=json)
+    if dry_run:
+        _preview_upgrade(ApiClient.from_environment(api), request_body(run_options), version, json=json)
+    else:
+        _begin({"version": version, "why": why}, run_options, detach=detach, api=api, json=json)
+
+
+def _preview_upgrade(client: ApiClient, body: dict[str, Any], version: str, *, json: bool) -> None:
+    if version not in {release["version"] for release in client.get("/v1/releases")["items"]}:
+        output.fail(f"there is no release {version}: `better-compute releases list` shows them", code=output.EXIT_USAGE)
+    # Every node takes this kind, so the preview only chooses the nodes.
+    preview = selector_hints.post(client, "/v1/commands/preview", body | {"kind": "inventory.refresh"})
+    chosen = {node["node_id"] for node in preview["nodes"]}
+    rows = [
+        {"node_id": node["node_id"], "state": node["state"], "version": node["session"]["daemon_version"]}
+        for node in client.pages("/v1/nodes")
+        if node["node_id"] in chosen
+    ]
+    if json:
+        for row in rows:
+            output.print_json(row)
+        return
+    output.print_table(("node", "state", "runs"), (tuple(row.values()) for row in rows), wide=True, empty="no nodes")
+    others = output.pluralize(sum(row["version"] != version for row in rows), "node")
+    output.note(
+        f"{version} would go to {others}, except those that are pinned or have no release keys; nothing was sent"
+    )
 
 
 def _begin(change: dict[str, Any], run_options: RunOptions, *, detach: bool, api: str | None, json: bool) -> None:

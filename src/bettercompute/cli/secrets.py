@@ -78,16 +78,19 @@ def list_secrets(api: Api = None, json: Json = False, wide: Wide = False) -> Non
 
 
 @app.command()
-def delete(name: str, api: Api = None) -> None:
+def delete(name: str, api: Api = None, json: Json = False) -> None:
     """Delete a secret. Commands that refer to it fail from now on."""
     output.run(lambda: ApiClient.from_environment(api).delete(_path(name)))
-    output.console.print(f"{name}: deleted", markup=False)
+    output.print_done("name", name, "deleted", json=json)
 
 
 @app.command()
-def reseal(api: Api = None) -> None:
+def reseal(api: Api = None, json: Json = False) -> None:
     """Encrypt all secrets under the first key of secrets.key. It may be repeated after an interruption."""
     response = output.run(lambda: ApiClient.from_environment(api).post("/v1/secrets/reseal", {}))
+    if json:
+        output.print_json(response)
+        return
     output.console.print(
         f"{output.pluralize(response['resealed'], 'secret')} encrypted under the new key", markup=False
     )

@@ -25,12 +25,15 @@ def serve(
         list[str] | None, typer.Option("--role", help="api, gateway or worker; may be repeated. Default: all.")
     ] = None,
     log_level: Annotated[str, typer.Option(help="debug, info, warning or error.")] = "info",
+    check: Annotated[
+        bool, typer.Option("--check", help="Only check the configuration, the files that it names and the keys.")
+    ] = False,
 ) -> None:
     """Run the control plane until SIGTERM or Ctrl-C."""
-    output.run(lambda: _serve(config, role, log_level=log_level))
+    output.run(lambda: _serve(config, role, log_level=log_level, check=check))
 
 
-def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str) -> None:
+def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str, check: bool) -> None:
     import structlog
     import uvloop
 
@@ -38,6 +41,7 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str)
     from bettercompute.server.app import ALL_ROLES, needs_service_keys
     from bettercompute.server.app import ServerRole as Role
     from bettercompute.server.config import load
+    from bettercompute.server.config_check import check_files
     from bettercompute.server.gateway_port import with_gateway_port
     from bettercompute.server.keys import check_installation
     from bettercompute.server.logs import configure
@@ -59,6 +63,10 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str)
         check_installation(
             KeyFolder(config.pki_path), with_gateway=needs_certificate, options=key_folder_options(config_path)
         )
+    if check:
+        check_files(config, roles=roles)
+        output.console.print(f"{config_path or 'the default configuration'} is valid", markup=False)
+        return
     structlog.get_logger("bettercompute.server").info("configuration", file=str(config_path or "none: using defaults"))
     interrupt_by_signals()
     with database(config) as dsn:
@@ -87,6 +95,6 @@ async def _run(config: ServerConfig, *, dsn: str, roles: frozenset[ServerRole]) 
             output.note(
                 "to use it, in another terminal:\n"
                 f"  export BETTER_COMPUTE_API={running.api_url} BETTER_COMPUTE_TOKEN=$(cat {token})\n"
-                "  better-compute token create"
+                "  better-compute join-tokens create"
             )
         await stop.wait()

@@ -29,7 +29,8 @@ SETTLED = frozenset({"applied", "parked", "replaced"})
 Generation = Annotated[int | None, typer.Option(min=1, help="An older generation. Default: the newest.")]
 
 
-@app.command("get")
+@app.command("show")
+@app.command("get", hidden=True)
 def get(node_id: str, generation: Generation = None, api: Api = None, json: Json = False) -> None:
     """Show the desired state of a node, and the status of each section."""
     status = output.run(lambda: ApiClient.from_environment(api).get(_path(node_id), generation=generation))
@@ -140,7 +141,7 @@ def history(node_id: str, api: Api = None, json: Json = False, wide: Wide = Fals
             for item in items
         ],
         wide=wide,
-        empty=f"{node_id} has never had a spec: set one with `better-compute spec set`",
+        empty=f"{node_id} has never had a spec: set one with `better-compute specs set`",
     )
 
 

@@ -142,7 +142,7 @@ def _explain(response: Mapping[str, Any], *, uses: int) -> None:
     elif uses > 1:
         output.note(
             "keep it secret: anyone who has it can join a machine until it is used up, expires, or is revoked with "
-            f"`better-compute token revoke {response['token_id']}`"
+            f"`better-compute join-tokens revoke {response['token_id']}`"
         )
     urls = token.gateway_urls
     output.note(f"the machine will dial {' or '.join(urls)}")
@@ -232,7 +232,7 @@ def _node(token: Mapping[str, Any]) -> str | None:
 
 
 @app.command()
-def revoke(token_id: str, api: Api = None) -> None:
+def revoke(token_id: str, api: Api = None, json: Json = False) -> None:
     """Revoke a join token. Nodes that joined with it stay."""
     output.run(lambda: ApiClient.from_environment(api).delete(path_of("tokens", token_id)))
-    output.console.print(f"{token_id}: revoked", markup=False)
+    output.print_done("token_id", token_id, "revoked", json=json)

@@ -14,18 +14,18 @@ _NODE_CONFIG_HINT: Final = "root on {node} can change this in [access] of bcd's 
 
 # Used when the closing frame has no message. Each says what the user can do, or who can help.
 SENTENCES: Final[Mapping[TunnelReason, str]] = {
-    _R.ACCESS_DENIED: "this token may not access {node}: an admin can run `better-compute api-token create`",
-    _R.LOGIN_DENIED: "this token may not run programs as that user: an admin can run `better-compute api-token "
+    _R.ACCESS_DENIED: "this token may not access {node}: an admin can run `better-compute api-tokens create`",
+    _R.LOGIN_DENIED: "this token may not run programs as that user: an admin can run `better-compute api-tokens "
     "create --login user`, or `--login root`",
     _R.NOT_CONNECTED: "{node} is not connected: `better-compute nodes show {node}` says since when",
     _R.NO_TUNNELS: "bcd on {node} does not support tunnels: upgrade it",
-    _R.ACCESS_PENDING: "{node} has not applied its section `access` yet: try again; `better-compute spec get "
+    _R.ACCESS_PENDING: "{node} has not applied its section `access` yet: try again; `better-compute specs show "
     "{node}` shows why",
     _R.SIGNING_OFF: "{node} accepts unsigned commands, so it refuses tunnels: set pki.command_signing in the control "
     "plane's configuration",
     _R.OPEN_TIMEOUT: "{node} did not answer: `better-compute nodes show {node}` says what it has refused",
     _R.OP_OFF: "the section `access` of {node}'s spec does not allow this: an operator can change it with "
-    "`better-compute spec set`",
+    "`better-compute specs set`",
     _R.NOT_ALLOWED: f"{{node}} does not allow this: {_NODE_CONFIG_HINT}",
     _R.APPROVAL_REQUIRED: "{node} runs nothing as root without approval: leave out --root, or use `better-compute "
     "script --root`, which asks the approvers",

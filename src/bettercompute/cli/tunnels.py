@@ -24,7 +24,7 @@ def list_tunnels(
     node: Annotated[str | None, typer.Option(help="Only tunnels into this node.")] = None,
     open_only: Annotated[bool, typer.Option("--open", help="Only those that have not ended.")] = False,
     limit: Annotated[int, typer.Option(help="How many, newest first.", min=1)] = 50,
-    all_tunnels: Annotated[bool, typer.Option("--all", help="List them all.")] = False,
+    all_tunnels: Annotated[bool, typer.Option("--no-limit", "--all", help="List them all.")] = False,
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
@@ -105,11 +105,15 @@ def show(tunnel_id: str, api: Api = None, json: Json = False) -> None:
 def end(
     tunnel_ids: Annotated[list[str], typer.Argument(metavar="TUNNEL...", help="As `tunnels list` shows them.")],
     api: Api = None,
+    json: Json = False,
 ) -> None:
     """End tunnels, with everything that runs in them. It takes up to 5 s."""
     client = output.run(lambda: ApiClient.from_environment(api))
     for tunnel_id in tunnel_ids:
         tunnel = output.run(lambda: client.delete(path_of("tunnels", tunnel_id)))  # noqa: B023 - called at once
+        if json:
+            output.print_json(tunnel)
+            continue
         done = "has ended" if tunnel["state"] == "ended" else "ends within 5 s"
         output.console.print(f"{tunnel['tunnel_id']}: {done}", markup=False)
 

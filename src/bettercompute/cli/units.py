@@ -24,7 +24,7 @@ from bettercompute.text.files import toml_string
 
 # Directives that only system units support or need.
 _SYSTEM_ONLY: Final = re.compile(
-    r"(Wants|After|User|StateDirectory\w*|Protect\w+|MemoryMax|TasksMax|LimitNOFILE|OOMScoreAdjust)="
+    r"(Wants|After|User|StateDirectory\w*|Protect\w+|MemoryMax|TasksMax|LimitNOFILE|OOMScoreAdjust|Ambient\w+)="
 )
 # Folders that `ProtectHome=yes` hides from a service.
 _HOMES: Final = tuple(map(Path, ("/home", "/root", "/run/user")))
@@ -239,7 +239,8 @@ def initial_configuration(name: str, paths: ServicePaths) -> str:
     text = re.sub(r"^(?=[a-z_]+ = )", "#", example[example.index("\n\n") :], flags=re.MULTILINE)
     if paths.per_user:
         text = text.replace(f'#state_dir = "/var/lib/{name}"', f"state_dir = {toml_string(str(paths.state))}")
-    return "# Every key with its default. Uncomment a key to change it.\n" + text.removeprefix("\n")
+    how = "Uncomment a key to change it, or add a block with its [header] at the end."
+    return f"# Every key with its default. {how}\n" + text.removeprefix("\n")
 
 
 def _quoted(word: str) -> str:

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import typer
 
+from bettercompute.cli.grammar import shown_names
 from bettercompute.cli.program_words import ProgramCommand, dashes_hint
 from bettercompute.text import spelling
 from bettercompute.text.redaction import redacted
@@ -24,7 +25,7 @@ _UsageError: type[Exception] = typer.BadParameter.__bases__[0]
 _TYPO_SIMILARITY_MIN: Final = 0.85
 _EXTRA = re.compile(r"Got unexpected extra arguments?(?:\(s\))? \((.*)\)", re.DOTALL)
 _REWORDED: Final = (
-    (re.compile(r"^Invalid value for '([^']+)': "), r"\1: "),
+    (re.compile(r"^Invalid value for '([^']+)'(?: / '[^']+')*: "), r"\1: "),
     (re.compile(r"^Invalid value: "), ""),
     (re.compile(r"^Option '([^']+)' requires an argument\.$"), r"\1 needs a value"),
     (re.compile(r"^Option '([^']+)' does not take a value\.$"), r"\1 takes no value"),
@@ -38,8 +39,8 @@ _LISTED_BY: Final[Mapping[str, str]] = {
     "node_id": "nodes list",
     "command_id": "commands list",
     "batch": "commands list",
-    "gateway_id": "gateway list",
-    "token_id": "token list",
+    "gateway_id": "gateways list",
+    "token_id": "join-tokens list",
     "instance": "instances list",
     "machine": "machines list",
 }
@@ -70,16 +71,18 @@ def unknown_command(name: str, command: Any) -> str:
         return f"{name} must come after the command"
     # Check for a typo (`node` for `nodes`) before an omitted group (`backup` for `db backup`). Typos are likelier, and
     # searching the groups imports them all.
-    if not spelling.nearest(name, command.commands, near=_TYPO_SIMILARITY_MIN) and (paths := _paths_to(name, command)):
+    names = [word for word, _ in command.summaries()]
+    if not spelling.nearest(name, names, near=_TYPO_SIMILARITY_MIN) and (paths := _paths_to(name, command)):
         return f"there is no command {name}; did you mean {' or '.join(paths)}?"
-    return f"there is no command {name}; {spelling.hint(name, command.commands, what='commands')}"
+    return f"there is no command {name}; {spelling.hint(name, names, what='commands')}"
 
 
 def _paths_to(name: str, group: Any) -> list[str]:
     """Return the commands called `name` at any depth of a group, such as `db backup`."""
     paths = []
     for word, command in getattr(group, "commands", {}).items():
-        paths += [word] if word == name else [f"{word} {path}" for path in _paths_to(name, command)]
+        if not command.hidden:
+            paths += [word] if word == name else [f"{word} {path}" for path in _paths_to(name, command)]
     return paths
 
 
@@ -108,11 +111,11 @@ def _reworded_message(error: Any) -> str:
     message = str(error.format_message())
     for pattern, words in _REWORDED:
         message = pattern.sub(words, message)
-    return message[:1].lower() + message[1:]
+    return message if message[:2].isupper() else message[:1].lower() + message[1:]
 
 
 def _suggest_option(option: str, command: Any, path: str) -> str:
-    options = [name for param in command.params for name in (*param.opts, *param.secondary_opts) if name[:1] == "-"]
+    options = [name for param in command.params if param.param_type_name == "option" for name in shown_names(param)]
     near = spelling.nearest(option, [*options, "--help"])
     if isinstance(command, ProgramCommand) and not (near and option.startswith("--")):
         return dashes_hint(path)

@@ -60,9 +60,13 @@ def revoke(
     keep_work: Annotated[
         bool, typer.Option("--keep-work", help="Keep the person's queued work, unused join tokens and webhooks.")
     ] = False,
+    json: Json = False,
 ) -> None:
     """Cut a person off at once: sessions and tunnels end, rollouts pause, and signing in is refused."""
     revoked = output.run(lambda: ApiClient.from_environment(api).post(_path(name, "revoke"), {"keep_work": keep_work}))
+    if json:
+        output.print_json({"name": name, "revoked": True, **(revoked or {})})
+        return
     output.console.print(f"{name}: revoked", markup=False)
     output.note(
         f"unsent commands cancelled: {revoked['commands_cancelled']}; unused join tokens revoked: "
@@ -84,10 +88,14 @@ def restore(
     new_account: Annotated[
         bool, typer.Option("--new-account", help="Give the name to the next account that signs in with it.")
     ] = False,
+    json: Json = False,
 ) -> None:
     """Let a revoked person sign in again."""
     output.run(lambda: ApiClient.from_environment(api).post(_path(name, "restore"), {"new_account": new_account}))
-    output.console.print(f"{name}: may sign in", markup=False)
+    if json:
+        output.print_json({"name": name, "restored": True})
+    else:
+        output.console.print(f"{name}: may sign in", markup=False)
 
 
 def _path(name: str, verb: str) -> str:

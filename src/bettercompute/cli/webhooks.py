@@ -141,10 +141,10 @@ def rotate(
 
 
 @app.command()
-def remove(name: _Name, api: Api = None) -> None:
+def remove(name: _Name, api: Api = None, json: Json = False) -> None:
     """Remove a webhook. Events that wait for it are not sent."""
     output.run(lambda: ApiClient.from_environment(api).delete(path_of("webhooks", name)))
-    output.console.print(f"{name}: removed", markup=False)
+    output.print_done("name", name, "removed", json=json)
 
 
 def _url(given: str) -> str:

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncGenerator
 from datetime import date, datetime
 from typing import Any
 
+from bettercompute.client.api_error import ApiError
 from bettercompute.client.area import Area, call, listing
 from bettercompute.client.session import Transport, given, path_of
 from bettercompute.client.units import Duration, in_ms
-from bettercompute.models.bookings import BookingShape, BookingUsageShape
+from bettercompute.models.bookings import BookingRepairShape, BookingShape, BookingUsageShape
 
 __all__ = ["Bookings"]
 
 
 class Bookings(Area[Transport]):
-    """GPUs that are reserved for a time. Times need a time zone."""
+    """GPUs that are reserved for a time. Times need a time zone.
+
+    With `wait`, a change returns when the nodes have carried it out, or at once if the booking begins after the wait.
+    """
 
     @call
     async def create(
@@ -30,12 +35,15 @@ class Bookings(Area[Transport]):
         model: str | None = None,
         owner: str | None = None,
         idempotency_key: str | None = None,
+        wait: Duration | None = None,
         **fields: Any,
     ) -> BookingShape:
         """Book `gpus` on each of `nodes`, on all or on none. `fields` are the others of `BookingRequest`."""
+        wait_ms = in_ms(wait)
         body = given(gpus=gpus, nodes=nodes, model=model, owner=owner, **fields)
         body |= given(duration_ms=in_ms(duration), starts_at=starts_at, ends_at=ends_at)
-        return await self._session.once(BookingShape, "/v1/bookings", body, key=idempotency_key)
+        booking = await self._session.once(BookingShape, "/v1/bookings", body, key=idempotency_key)
+        return await self._wait(booking, "active", wait_ms)
 
     @listing
     def list(
@@ -64,11 +72,42 @@ class Bookings(Area[Transport]):
         return await self._session.get(BookingShape, path_of("bookings", booking_id))
 
     @call
-    async def extend(self, booking_id: str, *, ends_at: datetime) -> BookingShape:
+    async def extend(self, booking_id: str, *, ends_at: datetime, idempotency_key: str | None = None) -> BookingShape:
         """Move the end of a booking."""
-        return await self._session.once(BookingShape, path_of("bookings", booking_id, "extend"), {"ends_at": ends_at})
+        path = path_of("bookings", booking_id, "extend")
+        return await self._session.once(BookingShape, path, {"ends_at": ends_at}, key=idempotency_key)
 
     @call
-    async def end(self, booking_id: str) -> BookingShape:
+    async def end(
+        self, booking_id: str, *, wait: Duration | None = None, idempotency_key: str | None = None
+    ) -> BookingShape:
         """End a booking now."""
-        return await self._session.once(BookingShape, path_of("bookings", booking_id, "end"))
+        wait_ms, path = in_ms(wait), path_of("bookings", booking_id, "end")
+        return await self._wait(await self._session.once(BookingShape, path, key=idempotency_key), "ended", wait_ms)
+
+    @call
+    async def repair(
+        self, /, booking_id: str, *, wait: Duration | None = None, idempotency_key: str | None = None, **fields: Any
+    ) -> BookingRepairShape:
+        """Give a booking other nodes or sound GPUs. `fields` are those of `BookingRepairRequest`."""
+        wait_ms, path = in_ms(wait), path_of("bookings", booking_id, "repair")
+        repair = await self._session.once(BookingRepairShape, path, fields, key=idempotency_key)
+        if repair.dry_run or repair.booking is None:
+            return repair
+        return repair.model_copy(update={"booking": await self._wait(repair.booking, "active", wait_ms)})
+
+    async def _wait(self, booking: BookingShape, wanted: str, wait_ms: int | None) -> BookingShape:
+        if wait_ms is None:
+            return booking
+        if (
+            booking.state == "booked"
+            and datetime.fromisoformat(booking.starts_at).timestamp() > time.time() + wait_ms / 1000
+        ):
+            return booking
+        passing = {"booked", "waiting"} if wanted == "active" else {"ending"}
+        path = path_of("bookings", booking.booking_id)
+        booking = await self._session.watch(booking, path, while_=lambda one: one.state in passing, within_ms=wait_ms)
+        if booking.state == wanted:
+            return booking
+        found = f"booking {booking.booking_id} is {booking.state}, not {wanted}: {booking.message or booking.reason}"
+        raise ApiError(found.rstrip(": "), "timeout" if booking.state in passing else booking.state)

@@ -26,11 +26,14 @@ from bettercompute.system import environment
 if TYPE_CHECKING:
     from bettercompute.client.api_tokens import ApiTokens
     from bettercompute.client.bookings import Bookings
+    from bettercompute.client.capacity import Capacity
     from bettercompute.client.events import Events
     from bettercompute.client.images import Images
     from bettercompute.client.instances import Instances
     from bettercompute.client.machines import Machines
+    from bettercompute.client.networks import Networks
     from bettercompute.client.nodes import Nodes
+    from bettercompute.client.port_profiles import PortProfiles
     from bettercompute.client.rollouts import Rollouts
     from bettercompute.client.runs import Runs
     from bettercompute.client.usage import Usage
@@ -87,6 +90,13 @@ class _Client(Area[Transport]):
         return Bookings(self._session)
 
     @cached_property
+    def capacity(self) -> Capacity[Transport]:
+        """The hosts of instances and bookings."""
+        from bettercompute.client.capacity import Capacity
+
+        return Capacity(self._session)
+
+    @cached_property
     def events(self) -> Events[Transport]:
         """What happens in the fleet."""
         from bettercompute.client.events import Events
@@ -115,11 +125,25 @@ class _Client(Area[Transport]):
         return Machines(self._session)
 
     @cached_property
+    def networks(self) -> Networks[Transport]:
+        """The address pools of instances."""
+        from bettercompute.client.networks import Networks
+
+        return Networks(self._session)
+
+    @cached_property
     def nodes(self) -> Nodes[Transport]:
         """The machines that run `bcd`."""
         from bettercompute.client.nodes import Nodes
 
         return Nodes(self._session)
+
+    @cached_property
+    def port_profiles(self) -> PortProfiles[Transport]:
+        """The requests that move the switch ports of machines."""
+        from bettercompute.client.port_profiles import PortProfiles
+
+        return PortProfiles(self._session)
 
     @cached_property
     def rollouts(self) -> Rollouts[Transport]:

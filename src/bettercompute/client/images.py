@@ -24,11 +24,12 @@ class Images(Area[Transport]):
         url: str,
         sha256: str,
         format: Literal["qcow2", "raw", "ramdisk"],  # noqa: A002 - the API's name
+        idempotency_key: str | None = None,
         **fields: Any,
     ) -> ImageShape:
         """Register a file on a web server. `fields` are the others of `ImageRequest`."""
         body = given(name=name, url=url, sha256=sha256, format=format, **fields)
-        return await self._session.once(ImageShape, "/v1/images", body)
+        return await self._session.once(ImageShape, "/v1/images", body, key=idempotency_key)
 
     @listing
     def list(self, *, backup_of: str | None = None) -> AsyncGenerator[ImageShape]:

@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import base64
 from collections.abc import AsyncGenerator, Sequence
-from typing import Any, Final
+from typing import Any
 
+from bettercompute.api_access.patience import UNDER_WAY
 from bettercompute.client.api_error import ApiError
 from bettercompute.client.area import Area, call, listing
-from bettercompute.client.session import Backoff, Transport, given, parse, path_of
+from bettercompute.client.session import Transport, given, parse, path_of, target_of
 from bettercompute.client.units import Duration, Size, in_bytes, in_ms
-from bettercompute.models.instances import InstanceShape, PasswordShape
+from bettercompute.models.instances import InstanceShape, PasswordShape, WorkflowShape
+from bettercompute.models.moves import RepairShape
+from bettercompute.models.timeline import TimelineEntry
 
 __all__ = ["Instances"]
-
-_UNDER_WAY: Final = frozenset({"starting", "stopping", "deleting"})
 
 
 class Instances(Area[Transport]):
     """Virtual machines. `instance` is an id or a name.
 
     With `wait`, a change returns when the host has carried it out. If it ends otherwise, the error's `reason` is the
-    instance's state, such as `failed`. After the reason `timeout`, the work goes on.
+    instance's state, such as `failed`. After the reason `timeout`, the work goes on. A change that is sent again with
+    the same `idempotency_key` is made once.
     """
 
     @call
@@ -58,9 +60,11 @@ class Instances(Area[Transport]):
         name: str | None = None,
         node_id: str | None = None,
         state: str | None = None,
+        past: bool = False,
     ) -> AsyncGenerator[InstanceShape]:
-        """List instances, the oldest first."""
-        return self._session.pages(InstanceShape, "/v1/instances", owner=owner, name=name, node_id=node_id, state=state)
+        """List instances, the oldest first. With `past`, also the deleted ones."""
+        query = {"owner": owner, "name": name, "node_id": node_id, "state": state, "all": past or None}
+        return self._session.pages(InstanceShape, "/v1/instances", **query)
 
     @call
     async def get(self, instance: str) -> InstanceShape:
@@ -81,30 +85,41 @@ class Instances(Area[Transport]):
         memory: Size | None = None,
         disk: Size | None = None,
         shutdown_timeout: Duration | None = None,
+        wait: Duration | None = None,
+        idempotency_key: str | None = None,
         **fields: Any,
     ) -> InstanceShape:
         """Change sizes, volumes, rules, limits, protection or suspension. `fields` are those of `SettingsRequest`."""
+        wait_ms = in_ms(wait)
         body = fields | given(memory_bytes=in_bytes(memory), disk_bytes=in_bytes(disk))
         body |= given(shutdown_timeout_ms=in_ms(shutdown_timeout))
-        return await self._session.once(InstanceShape, path_of("instances", instance), body, method="PATCH")
+        path = path_of("instances", instance)
+        changed = await self._session.once(InstanceShape, path, body, key=idempotency_key, method="PATCH")
+        return await self._wait(changed, None, wait_ms)
 
     @call
-    async def start(self, instance: str, *, wait: Duration | None = None) -> InstanceShape:
+    async def start(
+        self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
+    ) -> InstanceShape:
         """Start the guest, unless it runs."""
-        return await self._change(instance, "start", "running", in_ms(wait))
+        return await self._change(instance, "start", "running", in_ms(wait), key=idempotency_key)
 
     @call
-    async def stop(self, instance: str, *, wait: Duration | None = None, force: bool = False) -> InstanceShape:
+    async def stop(
+        self, instance: str, *, wait: Duration | None = None, force: bool = False, idempotency_key: str | None = None
+    ) -> InstanceShape:
         """Ask the guest to shut down. If it takes too long, its power is cut, and `reason` is then `power-cut`.
 
         `force` cuts the power at once.
         """
-        return await self._change(instance, "stop", "stopped", in_ms(wait), force=force)
+        return await self._change(instance, "stop", "stopped", in_ms(wait), key=idempotency_key, force=force)
 
     @call
-    async def restart(self, instance: str, *, wait: Duration | None = None, force: bool = False) -> InstanceShape:
+    async def restart(
+        self, instance: str, *, wait: Duration | None = None, force: bool = False, idempotency_key: str | None = None
+    ) -> InstanceShape:
         """Stop the guest as `stop` does, and start it."""
-        return await self._change(instance, "restart", "running", in_ms(wait), force=force)
+        return await self._change(instance, "restart", "running", in_ms(wait), key=idempotency_key, force=force)
 
     @call
     async def rebuild(
@@ -116,49 +131,188 @@ class Instances(Area[Transport]):
         ssh_keys: Sequence[str] | None = None,
         user_data: str | bytes | None = None,
         wait: Duration | None = None,
+        idempotency_key: str | None = None,
         **fields: Any,
     ) -> InstanceShape:
         """Replace the root disk with a fresh copy of an image. `fields` are the others of `RebuildRequest`."""
         wait_ms = in_ms(wait)
         body = given(image=image, ssh_keys=ssh_keys, user_data=_base64(user_data), **fields)
-        changed = await self._session.once(InstanceShape, path_of("instances", instance, "rebuild"), body)
+        changed = await self._session.once(
+            InstanceShape, path_of("instances", instance, "rebuild"), body, key=idempotency_key
+        )
         return await self._wait(changed, "stopped" if changed.state in {"stopping", "stopped"} else "running", wait_ms)
 
     @call
-    async def set_password(self, instance: str) -> PasswordShape:
-        """Give root a new random password, and restart the guest. If an answer was lost, `password` is None."""
-        return await self._session.once(PasswordShape, path_of("instances", instance, "password"))
+    async def cancel_rebuild(
+        self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
+    ) -> InstanceShape:
+        """After a rebuild has failed, go on with the old disk."""
+        wait_ms, path = in_ms(wait), path_of("instances", instance, "rebuild", "cancel")
+        return await self._wait(await self._session.once(InstanceShape, path, key=idempotency_key), None, wait_ms)
 
     @call
-    async def delete(self, instance: str, *, wait: Duration | None = None) -> InstanceShape:
+    async def set_password(
+        self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
+    ) -> PasswordShape:
+        """Give root a new random password, and restart the guest. If an answer was lost, `password` is None."""
+        return await self._with_password(instance, "password", None, in_ms(wait), key=idempotency_key)
+
+    @call
+    async def rescue(
+        self, instance: str, *, image: str, wait: Duration | None = None, idempotency_key: str | None = None
+    ) -> PasswordShape:
+        """Boot a fresh copy of another image, with the instance's disks attached and a new password for root."""
+        return await self._with_password(instance, "rescue", {"image": image}, in_ms(wait), key=idempotency_key)
+
+    @call
+    async def cancel_rescue(
+        self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
+    ) -> InstanceShape:
+        """Boot from the instance's own disk again."""
+        return await self._with_password(instance, "rescue", {"off": True}, in_ms(wait), key=idempotency_key)
+
+    @call
+    async def backup(
+        self,
+        instance: str,
+        *,
+        name: str | None = None,
+        keep: int | None = None,
+        wait: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> WorkflowShape:
+        """Copy the disks into the store. The answer's `image` names the backup."""
+        wait_ms, path = in_ms(wait), path_of("instances", instance, "backup")
+        begun = await self._session.once(WorkflowShape, path, given(name=name, keep=keep), key=idempotency_key)
+        return await self._wait_for_workflow(begun, "succeeded", wait_ms)
+
+    @call
+    async def cancel_backup(
+        self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
+    ) -> WorkflowShape:
+        """End the backup that is running."""
+        wait_ms, path = in_ms(wait), path_of("instances", instance, "backup", "cancel")
+        ending = await self._session.once(WorkflowShape, path, key=idempotency_key)
+        return await self._wait_for_workflow(ending, "cancelled", wait_ms)
+
+    @call
+    async def move(
+        self,
+        /,
+        instance: str,
+        *,
+        skip_store_check: bool = False,
+        wait: Duration | None = None,
+        idempotency_key: str | None = None,
+        **fields: Any,
+    ) -> InstanceShape:
+        """Move an instance to another host. `fields` are those of `MoveRequest`."""
+        wait_ms = in_ms(wait)
+        target = target_of(path_of("instances", instance, "move"), {"skip_store_check": skip_store_check or None})
+        moving = await self._session.once(InstanceShape, target, fields, key=idempotency_key)
+        return await self._wait_for_move(moving, "succeeded", wait_ms)
+
+    @call
+    async def cancel_move(
+        self,
+        instance: str,
+        *,
+        host_is_off: bool = False,
+        wait: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> InstanceShape:
+        """Turn the running move back. With `host_is_off`, the new host's word is not awaited."""
+        wait_ms, path = in_ms(wait), path_of("instances", instance, "move", "cancel")
+        turning = await self._session.once(InstanceShape, path, {"host_is_off": host_is_off}, key=idempotency_key)
+        return await self._wait_for_move(turning, "cancelled", wait_ms)
+
+    @call
+    async def repair(
+        self, /, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None, **fields: Any
+    ) -> RepairShape:
+        """Make an instance again whose host is offline or has lost its disks. `fields` are those of `RepairRequest`."""
+        wait_ms, path = in_ms(wait), path_of("instances", instance, "repair")
+        repair = await self._session.once(RepairShape, path, fields, key=idempotency_key)
+        if repair.dry_run or repair.instance is None:
+            return repair
+        return repair.model_copy(update={"instance": await self._wait(repair.instance, None, wait_ms)})
+
+    @listing
+    def workflows(self, instance: str) -> AsyncGenerator[WorkflowShape]:
+        """List the backups and moves of an instance."""
+        return self._session.pages(WorkflowShape, path_of("instances", instance, "workflows"))
+
+    @call
+    async def workflow(self, instance: str, workflow_id: str) -> WorkflowShape:
+        """Return a backup or a move."""
+        return await self._session.get(WorkflowShape, path_of("instances", instance, "workflows", workflow_id))
+
+    @listing
+    def timeline(self, instance: str) -> AsyncGenerator[TimelineEntry]:
+        """List what has happened to an instance, the newest first."""
+        return self._session.pages(TimelineEntry, path_of("instances", instance, "timeline"))
+
+    @call
+    async def delete(
+        self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
+    ) -> InstanceShape:
         """Delete an instance with its disks."""
         wait_ms = in_ms(wait)
-        # By id, because a repetition by name could hit a new instance of that name.
-        path = path_of("instances", (await self._get(instance)).instance_id)
-        deleting = parse(InstanceShape, await self._session.send("DELETE", path, safe=True))
+        # Without a key it goes by id, because a repetition by name could hit a new instance of that name.
+        path = path_of("instances", instance if idempotency_key else (await self._get(instance)).instance_id)
+        deleting = parse(InstanceShape, await self._session.send("DELETE", path, key=idempotency_key, safe=True))
         return await self._wait(deleting, "deleted", wait_ms)
 
     async def _get(self, instance: str) -> InstanceShape:
         return await self._session.get(InstanceShape, path_of("instances", instance))
 
     async def _change(
-        self, instance: str, verb: str, wanted: str, wait_ms: int | None, *, force: bool = False
+        self, instance: str, verb: str, wanted: str, wait_ms: int | None, *, key: str | None, force: bool = False
     ) -> InstanceShape:
         body = {"force": True} if force else None
-        changed = await self._session.once(InstanceShape, path_of("instances", instance, verb), body)
+        changed = await self._session.once(InstanceShape, path_of("instances", instance, verb), body, key=key)
         return await self._wait(changed, wanted, wait_ms)
 
-    async def _wait(self, instance: InstanceShape, wanted: str, wait_ms: int | None) -> InstanceShape:
+    async def _with_password(
+        self, instance: str, verb: str, body: object, wait_ms: int | None, *, key: str | None
+    ) -> PasswordShape:
+        changed = await self._session.once(PasswordShape, path_of("instances", instance, verb), body, key=key)
+        if wait_ms is None:
+            return changed
+        return changed.model_copy(update=dict(await self._wait(await self._get(changed.instance_id), None, wait_ms)))
+
+    async def _wait(self, instance: InstanceShape, wanted: str | None, wait_ms: int | None) -> InstanceShape:
+        """`wanted` None: the change leaves it open whether the guest runs."""
         if wait_ms is None:
             return instance
-        backoff = Backoff(self._session.transport, within_ms=wait_ms)
-        while instance.state in _UNDER_WAY and await backoff.pause():
-            instance = await self._get(instance.instance_id)
-        if instance.state == wanted:
+        path = path_of("instances", instance.instance_id)
+        instance = await self._session.watch(
+            instance, path, while_=lambda one: one.state in UNDER_WAY, within_ms=wait_ms
+        )
+        if instance.state in ({wanted} if wanted else {"running", "stopped", "off"}):
             return instance
         cause = "its host is offline" if instance.host_away_since else instance.message or instance.reason
-        found = f"the state of instance {instance.name} ({instance.instance_id}) is {instance.state}, not {wanted}"
-        raise ApiError(f"{found}: {cause}".rstrip(": "), "timeout" if instance.state in _UNDER_WAY else instance.state)
+        found = f"the state of instance {instance.name} ({instance.instance_id}) is {instance.state}"
+        found += f", not {wanted}" if wanted else ""
+        raise ApiError(f"{found}: {cause}".rstrip(": "), "timeout" if instance.state in UNDER_WAY else instance.state)
+
+    async def _wait_for_workflow(self, workflow: WorkflowShape, wanted: str, wait_ms: int | None) -> WorkflowShape:
+        if wait_ms is None:
+            return workflow
+        path = path_of("instances", workflow.instance_id, "workflows", workflow.workflow_id)
+        workflow = await self._session.watch(
+            workflow, path, while_=lambda one: one.state == "running", within_ms=wait_ms
+        )
+        if workflow.state == wanted:
+            return workflow
+        found = f"the {workflow.type} of instance {workflow.instance_id} is {workflow.state}: {workflow.message}"
+        raise ApiError(found.rstrip(": "), "timeout" if workflow.state == "running" else workflow.state)
+
+    async def _wait_for_move(self, instance: InstanceShape, wanted: str, wait_ms: int | None) -> InstanceShape:
+        if wait_ms is None or instance.workflow is None:
+            return instance
+        await self._wait_for_workflow(instance.workflow, wanted, wait_ms)
+        return await self._get(instance.instance_id)
 
 
 def _base64(data: str | bytes | None) -> str | None:

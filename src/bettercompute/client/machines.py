@@ -15,7 +15,9 @@ from bettercompute.models.machines import (
     MachineDetails,
     MachineRolloutAnswer,
     MachineShape,
+    UnknownMachineShape,
 )
+from bettercompute.models.occupancy import OccupancyShape
 
 __all__ = ["Machines"]
 
@@ -24,9 +26,12 @@ class Machines(Area[Transport]):
     """Bare metal."""
 
     @call
-    async def add(self, /, name: str, *, mac: str | None = None, **fields: Any) -> AddAnswer:
+    async def add(
+        self, /, name: str, *, mac: str | None = None, idempotency_key: str | None = None, **fields: Any
+    ) -> AddAnswer:
         """Add a machine, or update it. `fields` are the others of `MachineEntry`."""
-        return await self._session.once(AddAnswer, "/v1/machines", {"machines": [given(name=name, mac=mac, **fields)]})
+        body = {"machines": [given(name=name, mac=mac, **fields)]}
+        return await self._session.once(AddAnswer, "/v1/machines", body, key=idempotency_key)
 
     @listing
     def list(
@@ -41,16 +46,28 @@ class Machines(Area[Transport]):
         return await self._session.get(MachineDetails, path_of("machines", name))
 
     @call
-    async def confirm(self, /, machines: Sequence[str], **fields: Any) -> ConfirmAnswer:
+    async def confirm(
+        self, /, machines: Sequence[str], *, idempotency_key: str | None = None, **fields: Any
+    ) -> ConfirmAnswer:
         """Record whose data machines hold after a restore. `fields` are the others of `ConfirmRequest`."""
-        return await self._session.once(ConfirmAnswer, "/v1/machine-confirmations", given(machines=machines, **fields))
+        return await self._session.once(
+            ConfirmAnswer, "/v1/machine-confirmations", given(machines=machines, **fields), key=idempotency_key
+        )
 
     @call
     async def power(
-        self, /, name: str, action: Literal["status", "on", "off", "soft-off", "cycle"], **fields: Any
+        self,
+        /,
+        name: str,
+        action: Literal["status", "on", "off", "soft-off", "cycle"],
+        *,
+        idempotency_key: str | None = None,
+        **fields: Any,
     ) -> BmcCommand:
         """Send a command to a machine's BMC. `fields` are the others of `PowerRequest`."""
-        return await self._session.once(BmcCommand, path_of("machines", name, "power"), given(action=action, **fields))
+        return await self._session.once(
+            BmcCommand, path_of("machines", name, "power"), given(action=action, **fields), key=idempotency_key
+        )
 
     @call
     async def roll_out(
@@ -66,12 +83,37 @@ class Machines(Area[Transport]):
         body = given(action=action, machines=machines, **fields)
         return await self._session.once(MachineRolloutAnswer, "/v1/rollouts/machines", body, key=idempotency_key)
 
+    @call
+    async def cancel(self, name: str, *, idempotency_key: str | None = None) -> MachineDetails:
+        """Cancel a machine's workflow, unless it has begun to write."""
+        return await self._session.once(MachineDetails, path_of("machines", name, "cancel"), key=idempotency_key)
+
+    @call
+    async def rotate(self, /, name: str, *, idempotency_key: str | None = None, **fields: Any) -> BmcCommand:
+        """Give the account on a machine's BMC a new password. `fields` are those of `RotateRequest`."""
+        return await self._session.once(BmcCommand, path_of("machines", name, "rotate"), fields, key=idempotency_key)
+
+    @call
+    async def console(self, name: str, *, idempotency_key: str | None = None) -> BmcCommand:
+        """Begin a command whose output is the machine's serial console. `runs.output` reads it."""
+        return await self._session.once(BmcCommand, path_of("machines", name, "console"), key=idempotency_key)
+
+    @call
+    async def occupancy(self, name: str) -> OccupancyShape:
+        """Return who depends on a machine."""
+        return await self._session.get(OccupancyShape, path_of("machines", name, "occupancy"))
+
+    @listing
+    def unknown(self) -> AsyncGenerator[UnknownMachineShape]:
+        """List the machines that have asked a site agent for a boot, and were never added."""
+        return self._session.pages(UnknownMachineShape, "/v1/unknown-machines")
+
     @listing
     def erasures(self, name: str) -> AsyncGenerator[ErasureShape]:
         """List the wipes of a machine."""
         return self._session.pages(ErasureShape, path_of("machines", name, "erasures"))
 
     @call
-    async def remove(self, name: str) -> None:
-        """Forget a machine, if there is one of this name."""
-        await self._session.remove(path_of("machines", name))
+    async def remove(self, /, name: str, **query: Any) -> None:
+        """Forget a machine, if there is one of this name. `query` may have `write_off` and `forget_password`."""
+        await self._session.remove(path_of("machines", name), **query)

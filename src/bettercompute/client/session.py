@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import json
-import random
 import threading
 import time
 import uuid
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from datetime import date
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlencode
@@ -17,6 +16,7 @@ from pydantic_core import to_json
 
 from bettercompute.api_access import requests
 from bettercompute.api_access.http_client import HttpResponse
+from bettercompute.api_access.patience import pauses, read_page
 from bettercompute.client.api_error import ApiError
 from bettercompute.client.transports import Asyncio, Blocking
 from bettercompute.errors import BetterComputeError, Refused, Unavailable
@@ -27,8 +27,6 @@ Transport = TypeVar("Transport", bound=Blocking | Asyncio)
 
 _Shape = TypeVar("_Shape", bound=BaseModel)
 
-_PAUSE_S_MIN: Final = 0.1
-_PAUSE_S_MAX: Final = 2.0
 _PASSING_STATUSES: Final = frozenset({408, 502, 503, 504})
 _BUILDING: Final = threading.Lock()
 
@@ -39,17 +37,13 @@ class Backoff:
     def __init__(self, transport: Blocking | Asyncio, *, within_ms: int) -> None:
         self._transport = transport
         self._until_s = time.monotonic() + within_ms / 1000
-        self._pause_s = _PAUSE_S_MIN
+        self._pauses = pauses(until_s=self._until_s)
 
     async def pause(self, *, at_least_s: int = 0) -> bool:
         """Sleep for the next pause. False: no time is left for it."""
-        left_s = self._until_s - time.monotonic()
-        if left_s <= at_least_s:
+        if self._until_s - time.monotonic() <= at_least_s or (pause_s := next(self._pauses, None)) is None:
             return False
-        # Clients that have lost the API together must not return together.
-        pause_s = self._pause_s * random.uniform(0.5, 1)  # noqa: S311 - no secret
-        await self._transport.sleep(max(at_least_s, min(pause_s, left_s)))
-        self._pause_s = min(1.5 * self._pause_s, _PAUSE_S_MAX)
+        await self._transport.sleep(max(at_least_s, pause_s))
         return True
 
 
@@ -112,8 +106,7 @@ class Session(Generic[Transport]):
         while True:
             response = await self.send("GET", target_of(path, query))
             try:
-                page = json.loads(response.content)
-                items, after = (page, None) if isinstance(page, list) else (page["items"], page.get("next"))
+                items, after = read_page(json.loads(response.content))
             except (ValueError, KeyError, TypeError):
                 raise _unexpected(response, "it is no list") from None
             for item in items:
@@ -129,6 +122,13 @@ class Session(Generic[Transport]):
                 yield built(shape).model_validate(item)
             except ValidationError as error:
                 raise _unexpected(None, _first_fault(error)) from None
+
+    async def watch(self, found: _Shape, path: str, *, while_: Callable[[_Shape], bool], within_ms: int) -> _Shape:
+        """Read a thing again and again while a change is under way, but not for longer than this."""
+        backoff = Backoff(self.transport, within_ms=within_ms)
+        while while_(found) and await backoff.pause():
+            found = await self.get(type(found), path)
+        return found
 
     def refusal(self, response: HttpResponse) -> ApiError:
         """Return the error for a response that is no success."""

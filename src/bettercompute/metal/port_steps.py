@@ -15,7 +15,7 @@ from bettercompute.metal.step_types import Command, Effect, GoTo, Order, Progres
 from bettercompute.protocol.kinds import SECOND_MS
 from bettercompute.text.quoting import printable, shown
 
-__all__ = ["EXPOSED", "OFF", "ON", "Stuck", "may_be_at_boot", "request_names", "to_boot", "to_tenant"]
+__all__ = ["EXPOSED", "OFF", "ON", "Stuck", "is_returning", "may_be_at_boot", "request_names", "to_boot", "to_tenant"]
 
 OFF: Final = "off"
 ON: Final = "on"
@@ -51,6 +51,11 @@ def request_names(*, to_boot: int, to_tenant: int) -> list[str]:
 def may_be_at_boot(progress: Progress) -> bool:
     """Return whether the workflow has sent a request to the switch, and has not led the port out again."""
     return progress.port_step not in {"", OFF, ON, _AT_TENANT}
+
+
+def is_returning(progress: Progress) -> bool:
+    """Return whether the workflow has begun to lead the port to the tenant."""
+    return progress.port_step.startswith(_TO_TENANT) or progress.port_step in {ON, _AT_TENANT}
 
 
 def to_boot(order: Order, progress: Progress, seen: Seen) -> Wait | GoTo | Stuck | None:

@@ -421,7 +421,8 @@ def _before_ending(order: Order, progress: Progress, seen: Seen, end: End) -> De
 def _return_port(order: Order, progress: Progress, seen: Seen) -> Decision:
     state, reason, message = progress.ending
     has_failed, overdue = state == WorkflowState.FAILED, _is_overdue(order, progress, seen)
-    moving = port_steps.to_tenant(
+    stopping = _stop_ramdisk(progress, seen) if has_failed and not port_steps.is_returning(progress) else None
+    moving = stopping or port_steps.to_tenant(
         order, progress, seen, switch_on=not (has_failed or bmc_steps.leaves_off(order, progress))
     )
     if isinstance(moving, Wait) and overdue:
@@ -435,6 +436,22 @@ def _return_port(order: Order, progress: Progress, seen: Seen) -> Decision:
     if state == WorkflowState.SUCCEEDED and order.action is WorkflowType.DEPLOY and order.with_bcd:
         return _joined(order, seen) or (_not_started(order, progress) if overdue else Wait(due=seen.joined))
     return End(WorkflowState(state), reason, message)
+
+
+def _stop_ramdisk(progress: Progress, seen: Seen) -> Wait | GoTo | port_steps.Stuck | None:
+    """Switch a ramdisk off that a failure has left running: it must not enter the tenant's network."""
+    system, command = seen.system, seen.command
+    if system is None or system.kind is not SystemKind.OWN_RAMDISK:
+        return None
+    if not progress.leaving:
+        return GoTo(
+            replace(progress, leaving=True, asked_boot_id=system.boot_id, awaits_bmc=False), (Effect.POWER_OFF,)
+        )
+    if command is not None and command.state not in TERMINAL:
+        return Wait()
+    if command is not None and command.state is CommandState.SUCCEEDED:
+        return None
+    return port_steps.Stuck("not-back", "its ramdisk still runs")
 
 
 def _port_stuck(order: Order, progress: Progress, stuck: port_steps.Stuck) -> End:

@@ -105,3 +105,5 @@ class RevokedToken(Model):
     """The hosts that it was emptying. They stay disabled."""
     rollouts_paused: list[str] = Field(default_factory=list)
     """The rollouts that it last started or resumed. They wait until somebody resumes or cancels them."""
+    was_last_admin: bool = False
+    """No API token with the role `admin` is left."""

@@ -363,6 +363,8 @@ class MachineDetails(MachineShape):
     """It boots by the signed shim and GRUB."""
     port_profile: str = ""
     """Names the requests that move its switch port. Empty: none does."""
+    port_at_boot: bool = False
+    """A workflow may have left its switch port in the boot network."""
 
 
 class UnknownMachineShape(Model):

@@ -109,7 +109,7 @@ def unseal(sealed: bytes, *, key: ec.EllipticCurvePrivateKey, csr_der: bytes, no
     if claims.get("cloud") not in list(Cloud):
         raise refuse_instance(
             f"its cloud is not one of {', '.join(Cloud)}: join with an ordinary token instead "
-            "(`better-compute token create` without --attestor)"
+            "(`better-compute join-tokens create` without --attestor)"
         )
     return Document(Cloud(str(claims["cloud"])), str(claims.get("document")))
 

@@ -1,4 +1,4 @@
-"""The join token that `token create` prints, and the proof that a node has it.
+"""The join token that `join-tokens create` prints, and the proof that a node has it.
 
 The token contains everything that a new node needs to join: the secret, the gateways' addresses, the pin of the serving
 CA, and the two public join keys. It consists of binary fields in base64url with a prefix and a checksum, so that a
@@ -248,5 +248,5 @@ def _checksum(body: bytes) -> bytes:
 def _malformed(why: str) -> Refused:
     return refuse(
         Reason.TOKEN_MALFORMED,
-        f"the join token is malformed: {why}; copy the whole string that `better-compute token create` printed",
+        f"the join token is malformed: {why}; copy the whole string that `better-compute join-tokens create` printed",
     )

@@ -251,7 +251,7 @@ def retire(keys: Sequence[TrustedKey], purpose: Purpose, *, dependents: Dependen
         raise refuse(
             Reason.CONFLICT,
             f"these valid join tokens contain only the previous {purpose}: "
-            f"{dependents.tokens}; wait until they are used or expired, or `token revoke` them and create new ones",
+            f"{dependents.tokens}; wait until they are used or expire, or `join-tokens revoke` them and make new ones",
         )
     if dependents.behind.count:
         raise refuse(

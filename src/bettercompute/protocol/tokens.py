@@ -11,11 +11,11 @@ SESSION: Final = "bcs1_"
 
 NOT_FOR_JOINING: Final = (
     f"this is an API token, and a machine joins with a token that begins with {JOIN_TOKEN}: create one with "
-    "`better-compute token create`"
+    "`better-compute join-tokens create`"
 )
 NOT_FOR_THE_API: Final = (
     f"this is a join token for machines, and the API accepts tokens that begin with {API_TOKEN}: create one with "
-    "`better-compute api-token create`"
+    "`better-compute api-tokens create`"
 )
 
 # White space, zero-width characters, the byte-order mark, and quotes. A shell removes quotes, but `docker run

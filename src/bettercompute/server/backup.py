@@ -14,7 +14,7 @@ from bettercompute.errors import Refused
 from bettercompute.pki import durable_files
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.server import backup_file
+from bettercompute.server import backup_file, last_backup
 from bettercompute.server.backup_file import CONFIGURATION, DATABASE, KEYS, OPERATOR_TOKEN, Backup
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.keys import OPERATOR_TOKEN_FILE
@@ -85,6 +85,7 @@ def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: 
             }
         )
         size = file.tell()
+    last_backup.note_backup(config)
     return BackupResult(size=size, made_at=made_at, keys=len(keys), database=describe(config, facts))
 
 

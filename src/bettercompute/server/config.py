@@ -88,7 +88,7 @@ def _issuer(url: str) -> str:
 
 def _label_scope(labels: dict[str, str]) -> dict[str, str]:
     if OWNER_LABEL in labels:
-        raise ValueError("customers have API tokens: see `better-compute api-token create --owner`")
+        raise ValueError("customers have API tokens: see `better-compute api-tokens create --owner`")
     try:
         for key, value in labels.items():
             if not key.startswith(SYSTEM_PREFIX):

@@ -12,6 +12,7 @@ from bettercompute.pki import certificates, keyfiles
 from bettercompute.pki.certificates import names_of
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.server.config import ServerConfig
+from bettercompute.server.last_backup import unsaved
 from bettercompute.services.doctor.finding import DiskSpace, DoctorContext
 from bettercompute.services.doctor.service import DoctorService
 from bettercompute.services.store_client import StoreClient
@@ -48,6 +49,7 @@ def make_doctor(
             disk=lambda: _disk_space(config),
             gateway_urls=gateway_urls,
             store_client=store_client,
+            unsaved=lambda: unsaved(config),
         )
     )
 

@@ -27,9 +27,9 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server.config import ServerConfig
 from bettercompute.services.keys import NEXT_SUFFIX, PREVIOUS_SUFFIX, authorities, held_certificates
 from bettercompute.services.pki_setup import GATEWAY
-from bettercompute.store import api_tokens
+from bettercompute.store import api_tokens, audit
 from bettercompute.store.api_tokens import Login
-from bettercompute.store.database import Database
+from bettercompute.store.database import Database, Queries
 from bettercompute.store.signing import Signing
 from bettercompute.transport.tls import ServerSecrets
 from bettercompute.world import World
@@ -350,19 +350,46 @@ async def ensure_operator_token(database: Database, *, state_dir: Path, world: W
         return None
     # Create the folder before the token: once the database has a token, no later start makes another one.
     durable_files.make_folders(disk, state_dir)
+    name = OPERATOR_NAME if saved is None else f"{OPERATOR_NAME}-{world.ids.uuid7()}"
+    if (made := await _create_admin_token(database, name=name, created_by="serve", world=world)) is None:
+        return None
+    durable_files.replace_file(disk, path, f"{made}\n".encode())
+    _log.info("created the first administrator's token", file=str(path))
+    return made
+
+
+async def recover_admin_token(dsn: str, *, world: World) -> tuple[str, str]:
+    """Create an administrator's token without another one. Return its name and its secret."""
+    name, actor = f"recovered-{world.ids.random_bytes(4).hex()}", "recover"
+    database = await Database.open(dsn, dice=world.dice, application_name="better-compute recover", pool_size=1)
+    try:
+        async with database.transaction() as transaction:
+            token = await _create_admin_token(transaction, name=name, created_by=actor, world=world)
+            assert token is not None, "the name is random"
+            entry = audit.NewEntry(
+                id=world.ids.uuid7(),
+                actor=actor,
+                action="api-token.create",
+                target=f"api-token/{name}",
+                outcome="done",
+                details={"role": "admin"},
+            )
+            await audit.record(transaction, entry)
+    finally:
+        await database.close()
+    return name, token
+
+
+async def _create_admin_token(queries: Queries, *, name: str, created_by: str, world: World) -> str | None:
+    """Return the secret. None: the name is taken."""
     token = api_tokens.TOKEN_PREFIX + world.ids.random_bytes(24).hex()
-    token_id = world.ids.uuid7()
     created = await api_tokens.create(
-        database,
-        token_id=token_id,
-        name=OPERATOR_NAME if saved is None else f"{OPERATOR_NAME}-{token_id}",
+        queries,
+        token_id=world.ids.uuid7(),
+        name=name,
         sha256=api_tokens.sha256_of(token),
         role="admin",
-        created_by="serve",
+        created_by=created_by,
         login=Login.ROOT,
     )
-    if not created:
-        return None
-    durable_files.replace_file(disk, path, f"{token}\n".encode())
-    _log.info("created the first administrator's token", file=str(path))
-    return token
+    return token if created else None

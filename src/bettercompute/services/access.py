@@ -21,7 +21,7 @@ from bettercompute.store import controller_runs, specs, users
 from bettercompute.store.api_tokens import Login
 
 ISSUED_BY: Final = "better-compute"
-"""The author that `spec history` shows for spec generations that only publish ticket keys."""
+"""The author that `specs history` shows for spec generations that only publish ticket keys."""
 PUBLISHED_S: Final = 10.0
 """How long a node may take to accept new keys before the tunnel is refused."""
 POLL_S: Final = 0.2
@@ -72,7 +72,7 @@ def check_login(caller: Caller, *, root: bool) -> None:
     raise refuse_tunnel(
         TunnelReason.LOGIN_DENIED,
         f"the token {caller.name} may run programs {may}: an administrator can create a suitable one with "
-        f"`better-compute api-token create NAME --role operator --login {needed.name.lower()}`",
+        f"`better-compute api-tokens create NAME --role operator --login {needed.name.lower()}`",
     )
 
 
@@ -112,8 +112,8 @@ async def ensure_ticket_keys(context: ServiceContext, *, node_id: str) -> Ticket
     except TimeoutError:
         raise refuse_tunnel(
             TunnelReason.ACCESS_PENDING,
-            f"node {node_id} has not accepted the keys for tunnels within {PUBLISHED_S:g} s: `better-compute spec get "
-            f"{node_id}` shows the state of its section access; try again when it has converged",
+            f"node {node_id} has not accepted the keys for tunnels within {PUBLISHED_S:g} s: `better-compute specs "
+            f"show {node_id}` shows the state of its section access; try again when it has converged",
         ) from None
     now_ms = await controller_runs.now_ms(context.database)
     return TicketSigner(issuer=context.trust_domain, key=signer.key, now_s=now_ms // 1000)

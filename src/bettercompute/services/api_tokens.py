@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from math import inf
 
 from bettercompute import telemetry
 from bettercompute.capacity.entries import check_owner
@@ -117,6 +118,7 @@ class RevokedToken:
     """Its backups and moves that end at their next step."""
     drains_ended: list[str] = field(default_factory=list)
     rollouts_paused: list[str] = field(default_factory=list)
+    was_last_admin: bool = False
 
 
 async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_work: bool = False) -> RevokedToken:
@@ -127,7 +129,7 @@ async def revoke(context: ServiceContext, *, name: str, revoked_by: str, keep_wo
     async with context.database.transaction() as transaction:
         token = await api_tokens.newest_named(transaction, name=name)
         if token is None or not await api_tokens.revoke(transaction, name=token.name):
-            raise refuse(Reason.NOT_FOUND, f"no token {name} is active: `api-token list` shows all tokens")
+            raise refuse(Reason.NOT_FOUND, f"no token {name} is active: `api-tokens list` shows all tokens")
         return await finish_revocation(
             context, transaction, name=token.name, revoked_by=revoked_by, keep_work=keep_work
         )
@@ -161,6 +163,7 @@ async def finish_revocation(
     tokens = await api_tokens.list_all(transaction)
     left = [token.name for token in tokens if token.created_by == name and token.revoked_at_ms is None]
     return RevokedToken(
+        was_last_admin=not is_user and _was_last_admin(name, tokens, now_ms=context.world.clock.now_ms()),
         commands_cancelled=cancelled,
         join_tokens_revoked=join_tokens,
         api_tokens_left=left,
@@ -194,3 +197,9 @@ async def _cancel_unsent(
         event_type=telemetry.EVENT_COMMAND_FINISHED,
     )
     return sum(outcome is commands.CancelOutcome.CANCELLED for outcome in outcomes.values())
+
+
+def _was_last_admin(name: str, tokens: Sequence[ApiToken], *, now_ms: int) -> bool:
+    admins = [token for token in tokens if token.role == "admin"]
+    left = [token for token in admins if token.revoked_at_ms is None and (token.expires_at_ms or inf) > now_ms]
+    return not left and any(token.name == name for token in admins)

@@ -41,7 +41,7 @@ async def find(queries: Queries, gateway_id: str) -> GatewayLease:
     """Return a gateway, also one that has ended. Refuses an unknown one."""
     lease = await leases.get(queries, name=gateway_id)
     if lease is None:
-        raise refuse(Reason.NOT_FOUND, f"no gateway {gateway_id}: `gateway list` shows all gateways")
+        raise refuse(Reason.NOT_FOUND, f"no gateway {gateway_id}: `gateways list` shows all gateways")
     return lease
 
 

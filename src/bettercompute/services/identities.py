@@ -42,7 +42,7 @@ async def check_replacement(transaction: Transaction, *, node_id: str, granted_b
         raise refuse(
             Reason.ACCESS_DENIED,
             f"node {node_id} {state}, and this machine would take its place: use a join token that an "
-            f"administrator made with `better-compute token create --node-id {node_id}`, or another node id",
+            f"administrator made with `better-compute join-tokens create --node-id {node_id}`, or another node id",
         )
     if exists:
         await count_ending(transaction, node_id=node_id)

@@ -137,7 +137,7 @@ async def revoke(context: ServiceContext, *, token_id: str, revoked_by: str) -> 
             await context.record(transaction, actor=revoked_by, action="token.revoke", target=f"token/{token_id}")
     token = await tokens.get(context.database, token_id=token_id)
     if token is None:
-        raise refuse(Reason.NOT_FOUND, f"no token {token_id}: `token list` shows all tokens")
+        raise refuse(Reason.NOT_FOUND, f"no token {token_id}: `join-tokens list` shows all tokens")
     if token.used_at_ms is not None:
         raise refuse(
             Reason.CONFLICT,

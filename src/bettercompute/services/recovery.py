@@ -140,10 +140,10 @@ def _about_machine(machine: MachineSummary) -> Decision:
     was = f"rented to {machine.tenant}" if machine.tenant else f"{machine.state}, and had no tenant"
     confirm = f"machines confirm {machine.name}"
     if machine.tenant:
-        choices = _choices({"rented to another since": f"{confirm} --tenant TENANT", "otherwise": confirm})
+        choices = _choices({"rented to another since": f"{confirm} --owner TENANT", "otherwise": confirm})
     else:
-        own = {"in your own use, or unsure": f"{confirm} --own"}
-        choices = _choices({"unchanged": confirm, "rented since": f"{confirm} --tenant TENANT"} | own)
+        own = {"in your own use, or unsure": f"{confirm} --no-owner"}
+        choices = _choices({"unchanged": confirm, "rented since": f"{confirm} --owner TENANT"} | own)
     return Decision(kind="machine", id=machine.name, text=f"At the backup it was {was}.", choices=choices)
 
 

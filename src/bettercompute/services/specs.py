@@ -294,5 +294,5 @@ async def _check_not_set_since(queries: Queries, node_id: str, *, expected: int)
     raise refuse(
         Reason.CONFLICT,
         f"the spec of node {node_id} is at generation {found}, not {expected}: someone else has changed it; "
-        f"`spec diff {node_id}` shows the change; then set yours again on top of generation {found}",
+        f"`specs diff {node_id}` shows the change; then set yours again on top of generation {found}",
     )

@@ -12,6 +12,7 @@ import httpx
 
 from bettercompute.capacity.backup_store import Store, length_of, no_store
 from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.pki.web_trust import as_lenient_as_curl
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.transport.proxy import is_this_machine
 
@@ -55,7 +56,7 @@ class StoreClient:
 
     @cached_property
     def _tls(self) -> ssl.SSLContext:
-        return ssl.create_default_context()
+        return as_lenient_as_curl(ssl.create_default_context())
 
     async def _request(self, method: str, file: str, headers: dict[bytes, bytes]) -> httpx.Response:
         """Return the answer without its body, which may be a whole disk."""

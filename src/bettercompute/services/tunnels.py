@@ -602,7 +602,7 @@ def _refusal_of(end_request: EndRequest, tunnel: _Tunnel) -> Refused:
                 end_request.reason,
                 f"the token {tunnel.caller.name} may no longer access node {tunnel.node_id}: it was revoked, has "
                 "expired, or the node lost a label that the token needs. An administrator can create another token "
-                "with `better-compute api-token create`",
+                "with `better-compute api-tokens create`",
             )
         case _:
             return refuse_tunnel(

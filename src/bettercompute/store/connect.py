@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, cast
 import asyncpg
 
 from bettercompute.errors import Unavailable
+from bettercompute.pki.web_trust import as_lenient_as_curl
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import clock as session_clock
 from bettercompute.store.clock import SteadyTime
@@ -145,7 +146,7 @@ def _tls(address: Address) -> dict[str, Any]:
             )
     if address.client_certificate is None:
         return {}
-    context = ssl.create_default_context()
+    context = as_lenient_as_curl(ssl.create_default_context())
     context.set_alpn_protocols(["postgresql"])
     if address.client_certificate:
         context.load_cert_chain(**address.client_certificate)

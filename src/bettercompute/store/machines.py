@@ -41,6 +41,7 @@ __all__ = [
     "rollout_with_image",
     "set_erased",
     "set_hardware",
+    "set_port_at_boot",
     "set_state",
     "set_tenant",
     "summaries",
@@ -112,6 +113,8 @@ class MachineSummary(NewMachine):
     """The database was restored, so `tenant` and `state` may be out of date. An admin has to confirm them."""
     bmc_candidate_ref: str = ""
     """The password that a rotation may have set after the backup. Empty: none is being tried."""
+    port_at_boot: bool = False
+    """Its switch port may be in the boot network."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,6 +201,11 @@ async def set_erased(transaction: Transaction, *, name: str, disks: Sequence[Map
 async def set_tenant(transaction: Transaction, *, name: str, tenant: str) -> None:
     """Store whose data a machine's disks may hold. Empty: no customer's."""
     await transaction.execute("machines.set_tenant", name=name, tenant=tenant)
+
+
+async def set_port_at_boot(transaction: Transaction, *, name: str, at_boot: bool) -> None:
+    """Store whether a machine's switch port may be in the boot network."""
+    await transaction.execute("machines.set_port_at_boot", name=name, at_boot=at_boot)
 
 
 async def set_hardware(transaction: Transaction, *, name: str, hardware: messages.NodeInventory) -> None:

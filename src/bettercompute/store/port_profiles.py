@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from bettercompute.metal.port_requests import PortRequest
 from bettercompute.store.database import Queries, Row, Transaction
 
-__all__ = ["PortProfile", "delete", "get_many", "page", "put", "users"]
+__all__ = ["PortProfile", "delete", "get_many", "page", "put", "rented", "users"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +55,12 @@ async def delete(transaction: Transaction, *, name: str) -> None:
 async def users(queries: Queries, *, name: str, limit: int) -> list[str]:
     """Return the first machines that name a profile."""
     return [row["name"] for row in await queries.fetch("port_profiles.users", name=name, limit=limit)]
+
+
+async def rented(queries: Queries, *, name: str) -> list[tuple[str, str, dict[str, str]]]:
+    """Return the tenant, the site and the variables of the rented machines that name a profile."""
+    rows = await queries.fetch("port_profiles.rented", name=name)
+    return [(row["tenant"], row["site"], json.loads(row["variables"])) for row in rows]
 
 
 def _profile(row: Row) -> PortProfile:

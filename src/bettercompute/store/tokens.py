@@ -176,7 +176,7 @@ async def expected(queries: Queries, *, secret_sha256: bytes, attestor: str) -> 
 
 def _require_token(row: Row | None, *, attestor: str) -> Row:
     if row is None:
-        raise refuse(Reason.TOKEN_UNKNOWN, "this join token is not known here: make one with `token create`")
+        raise refuse(Reason.TOKEN_UNKNOWN, "this join token is not known here: make one with `join-tokens create`")
     if row["attestor"] != attestor:
         raise refuse(
             Reason.ATTESTATION,

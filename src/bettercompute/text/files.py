@@ -34,6 +34,8 @@ _BYTE_ORDER_MARKS: Final = (
 _LINE_ENDS = re.compile(r"\r\n?")
 _QUOTES: Final = "\u201c\u201d\u201e\u201f\u00ab\u00bb\u2018\u2019\u201a\u2032\u2033\uff02"
 _SPACES = re.compile(r"[^\S\t\n\r ]|[\u200b\u2060\ufeff]")
+_REPEATED_TABLE = re.compile(r"Cannot declare .* twice \(at (?:line (\d+), column \d+|end of document)\)", re.DOTALL)
+_REPEATED_TABLES_MAX: Final = 100
 _TOML_PLACE = re.compile(r"\s*\(at (?:line (\d+), column (\d+)|end of document)\)$")
 _FENCE: Final = "this is a Markdown code fence: remove it"
 _BARE_VALUE = re.compile(r"\s*[\w.\"-]+\s*=\s*(?![\d\"'\[{+-]|(?:true|false|inf|nan)\b)\S")
@@ -90,11 +92,11 @@ def toml_string(text: str) -> str:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Parse a TOML text."""
+    """Parse a TOML text. A table's header may be repeated, as it is after a block was pasted at the end of a file."""
     import tomllib  # slow to import, and a command without a profile file reads no TOML
 
     try:
-        return tomllib.loads(text)
+        return _parse_in_parts(text)
     except RecursionError:
         raise ValueError("it is not valid TOML: it is nested too deeply") from None
     except tomllib.TOMLDecodeError as error:
@@ -110,8 +112,43 @@ def parse_toml(text: str) -> dict[str, Any]:
         line = lines[number - 1] if 0 < number <= len(lines) else ""
         cause = _typographic(line) or _toml_cause(line) or _TOML_PLACE.sub("", message)
         raise ValueError(f"it is not valid TOML: {where}: {cause}") from None
-    except ValueError as error:  # a number has more digits than Python accepts
+    except ValueError as error:  # also for a number with more digits than Python accepts
         raise ValueError(f"it is not valid TOML: {error}") from None
+
+
+def _parse_in_parts(text: str) -> dict[str, Any]:
+    """Begin a new document at each repeated header, and merge the documents."""
+    import tomllib  # as above
+
+    values: dict[str, Any] = {}
+    for _ in range(_REPEATED_TABLES_MAX):
+        try:
+            return _merge_tables(values, tomllib.loads(text))
+        except tomllib.TOMLDecodeError as error:
+            if (repeated := _REPEATED_TABLE.fullmatch(str(error))) is None:
+                raise
+        lines = text.split("\n")
+        before = int(repeated[1] or len(lines)) - 1
+        _merge_tables(values, tomllib.loads("\n".join([*lines[:before], ""])))
+        text = "\n" * before + "\n".join(lines[before:])  # errors keep their line numbers
+    raise ValueError(f"it repeats more than {_REPEATED_TABLES_MAX - 1} headers: join those tables")
+
+
+def _merge_tables(values: dict[str, Any], more: dict[str, Any], path: str = "") -> dict[str, Any]:
+    for key, value in more.items():
+        if key not in values:
+            values[key] = value
+        elif isinstance(values[key], dict) and isinstance(value, dict):
+            _merge_tables(values[key], value, f"{path}{key}.")
+        elif _is_list_of_tables(values[key]) and _is_list_of_tables(value):
+            values[key] += value
+        else:
+            raise ValueError(f"{path + key!a} is set twice: remove one of the two lines")
+    return values
+
+
+def _is_list_of_tables(value: object) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(item, dict) for item in value)
 
 
 def parse_json(text: str) -> Any:

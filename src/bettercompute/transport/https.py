@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from bettercompute.errors import Refused
+from bettercompute.pki.web_trust import as_lenient_as_curl
 from bettercompute.protocol.statuses import Reason, refuse
 
 # X509_V_ERR_* numbers of OpenSSL.
@@ -50,7 +51,7 @@ def context_for(ca_file: Path | None, environment: Mapping[str, str]) -> ssl.SSL
         import certifi
 
         context.load_verify_locations(cafile=certifi.where())
-    return _as_lenient_as_curl(context)
+    return as_lenient_as_curl(context)
 
 
 def quick_context(environment: Mapping[str, str]) -> ssl.SSLContext | None:
@@ -65,14 +66,7 @@ def quick_context(environment: Mapping[str, str]) -> ssl.SSLContext | None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(capath=folder)
-    return _as_lenient_as_curl(context)
-
-
-def _as_lenient_as_curl(context: ssl.SSLContext) -> ssl.SSLContext:
-    # Python 3.13 refuses certificates that lack a key identifier, as those of companies' own CAs often do. Older
-    # versions refuse an issuing CA without its root. curl accepts both.
-    context.verify_flags = (context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
-    return context
+    return as_lenient_as_curl(context)
 
 
 def explain(error: BaseException, *, cure: str) -> str | None:

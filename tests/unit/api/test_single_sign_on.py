@@ -126,12 +126,30 @@ async def test_nobody_takes_the_name_of_another(browser, clients):
     assert (await browser.sign_in(sub="0", email="a-admin")).json()["name"] == "user/a-admin"
     await browser.sign_in()
     assert "belongs to another account" in await browser.refusal(sub="2", email="OPS-1@example.com")
-    assert "not verified" in await browser.refusal(sub="2", email="new@example.com", email_verified=False)
+    assert "preferred_username" in await browser.refusal(sub="2", email="new@example.com", email_verified=False)
     for name in ("\u043eps-1@example.com", "\u212a@example.com", "x\n", "../a-admin", ["x"], None):
         assert "name_claim" in await browser.refusal(sub="2", email=name)
     assert (await browser.sign_in(email="a-admin")).json()["name"] == NAME
     await clients["admin"].post(f"{USER}/restore", json={"new_account": True})
     assert (await browser.sign_in(sub="2")).json()["name"] == NAME
+
+
+async def test_an_issuer_that_refuses_user_info_signs_in_whom_its_token_describes(browser, issuer):
+    issuer.user_info = None
+    assert (await browser.sign_in(email_verified=None)).is_success
+    assert (await browser.sign_in(groups=None)).status_code == 503
+
+
+@pytest.mark.parametrize(
+    ("name", "claims"),
+    [
+        ("realm_access.roles", {"realm_access": {"roles": ["ops"]}}),
+        ("resource_access.bc.example.roles", {"resource_access": {"bc.example": {"roles": ["ops"]}}}),
+        ("https://example.com/groups", {"https://example.com/groups": ["ops"]}),
+    ],
+)
+def test_groups_may_be_inside_another_claim(name, claims):
+    assert ClaimRules(name_claim="sub", groups_claim=name, roles=(("ops", "rights"),)).rights(claims) == "rights"
 
 
 def test_an_address_gives_rights_only_if_it_is_verified():

@@ -128,7 +128,7 @@ async def test_only_the_newest_generations_are_kept(clients, database, monkeypat
     assert [item["generation"] for item in kept] == [5, 4, 3]
     gone = await clients["viewer"].get(PATH, params={"generation": 1})
     assert (gone.status_code, gone.json()["reason"]) == (404, "not-found")
-    assert "`spec history n1` lists the available ones" in gone.json()["detail"]
+    assert "`specs history n1` lists the available ones" in gone.json()["detail"]
 
 
 @pytest.mark.parametrize(

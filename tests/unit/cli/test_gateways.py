@@ -1,4 +1,4 @@
-"""`gateway drain`: it waits, says how far it is, and who remains."""
+"""`gateways drain`: it waits, says how far it is, and who remains."""
 
 from __future__ import annotations
 

@@ -6,9 +6,11 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from bettercompute.api_access import patience
+from bettercompute.cli import batch_run
 from bettercompute.cli.application import app
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.instances import changes, commands, dev
+from bettercompute.cli.instances import commands, dev
 from bettercompute.errors import Unavailable
 
 
@@ -58,8 +60,8 @@ class Api:
 
 @pytest.fixture
 def run(monkeypatch):
-    monkeypatch.setattr(changes, "_RETRY_PAUSES_S", (0, 0))
-    monkeypatch.setattr(changes, "_POLL_S_MIN", 0)
+    monkeypatch.setattr(patience, "_FIRST_PAUSE_S", 0.001)
+    monkeypatch.setattr(batch_run, "RETRY_S_MIN", 0.001)
 
     def invoke(api, line, typed=""):
         monkeypatch.setattr(ApiClient, "from_environment", lambda _: api)

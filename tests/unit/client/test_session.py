@@ -12,7 +12,8 @@ import uuid
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from bettercompute.client import ApiError, AsyncClient, Client, session
+from bettercompute.api_access import patience
+from bettercompute.client import ApiError, AsyncClient, Client
 from bettercompute.pki import certificates
 from bettercompute.system import system_world
 from tests.unit.client.scripted_api import serving
@@ -48,7 +49,7 @@ async def error_of(attempt):
 
 @pytest.fixture(params=[Client, AsyncClient])
 def style(request, monkeypatch):
-    monkeypatch.setattr(session, "_PAUSE_S_MIN", 0.001)
+    monkeypatch.setattr(patience, "_FIRST_PAUSE_S", 0.001)
     return request.param
 
 

@@ -7,8 +7,8 @@ from bettercompute.errors import Refused
 from bettercompute.metal import port_steps
 from bettercompute.metal.port_requests import Header, PortRequest
 from bettercompute.services import rollouts
-from bettercompute.services.machines import port_profiles, registry
-from bettercompute.services.machines.requests import WipeLevel
+from bettercompute.services.machines import bmc_commands, planning, port_profiles, registry
+from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
 from bettercompute.services.workflow_types.machine_steps import cancel_machine
 from bettercompute.store import approvers
 from bettercompute.store.port_profiles import PortProfile
@@ -94,8 +94,33 @@ async def test_a_rescue_keeps_the_port_until_the_next_inspection(rented):
     await rented.do("inspect", "m1", interrupt=True, stay=True)
     assert await found(rented) == ("deployed", "succeeded", "boot", "on")
     assert "stays in the boot network" in (await rented.latest()).message
+    with pytest.raises(Refused, match="where the system of a would start"):
+        await cycle(rented)
     await rented.do("inspect", "m1", interrupt=True)
     assert await found(rented) == ("deployed", "succeeded", "a-7", "on")
+    await cycle(rented)
+
+
+async def cycle(rack):
+    async with rack.database.transaction() as transaction:
+        asked = {"action": "cycle", "accept_certificate": False, "interrupt": False, "asked_by": "anna"}
+        await bmc_commands.power(rack.context, transaction, "m1", **asked)
+
+
+async def test_a_plan_says_whose_network_a_new_tenant_would_share(rack):
+    request = MachineRequest(action=Action.DEPLOY, names=["m1"], image="demo", disks=["smallest"], tenant="b")
+
+    async def warning():
+        async with rack.database.transaction() as transaction:
+            [planned] = await planning.plan(rack.context, transaction, request)
+        return planned.warning
+
+    assert await warning() == "its port gets vlan=7"
+    await rack.database.query(
+        "INSERT INTO machines (name, mac_address, ramdisk_id, site, created_by, tenant, port_profile, variables) "
+        "SELECT 'm2', '52:54:00:00:00:99', 'm-2', site, 'anna', 'a', port_profile, variables FROM machines"
+    )
+    assert await warning() == "its port gets vlan=7, and so may share a network with a"
 
 
 @pytest.mark.parametrize(
@@ -132,7 +157,7 @@ async def test_a_busy_switch_is_asked_again_and_one_that_refuses_stops_all_befor
 async def test_a_take_back_that_fails_leaves_the_port_to_the_tenant(rented, kind, reason, state):
     rented.fails[kind] = reason
     await rented.do("wipe", "m1", wipe_level=WipeLevel.CLEAR, interrupt=True)
-    assert (await found(rented))[:3] == (state, reason, "a-7")
+    assert await found(rented) == (state, reason, "a-7", "on" if kind == "bmc.power" else "off")
 
 
 @pytest.mark.parametrize("signed", [False, True])

@@ -90,7 +90,7 @@ def join(
 
 
 def token_of(keys: ControlPlane) -> str:
-    """Return a join token of this control plane, as `token create` prints it."""
+    """Return a join token of this control plane, as `join-tokens create` prints it."""
     return join_token.format_token(
         join_token.JoinToken(
             secret=bytes(32),

@@ -207,6 +207,6 @@ def test_a_token_that_was_copied_over_three_lines(line_end):
 
 
 def test_an_api_token_is_named_and_not_shown():
-    with pytest.raises(Refused, match=r"this is an API token.*`better-compute token create`") as caught:
+    with pytest.raises(Refused, match=r"this is an API token.*`better-compute join-tokens create`") as caught:
         join_token.parse_token("bct1_" + "ab" * 24)
     assert "abab" not in caught.value.message

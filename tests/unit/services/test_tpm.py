@@ -33,7 +33,7 @@ HOUR_MS = 3_600_000
 
 
 async def expect(plane: Plane, ek_sha256: str, *, node_id: str = "n1") -> None:
-    """Expect a TPM, as `token create --attestor tpm` does."""
+    """Expect a TPM, as `join-tokens create --attestor tpm` does."""
     token = NewToken(
         token_id=plane.world.ids.uuid7(),
         secret_sha256=bytes.fromhex(ek_sha256),
@@ -75,7 +75,9 @@ async def test_a_machine_joins_by_its_tpm_renews_and_comes_back(site: Site, tmp_
     with swtpm.running(tmp_path / "tpm") as machine, swtpm.running(tmp_path / "other") as other:
         store = IdentityStore(tmp_path / "state", tpm=machine)
         text = site.token(join_token.NO_SECRET, "tpm")
-        with pytest.raises(Refused, match=r"it is not registered: run `better-compute token create --attestor tpm"):
+        with pytest.raises(
+            Refused, match=r"it is not registered: run `better-compute join-tokens create --attestor tpm"
+        ):
             await site.join(store, text)
         await expect(site.plane, swtpm.digest(machine))
         joined = await site.join(store, text)

@@ -22,7 +22,13 @@ Start = Annotated[
 ]
 Nodes = Annotated[int | None, typer.Option("--nodes", metavar="N", help="How many nodes. Default: 1, or all named.")]
 Model = Annotated[
-    str | None, typer.Option("--model", help="A GPU such as H100, or a MIG profile such as 1g.10gb. Default: any GPU.")
+    str | None,
+    typer.Option(
+        "--gpu-model",
+        "--model",
+        metavar="MODEL",
+        help="A GPU such as H100, or a MIG profile such as 1g.10gb. Default: any GPU.",
+    ),
 ]
 Memory = Annotated[
     int | None, typer.Option("--memory", parser=size, metavar="SIZE", help="Memory on each node. Default: no limit.")

@@ -57,8 +57,8 @@ def create(
     \b
     Examples:
       better-compute bookings create --gpus 8 --until 4h --owner acme --wait 30s
-      better-compute bookings create --gpus 8 --nodes 4 --model H100 --from 2031-03-03 --until 2031-03-10
-      better-compute bookings create --gpus 1 --model 1g.10gb --vcpus 4 --memory 16GiB --until 18:00
+      better-compute bookings create --gpus 8 --nodes 4 --gpu-model H100 --from 2031-03-03 --until 2031-03-10
+      better-compute bookings create --gpus 1 --gpu-model 1g.10gb --vcpus 4 --memory 16GiB --until 18:00
     """
     request = booked.span(start, until) | given(
         {
@@ -84,9 +84,11 @@ def list_bookings(
     owner: Annotated[str | None, typer.Option(help="Only this customer's.")] = None,
     node: Annotated[str | None, typer.Option(help="Only those on this node.")] = None,
     state: Annotated[str | None, typer.Option(help="Only booked, waiting, active, ending or ended ones.")] = None,
-    start: Annotated[str | None, typer.Option("--from", metavar="TIME", help="Only those that end later.")] = None,
+    start: Annotated[
+        str | None, typer.Option("--since", "--from", metavar="TIME", help="Only those that end later.")
+    ] = None,
     until: Annotated[str | None, typer.Option(metavar="TIME", help="Only those that start earlier.")] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Also those that have ended.")] = False,
+    everything: Annotated[bool, typer.Option("--past", "--all", help="Also those that have ended.")] = False,
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
@@ -96,7 +98,7 @@ def list_bookings(
 
     \b
     Example:
-      better-compute bookings list --owner acme --from 2031-03-01 --until 2031-04-01
+      better-compute bookings list --owner acme --since 2031-03-01 --until 2031-04-01
     """
     output.check_one_format(json=json, csv=csv)
     times = booked.moments(start, until)
@@ -280,7 +282,8 @@ def repair(
 def usage(
     owner: Annotated[str | None, typer.Option(help="Only this customer's.")] = None,
     first: Annotated[
-        str | None, typer.Option("--from", parser=day_of, metavar="DAY", help="The first day that counts, in UTC.")
+        str | None,
+        typer.Option("--since", "--from", parser=day_of, metavar="DAY", help="The first day that counts, in UTC."),
     ] = None,
     until: Annotated[
         str | None, typer.Option(parser=day_of, metavar="DAY", help="The first day that does not count any more.")
@@ -295,7 +298,7 @@ def usage(
 
     \b
     Example, for November:
-      better-compute bookings usage --from 2026-11 --until 2026-12 --daily --csv
+      better-compute bookings usage --since 2026-11 --until 2026-12 --daily --csv
     """
     output.check_one_format(json=json, csv=csv)
     keys, sums = ("day", "owner", "model")[not daily :], dict[tuple[str, ...], dict[str, Any]]()

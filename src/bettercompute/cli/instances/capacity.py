@@ -297,18 +297,25 @@ def lost(
     )
 
 
+@app.command("list")
+def list_hosts(api: Api = None, json: Json = False, wide: Wide = False) -> None:
+    """List the nodes that are or were enabled, with their free room."""
+    client = ApiClient.from_environment(api)
+    _print(client.get("/v1/capacity")["items"], json=json, wide=wide, empty=lambda: _why_none(client))
+
+
 @app.command()
 def show(
-    node: Annotated[str | None, typer.Argument(help="Default: every node that is or was enabled.")] = None,
+    node: Annotated[str | None, typer.Argument(help="Without one, it is the same as `capacity list`.")] = None,
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
 ) -> None:
     """Show how much room and which GPUs hosts have, and why a host takes nothing."""
-    client = ApiClient.from_environment(api)
     if node is None:
-        _print(client.get("/v1/capacity")["items"], json=json, wide=wide, empty=lambda: _why_none(client))
+        list_hosts(api, json, wide)
         return
+    client = ApiClient.from_environment(api)
     host = client.get(path_of("capacity", node))
     if json:
         output.print_json(host)
@@ -362,7 +369,10 @@ def preview(
     json: Json = False,
     gpus: Annotated[int | None, typer.Option(metavar="N", help="GPUs of the instance, or on each node.")] = None,
     model: Annotated[
-        str | None, typer.Option("--model", "--gpu-model", help="A GPU such as H100, or a MIG profile such as 1g.10gb.")
+        str | None,
+        typer.Option(
+            "--gpu-model", "--model", metavar="MODEL", help="A GPU such as H100, or a MIG profile such as 1g.10gb."
+        ),
     ] = None,
     start: booking_options.Start = None,
     until: Annotated[str | None, typer.Option(metavar="TIME", help=booking_options.UNTIL_HELP)] = None,
@@ -376,7 +386,7 @@ def preview(
     \b
     Examples:
       better-compute capacity preview --vcpus 16 --memory 64GiB --selector site=fra
-      better-compute capacity preview --gpus 8 --model H100 --nodes 4 --from tomorrow --until 7d
+      better-compute capacity preview --gpus 8 --gpu-model H100 --nodes 4 --from tomorrow --until 7d
     """
     request: dict[str, Any] = {
         "vcpus": vcpus,

@@ -8,7 +8,9 @@ from typing import Any, Final, TypeVar
 
 import typer
 
+from bettercompute.api_access.patience import UNDER_WAY, pauses
 from bettercompute.cli import output, selector_hints
+from bettercompute.cli.batch_run import retry_unavailable
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances import views
 from bettercompute.cli.times import relative
@@ -22,10 +24,8 @@ __all__: list[str] = []
 SETTLED: Final = ("running", "stopped", "off")
 """The good outcomes of a change that leaves it open whether the guest runs."""
 
-_UNDER_WAY: Final = ("starting", "stopping", "deleting")
-_RETRY_PAUSES_S: Final = (0.2, 1.0)
-_POLL_S_MIN: Final = 0.05
-_POLL_S_MAX: Final = 1.0
+# A person waits at the terminal, and an API that is down should be said to be.
+_RETRY_S: Final = 1.2
 
 Instance = dict[str, Any]
 _Answer = TypeVar("_Answer")
@@ -34,12 +34,9 @@ _Answer = TypeVar("_Answer")
 def post(client: ApiClient, path: str, body: dict[str, Any]) -> Any:
     """Send a POST, and repeat it if no answer comes. Its `Idempotency-Key` makes the change happen once."""
     key = system_world().ids.uuid7()
-    for pause_s in _RETRY_PAUSES_S:
-        try:
-            return selector_hints.post(client, path, body, idempotency_key=key)
-        except Unavailable:
-            time.sleep(pause_s)
-    return selector_hints.post(client, path, body, idempotency_key=key)
+    return retry_unavailable(
+        lambda: selector_hints.post(client, path, body, idempotency_key=key), until=time.monotonic() + _RETRY_S
+    )
 
 
 def remove_each(client: ApiClient, noun: str, names: Sequence[str], *, json: bool, **query: Any) -> None:
@@ -51,21 +48,16 @@ def remove_each(client: ApiClient, noun: str, names: Sequence[str], *, json: boo
         except Refused as refusal:
             exit_code = output.report(refusal)
             continue
-        if json:
-            output.print_json({"name": name, "removed": True})
-        else:
-            output.console.print(f"{name}: removed")
+        output.print_done("name", name, "removed", json=json)
     if exit_code:
         raise typer.Exit(exit_code)
 
 
 def polls(*, until_s: float) -> Iterator[None]:
     """Yield at once, and then ever more slowly until a monotonic time."""
-    pause_s = _POLL_S_MIN
     yield
-    while (left_s := until_s - time.monotonic()) > 0:
-        time.sleep(min(pause_s, left_s))
-        pause_s = min(1.3 * pause_s, _POLL_S_MAX)
+    for pause_s in pauses(until_s=until_s):
+        time.sleep(pause_s)
         yield
 
 
@@ -114,7 +106,7 @@ def change(
             if after_failure and instance["state"] == "failed":
                 output.note(after_failure.format(instance["name"]))
             exit_code = exit_code or output.EXIT_FAILED
-        elif instance["state"] in _UNDER_WAY and instance["host_away_since"]:
+        elif instance["state"] in UNDER_WAY and instance["host_away_since"]:
             output.note(f"{instance['name']}: {_offline(instance)}; the change is carried out when it is back")
         elif wait_ms is not None and instance["reason"] == "power-cut":
             output.note(f"{instance['name']}: {views.cause(instance)}")
@@ -132,7 +124,7 @@ def _wait(client: ApiClient, instance: Instance, *, until_s: float, waited_ms: i
             instance, failure = instance | client.get(path_of("instances", instance["instance_id"])), None
         except Unavailable as error:
             failure = error
-        if instance["state"] not in _UNDER_WAY:
+        if instance["state"] not in UNDER_WAY:
             return instance
     if failure is not None:
         raise Unavailable(
@@ -145,7 +137,7 @@ def _wait(client: ApiClient, instance: Instance, *, until_s: float, waited_ms: i
 def _why_not(instance: Mapping[str, Any], *, waited_ms: int) -> str:
     name, state = instance["name"], instance["state"]
     cause = views.cause(instance)
-    if state in _UNDER_WAY:
+    if state in UNDER_WAY:
         detail = _offline(instance) if instance["host_away_since"] else cause
         if not detail and state != "deleting" and (shutdown_ms := instance.get("shutdown_timeout_ms", 0)) > waited_ms:
             detail = f"a shutdown of its guest may take {format_duration(shutdown_ms)}"

@@ -138,7 +138,7 @@ def list_instances(
     owner: Annotated[str | None, typer.Option(help="Only this customer's.")] = None,
     node: Annotated[str | None, typer.Option(help="Only those on this host.")] = None,
     state: Annotated[str | None, typer.Option(help="Only those in this state, e.g. running or failed.")] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Also deleted ones.")] = False,
+    everything: Annotated[bool, typer.Option("--past", "--all", help="Also deleted ones.")] = False,
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
@@ -162,7 +162,7 @@ def list_instances(
 
 @app.command()
 def show(instance: Instances, api: Api = None, json: Json = False) -> None:
-    """Show an instance in full. A deleted one is found by its id, which `instances list --all` shows."""
+    """Show an instance in full. A deleted one is found by its id, which `instances list --past` shows."""
     client = ApiClient.from_environment(api)
     for position, name in enumerate(expand(instance)):
         found = client.get(path_of("instances", name))
@@ -391,7 +391,7 @@ def password(instance: Instance, wait: Wait = None, api: Api = None, json: Json 
 def rescue(
     instance: Instance,
     image: Annotated[str | None, typer.Option(help="The image to boot; not the instance's own.")] = None,
-    off: Annotated[bool, typer.Option("--off", help="Boot from the instance's own disk again.")] = False,
+    off: Annotated[bool, typer.Option("--cancel", "--off", help="Boot from the instance's own disk again.")] = False,
     wait: Wait = None,
     api: Api = None,
     json: Json = False,
@@ -403,10 +403,10 @@ def rescue(
     \b
     Examples:
       better-compute instances rescue web-1 --image ubuntu-24.04 --wait 5m
-      better-compute instances rescue web-1 --off
+      better-compute instances rescue web-1 --cancel
     """
     if off == (image is not None):
-        raise typer.BadParameter("give either --image IMAGE to begin a rescue, or --off to end it")
+        raise typer.BadParameter("give either --image IMAGE to begin a rescue, or --cancel to end it")
     client = ApiClient.from_environment(api)
     if off:
         _act(client, [instance], "rescue", {"off": True}, wanted=SETTLED, wait_ms=wait, json=json)

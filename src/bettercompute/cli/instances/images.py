@@ -10,14 +10,14 @@ import typer
 
 from bettercompute.capacity.images import check_name, check_url, without_query
 from bettercompute.cli import output
-from bettercompute.cli.client import ApiClient
+from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import image_file
 from bettercompute.cli.instances.changes import post, remove_each
 from bettercompute.cli.instances.options import NoWait, given
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
-from bettercompute.cli.times import relative
+from bettercompute.cli.times import dated, relative
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import shown
 
@@ -183,6 +183,26 @@ def list_images(
         found = [image | {"volumes": len(image["volumes"] or ()) or None} for image in found]
     output.print_table(
         list(columns.values()), ([image[name] for name in columns] for image in found), wide=wide, empty=empty
+    )
+
+
+@app.command()
+def show(
+    name: Annotated[str, typer.Argument(help="As `images list` shows it.")], api: Api = None, json: Json = False
+) -> None:
+    """Show an image or a backup."""
+    image = ApiClient.from_environment(api).get(path_of("images", name))
+    if json:
+        output.print_json(image)
+        return
+    sizes = {"disk": image["disk_bytes"], "stored": image.get("size_bytes")}
+    output.print_facts(
+        {
+            **{key: image[key] for key in ("name", "owner", "format", "firmware", "url", "sha256")},
+            "backup of": image.get("backup_of_name"),
+            **{title: format_size(size) for title, size in sizes.items() if size},
+            "added": dated(image["created_at"]),
+        }
     )
 
 

@@ -157,6 +157,27 @@ def list_networks(api: Api = None, json: Json = False, wide: Wide = False) -> No
 
 
 @app.command()
+def show(
+    name: Annotated[str, typer.Argument(help="As `networks list` shows it.")], api: Api = None, json: Json = False
+) -> None:
+    """Show a network."""
+    network = ApiClient.from_environment(api).get(path_of("networks", name))
+    if json:
+        output.print_json(network)
+        return
+    output.print_facts(
+        {
+            "name": network["name"],
+            "kind": "nat" if network["nat"] else "public",
+            "ranges": ", ".join(network["ranges"]),
+            "addresses": f"{network['addresses_used']:,} of {network['addresses_total']:,} in use",
+            "selector": network["selector"],
+            "nameservers": ", ".join(network["nameservers"]),
+        }
+    )
+
+
+@app.command()
 def remove(
     name: Annotated[list[str], typer.Argument(help="As `networks list` shows it; one or several.")],
     _wait: NoWait = None,

@@ -104,7 +104,7 @@ Wait = Annotated[
         "--wait",
         parser=parse_duration_ms,
         metavar="DURATION",
-        help="Wait up to this long, e.g. 2m, until the host has done it. Exits with 1 if it has not.",
+        help="Wait until the host has done it, at most this long, e.g. 2m. Exits with 1 if it has not.",
     ),
 ]
 # Scripts may give `--wait` to every change, also to one that no host takes part in.

@@ -36,7 +36,8 @@ def usage(
     instance: Annotated[str | None, typer.Argument(help="A name or an id. Default: all, also deleted ones.")] = None,
     owner: Annotated[str | None, typer.Option(help="Only this customer's.")] = None,
     first: Annotated[
-        str | None, typer.Option("--from", parser=day_of, metavar="DAY", help="The first day that counts, in UTC.")
+        str | None,
+        typer.Option("--since", "--from", parser=day_of, metavar="DAY", help="The first day that counts, in UTC."),
     ] = None,
     until: Annotated[
         str | None, typer.Option(parser=day_of, metavar="DAY", help="The first day that does not count any more.")
@@ -53,11 +54,11 @@ def usage(
 
     \b
     Example, for November:
-      better-compute instances usage --owner acme --from 2026-11 --until 2026-12 --json
+      better-compute instances usage --owner acme --since 2026-11 --until 2026-12 --json
     """
     output.check_one_format(json=json, csv=csv)
     if first and until and first >= until:
-        raise typer.BadParameter(f"--until {until} must be after --from {first}, because that day does not count")
+        raise typer.BadParameter(f"--until {until} must be after --since {first}, because that day does not count")
     client = ApiClient.from_environment(api)
     # A name alone finds no deleted instance, and several may have had it.
     named = client.pages("/v1/instances", name=instance, owner=owner, all=True) if instance else ()

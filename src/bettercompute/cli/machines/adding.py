@@ -141,7 +141,7 @@ def add(
         )
     if (names := answer.get("unconfirmed")) and not dry_run:
         output.note(
-            "the database was restored, and these may have been in use. Next, with --tenant for those that are rented: "
+            "the database was restored, and these may have been in use. Next, with --owner for those that are rented: "
             f"better-compute machines confirm '{fold(names).replace(', ', ',')}'"
         )
     elif answer["added"] and not dry_run:

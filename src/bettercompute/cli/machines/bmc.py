@@ -49,7 +49,7 @@ _WARNINGS = {
 
 
 def power(
-    machine: Annotated[str, typer.Argument(metavar="[NAMES]", help=_NAMES_HELP)],
+    machine: Annotated[str, typer.Argument(metavar="[NAMES]", help=_NAMES_HELP)] = "",
     action: Annotated[
         _Action | None, typer.Argument(case_sensitive=False, metavar="ACTION", help=_ACTION_HELP, show_default=False)
     ] = None,
@@ -59,7 +59,9 @@ def power(
     interrupt: Annotated[
         bool,
         typer.Option(
-            "--interrupt", help="Also if it has instances or bookings, is unconfirmed, or runs its site agent."
+            "--interrupt",
+            help="Also if it has instances or bookings, is unconfirmed, runs its site agent, or has its switch port in "
+            "the boot network.",
         ),
     ] = False,
     detach: _Detach = False,
@@ -112,6 +114,10 @@ def _choose(client: ApiClient, texts: Sequence[str], *, selector: str | None, al
     names = which.get("machines") or [found["name"] for found in client.pages("/v1/machines", selector=selector)]
     if not names:
         raise typer.BadParameter("no machine matches: `better-compute machines list` shows them")
+    if len(which.get("machines", ())) > 1:  # a mistyped range must switch nothing
+        known = {found["name"] for found in client.pages("/v1/machines")}
+        if unknown := [name for name in names if name not in known]:
+            raise typer.BadParameter(f"there is no machine {node_names.fold(unknown)}, so nothing was sent")
     return names
 
 

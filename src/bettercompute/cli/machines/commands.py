@@ -166,6 +166,7 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
             "tagged vlan": found.get("tagged_vlan") or None,
             "kernel args": found.get("kernel_args"),
             "port profile": found.get("port_profile"),
+            "switch port": "may be in the boot network" if found.get("port_at_boot") else None,
             "labels": _pairs(found["labels"]),
             "variables": _pairs(found["variables"]),
         }

@@ -24,8 +24,10 @@ def confirm(
     ] = None,
     selector: Annotated[str | None, typer.Option(help="The unconfirmed machines with these labels: rack=7.")] = None,
     all_machines: Annotated[bool, typer.Option("--all", help="Every unconfirmed machine.")] = False,
-    tenant: Annotated[str | None, typer.Option(metavar="NAME", help="They are rented to this customer.")] = None,
-    own: Annotated[bool, typer.Option("--own", help="A system of yours was deployed on them.")] = False,
+    tenant: Annotated[
+        str | None, typer.Option("--owner", "--tenant", metavar="NAME", help="They are rented to this customer.")
+    ] = None,
+    own: Annotated[bool, typer.Option("--no-owner", "--own", help="A system of yours was deployed on them.")] = False,
     why: Annotated[str | None, typer.Option(help="The reason, for the audit log.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Say what would be recorded, and change nothing.")] = False,
     yes: confirmation.Yes = False,
@@ -34,17 +36,17 @@ def confirm(
 ) -> None:
     """Say whose data machines hold after a restore of the database. No disk is written.
 
-    Without --tenant and --own, each machine is as `machines list` shows it. So confirm those first that have changed
-    since the backup.
+    Without --owner and --no-owner, each machine is as `machines list` shows it. So confirm those first that have
+    changed since the backup.
 
     \b
     Examples:
-      better-compute machines confirm 'rack7-u[1-4]' --tenant acme
+      better-compute machines confirm 'rack7-u[1-4]' --owner acme
       better-compute machines confirm --all
     """
     # An unset shell variable must not confirm a customer's machine as empty.
     if tenant == "":
-        raise typer.BadParameter("--tenant is empty: give the customer's name")
+        raise typer.BadParameter("--owner is empty: give the customer's name")
     if selector is not None and not selector.strip():
         raise typer.BadParameter("--selector is empty: give labels such as rack=7, or --all")
     which = which_machines(names, selector=selector, all_machines=all_machines)

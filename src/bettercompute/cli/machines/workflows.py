@@ -133,10 +133,13 @@ def deploy(
         str | None, typer.Option(metavar="firmware|kexec", help="kexec skips the self-test. Default: firmware.")
     ] = None,
     tenant: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Rent them to this customer, without bcd, until they are wiped.")
+        str | None,
+        typer.Option(
+            "--owner", "--tenant", metavar="NAME", help="Rent them to this customer, without bcd, until they are wiped."
+        ),
     ] = None,
     with_bcd: Annotated[
-        bool, typer.Option("--with-bcd", help="With --tenant: install bcd all the same. Its node gets no secrets.")
+        bool, typer.Option("--with-bcd", help="With --owner: install bcd all the same. Its node gets no secrets.")
     ] = False,
     interrupt: _Interrupt = False,
     max_concurrency: _AtOnce = None,
@@ -155,7 +158,7 @@ def deploy(
     Examples:
       better-compute machines deploy --all --image debian-12 --disk smallest --ssh-key ~/.ssh/id_ed25519.pub
       better-compute machines deploy --selector rack=7 --image debian-12 --disk mirror --network-config bond.yaml
-      better-compute machines deploy rack7-u12 --image debian-12 --disk smallest --tenant acme --ssh-key acme.pub
+      better-compute machines deploy rack7-u12 --image debian-12 --disk smallest --owner acme --ssh-key acme.pub
     """
     options = _Options(
         names=names,
@@ -176,7 +179,7 @@ def deploy(
         raise typer.BadParameter("only one of --ssh-key, --user-data and --network-config can be standard input")
     # An unset shell variable must not give a customer one of our nodes.
     if tenant == "":
-        raise typer.BadParameter("--tenant is empty: give the customer's name")
+        raise typer.BadParameter("--owner is empty: give the customer's name")
     work = {
         "action": "deploy",
         "image": image,

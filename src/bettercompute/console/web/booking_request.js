@@ -10,7 +10,7 @@ import { exactSize, iso } from "./words.js";
 const OPTIONS = {
   gpus: "--gpus",
   nodes: "--nodes",
-  model: "--model",
+  model: "--gpu-model",
   starts_at: "--from",
   ends_at: "--until",
   owner: "--owner",

@@ -107,6 +107,7 @@ function overview(one) {
       "tagged VLAN": one.tagged_vlan || "",
       "kernel arguments": one.kernel_args,
       "port profile": one.port_profile,
+      "switch port": one.port_at_boot ? "may be in the boot network" : "",
       power: powerView(one),
       tenant: one.tenant,
       labels: labelled(one.labels),
@@ -177,7 +178,7 @@ function confirmDialog({ name, state, tenant }) {
     command: () =>
       shellLine([
         ...["better-compute", "machines", "confirm", name],
-        ...isRented() ? ["--tenant", values.tenant.trim()] : isOwn() ? ["--own"] : [],
+        ...isRented() ? ["--owner", values.tenant.trim()] : isOwn() ? ["--no-owner"] : [],
       ]),
     submit: (key) =>
       ask("/v1/machine-confirmations", {

@@ -52,7 +52,7 @@ export function lockDialog(ids) {
     body: () => ({ reason: values.reason, ttl_ms: duration_ms(values.lasts) }),
     words() {
       const ttl_ms = duration_ms(values.lasts);
-      return [...(values.reason ? ["--reason", values.reason] : []), ...(ttl_ms ? ["--ttl", lasting(ttl_ms)] : [])];
+      return [...(values.reason ? ["--why", values.reason] : []), ...(ttl_ms ? ["--ttl", lasting(ttl_ms)] : [])];
     },
   });
 }

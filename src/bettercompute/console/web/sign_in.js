@@ -115,7 +115,7 @@ export const signInView = (done) =>
       "The first administrator's token is in the file ",
       h("code", null, "operator-token"),
       " of the control plane's state folder. ",
-      h("code", null, "better-compute api-token create NAME"),
+      h("code", null, "better-compute api-tokens create NAME"),
       " makes more.",
     ),
   );

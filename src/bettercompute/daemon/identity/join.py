@@ -120,7 +120,7 @@ async def join(
             await asyncio.to_thread(store.drop_pending, RequestPurpose.JOIN)
         raise
     identity = await asyncio.to_thread(store.install, RequestPurpose.JOIN, request, issued, machine=settings.machine)
-    log.info("joined", node_id=identity.record.node_id, site=identity.record.site, role=identity.record.role)
+    log.debug("joined", node_id=identity.record.node_id, site=identity.record.site, role=identity.record.role)
     return identity
 
 
@@ -146,7 +146,7 @@ def _checked_attestor(settings: JoinSettings, token: JoinToken) -> str:
         raise refuse(
             Reason.ATTESTATION,
             f"this token is for attestor {token.attestor}, not {attestor}: leave out --attestor, or create one with "
-            f"`better-compute token create --attestor {attestor}`",
+            f"`better-compute join-tokens create --attestor {attestor}`",
         )
     return attestor
 

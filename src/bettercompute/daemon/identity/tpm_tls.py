@@ -28,7 +28,7 @@ from bettercompute.pki import certificates, keyfiles
 from bettercompute.transport import tls
 from bettercompute.transport.calls import TlsIdentity
 
-_ALTERNATIVE = "or join with a token that needs no TPM (`better-compute token create`)"
+_ALTERNATIVE = "or join with a token that needs no TPM (`better-compute join-tokens create`)"
 _CURE = f"run bcd with the Python of Debian 13 or newer and the package tpm2-openssl, {_ALTERNATIVE}"
 
 

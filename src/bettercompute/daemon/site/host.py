@@ -34,7 +34,7 @@ def check_host(settings: BootSettings, *, role: str) -> None:
         raise refuse(
             Reason.INVALID_CONFIG,
             f"this machine has joined with the role {role}, so it is no site agent: make a token with `better-compute "
-            "token create --role site`, and use it with `bcd rejoin --role site`",
+            "join-tokens create --role site`, and use it with `bcd rejoin --role site`",
         )
     if not settings.configured:
         raise refuse(

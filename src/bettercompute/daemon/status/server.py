@@ -116,7 +116,7 @@ def ask(state_dir: Path, *, identity_import: Path | None = None) -> DaemonStatus
             "bcd is not running: start it with `bcd node`, or `systemctl start bcd`. If it is still waiting to start, "
             "for example for disk space, its log says why"
             if identity_import is not None or (state_dir / _IDENTITY_FILE).exists()
-            else "this machine has not joined: join it with `bcd join` and a token from `better-compute token create`"
+            else "this machine has not joined: run `bcd join` with a token from `better-compute join-tokens create`"
         )
     except TimeoutError:
         problem = f"bcd did not answer within {ANSWER_TIMEOUT_S:g} s: it hangs, or the host is overloaded"

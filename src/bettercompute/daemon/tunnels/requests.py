@@ -77,7 +77,7 @@ class HostRequests:
             raise refuse_tunnel(
                 TunnelReason.OP_OFF,
                 f"the spec of this node allows {allowed}, not {op}: an operator can change `ops` of its "
-                "`access` section with `better-compute spec set`",
+                "`access` section with `better-compute specs set`",
             )
         check_op(settings, op)
         if instance_of(request):

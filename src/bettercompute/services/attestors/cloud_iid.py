@@ -44,7 +44,7 @@ class CloudClaim:
     async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity:
         """Redeem the document and its account's token."""
         node_id, expires_at_ms = self.instance.instance_id, self.instance.expires_at_ms
-        remedy = f"join it with a token from `better-compute token create --node-id {node_id}`"
+        remedy = f"join it with a token from `better-compute join-tokens create --node-id {node_id}`"
         # This comes first: a second join of the instance waits here for the transaction of the first.
         first_use = await replay.consume(transaction, purpose=NAME, jti=node_id, expires_at_ms=expires_at_ms)
         issued = await find_previous_identity(transaction, node_id=node_id, request=self.request, now_ms=context.now_ms)
@@ -78,7 +78,7 @@ class CloudClaim:
                 raise
             raise refuse_instance(
                 "its account is not registered: if it is yours, run "
-                f"`better-compute token create --attestor {NAME} --account {self.instance.account} --uses N`"
+                f"`better-compute join-tokens create --attestor {NAME} --account {self.instance.account} --uses N`"
             ) from None
 
 

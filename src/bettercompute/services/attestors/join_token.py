@@ -54,7 +54,7 @@ class JoinTokenClaim:
                 "another token"
                 if redeemed.again
                 else f"node {requested_id} already exists, and {token} is not for it: join without a node id; only a "
-                f"machine that replaces node {requested_id} needs a token made with `token create --node-id "
+                f"machine that replaces node {requested_id} needs a token made with `join-tokens create --node-id "
                 f"{requested_id}`"
             )
             raise refuse(Reason.TOKEN_NODE, why)

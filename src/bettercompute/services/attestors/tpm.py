@@ -55,7 +55,7 @@ class TpmClaim:
             if refusal.reason != Reason.TOKEN_UNKNOWN:
                 raise
             raise tpm.refuse_tpm(
-                "it is not registered: run `better-compute token create --attestor tpm --node-id NODE "
+                "it is not registered: run `better-compute join-tokens create --attestor tpm --node-id NODE "
                 f"--ek-sha256 {digest}`"
             ) from None
         if self.answered is None:

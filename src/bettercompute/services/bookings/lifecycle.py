@@ -69,7 +69,7 @@ async def find(database: Database, text: str, scope: Scope = EVERYTHING) -> Book
     if not found:
         raise refuse(
             Reason.NOT_FOUND,
-            f"there is no booking {shown(text)}: give an id that `better-compute bookings list --all` shows, or a "
+            f"there is no booking {shown(text)}: give an id that `better-compute bookings list --past` shows, or a "
             "beginning of it, 8 characters or more, that no other has",
         )
     if len(found) > 1:

@@ -170,7 +170,7 @@ async def check_stuck(context: DoctorContext) -> Finding:
         return ok(f"no instance has been changing for {minutes} min")
     return warning(
         f"{count_of(hosts)} with instances that have been changing for more than {minutes} min",
-        cure="`spec get NODE` says whether the host accepts its section instances, and bcd's log what it is doing",
+        cure="`specs show NODE` says whether the host accepts its section instances, and bcd's log what it is doing",
         nodes=hosts,
     )
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from bettercompute.services import recovery
+from bettercompute.services.doctor.dates import DAY_MS
 from bettercompute.services.doctor.finding import DoctorContext, Finding, failed, ok, warning
 from bettercompute.store import controller_runs, doctor, migrations
 from bettercompute.store.migrations import MigrationPhase
+from bettercompute.text.quantities import describe_time_left
 
 # Limits for the skew of the database's clock, which certificates, proofs and lock expiry all use. A proof of possession
 # allows 60 s.
@@ -17,6 +19,8 @@ QUEUE_WARNS, QUEUE_FAILS = 0.25, 0.75
 RAN_WARNS_MS, RAN_FAILS_MS = 30_000, 120_000
 # Limits for how long an outbox event waits for its position in the stream.
 UNNUMBERED_WARNS_MS, UNNUMBERED_FAILS_MS = 30_000, 300_000
+# One night may fail.
+UNSAVED_WARNS_MS = 2 * DAY_MS + DAY_MS // 4
 WATCHED_CONTROLLER = "liveness"
 START_WORKER = "start a worker (`better-compute serve --role worker`), or see its log"
 
@@ -131,3 +135,18 @@ async def check_recovery(context: DoctorContext) -> Finding:
     if not await recovery.decisions(context.database, at_most=1):
         return ok("nothing waits after a restore")
     return warning("the database was restored, and decisions are open", cure="see `better-compute recovery list`")
+
+
+async def check_backup(context: DoctorContext) -> Finding:
+    """Whether the embedded database has a recent backup."""
+    if (unsaved := context.unsaved()) is None:
+        return ok("the backups of your own PostgreSQL are not checked")
+    age_ms = max(0, context.world.clock.now_ms() - unsaved.since_ms)
+    sentence = (
+        f"the last backup is {describe_time_left(age_ms)} old" if unsaved.has_backup else "there is no backup yet"
+    )
+    if age_ms < UNSAVED_WARNS_MS:
+        return ok(sentence)
+    return warning(
+        sentence, cure="run `better-compute db backup FILE`; `install-units --backups FOLDER` does it nightly"
+    )

@@ -17,7 +17,7 @@ async def check_paused(context: DoctorContext) -> Finding:
     if heedless := await dispatch_pauses.heedless_gateways(context.database):
         return failed(
             f"{sentence}; but gateways of an older release go on sending commands: {', '.join(heedless)}",
-            cure="stop them, or move their nodes with `gateway drain ID`",
+            cure="stop them, or move their nodes with `gateways drain ID`",
         )
     commands = " and ".join(f"`{pause.resume_command}`" for pause in pauses)
     return warning(sentence, cure=f"when the reason is gone, run {commands}")

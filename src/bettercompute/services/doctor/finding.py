@@ -48,6 +48,14 @@ class DiskSpace:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Unsaved:
+    """Since when the database has changes that are in no backup."""
+
+    since_ms: int
+    has_backup: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DoctorContext:
     """The dependencies of the checks."""
 
@@ -62,6 +70,8 @@ class DoctorContext:
     """The configured addresses, which every join string contains."""
     store_client: StoreClient | None = None
     """None: there is no backup store, or this process cannot read secrets."""
+    unsaved: Callable[[], Unsaved | None] = lambda: None
+    """Returns None for a database that its own administrator backs up."""
 
 
 @dataclass(frozen=True, slots=True)

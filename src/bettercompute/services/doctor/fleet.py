@@ -29,7 +29,7 @@ async def check_connected(context: DoctorContext) -> Finding:
     if nodes.offline * 2 > nodes.expected:
         return failed(
             f"most nodes are offline: {nodes.offline} of {nodes.expected}",
-            cure=f"see `gateway list` and the checks of gateways; {cure}",
+            cure=f"see `gateways list` and the checks of gateways; {cure}",
             nodes=nodes.unreachable,
         )
     if nodes.unreachable:

@@ -36,7 +36,7 @@ def evaluate_leases(gateways: Sequence[GatewayHealth]) -> Finding:
         )
     if all(gateway.draining for gateway in live):
         return failed(
-            "every gateway is draining: none accepts sessions", cure="`better-compute gateway drain ID --undo`"
+            "every gateway is draining: none accepts sessions", cure="`better-compute gateways drain ID --cancel`"
         )
     if lost:
         return warning(

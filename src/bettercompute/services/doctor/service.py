@@ -40,6 +40,7 @@ CHECKS: tuple[Check, ...] = (
     Check("db.notify-queue", database.check_notify_queue),
     Check("db.outbox", database.check_outbox),
     Check("db.recovery", database.check_recovery),
+    Check("db.backup", database.check_backup),
     Check("worker.controllers", database.check_controllers),
     Check("host.disk", host.check_disk),
     Check("gateways.leases", gateways.check_leases),

@@ -64,7 +64,7 @@ def evaluate_trust_version(behind: Sequence[AffectedNode], *, version: int, publ
         return ok(sentence)
     return warning(
         sentence,
-        cure="they get it with their next session, at the latest when they renew; `gateway drain` forces a new "
+        cure="they get it with their next session, at the latest when they renew; `gateways drain` forces a new "
         "session; a node that stays behind has refused the bundle: see `nodes show`, and `bcd status` on the node",
         nodes=behind,
     )

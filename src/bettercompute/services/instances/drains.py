@@ -66,7 +66,7 @@ async def check_host(queries: Queries, node_id: str) -> None:
             raise await no_node(queries, [node_id])
         raise refuse(
             Reason.CONFLICT,
-            f"node {node_id} was never enabled, so it is empty: `better-compute capacity show` lists hosts",
+            f"node {node_id} was never enabled, so it is empty: `better-compute capacity list` lists hosts",
         )
 
 

@@ -75,6 +75,10 @@ async def power(
         affected = await occupancy.of_machines(transaction, [machine])
         await _check_may_go_down(transaction, machine, affected[machine.name], interrupt=interrupt)
     if action in {"on", "cycle"}:
+        if machine.tenant and machine.port_at_boot and not interrupt:
+            problem = f"its switch port may be in the boot network, where the system of {machine.tenant} would start"
+            cure = "`better-compute machines inspect NAME --interrupt` returns the port, or add --interrupt"
+            refuse_each("in-use", {machine.name: problem}, cure=cure)
         await bmcs.forget_erasures(transaction, machine)
     target = _target(machine)
     if accept_certificate:

@@ -49,7 +49,7 @@ async def confirm(
     if not 0 < len(names) <= MACHINES_MAX:
         raise refuse(Reason.BAD_REQUEST, f"there are {len(names):,} machines: confirm 1 to {MACHINES_MAX:,} at a time")
     if tenant and own:
-        raise refuse(Reason.BAD_REQUEST, "a machine is a tenant's or your own: give --tenant or --own, not both")
+        raise refuse(Reason.BAD_REQUEST, "a machine is a tenant's or your own: give --owner or --no-owner, not both")
     tenants.check_name(tenant)
     await machines.lock(transaction)
     found = await machines.summaries(transaction, names=names)
@@ -112,7 +112,7 @@ async def _check_taken(queries: Queries, taken: Sequence[MachineSummary], *, ten
                 for node in await nodes.get_many(queries, node_ids=list(running))
                 if not node.tenant_controlled
             },
-            cure="confirm it without --tenant, or first revoke that node",
+            cure="confirm it without --owner, or first revoke that node",
         )
 
 

@@ -103,12 +103,33 @@ async def amend(
         one.machine.name: _problem(profiles[one.machine.port_profile], values[one.machine.name]) for one in moved
     }
     refuse_each("missing-variable", {name: problem for name, problem in problems.items() if problem}, cure=_GIVE)
+    notes = {}
+    for profile in profiles.values():
+        others = await port_profiles.rented(queries, name=profile.name) if request.tenant else []
+        for one in moved:
+            if one.machine.port_profile == profile.name and request.tenant not in {"", one.machine.tenant}:
+                notes[one.machine.name] = _network_note(profile, one, others, tenant=request.tenant)
     return [
-        _with_requests(request, one, profiles[one.machine.port_profile], values[one.machine.name])
-        if one.machine.name in values
+        _with_requests(request, one, profiles[one.machine.port_profile], values[name], note=notes.get(name, ""))
+        if (name := one.machine.name) in values
         else one
         for one in planned
     ]
+
+
+def _network_note(
+    profile: PortProfile, planned: PlannedMachine, others: Sequence[tuple[str, str, Mapping[str, str]]], *, tenant: str
+) -> str:
+    """Name the values that choose a new tenant's network, because they may be left from the previous tenant."""
+    machine = planned.machine
+    only_to_tenant = variables_of(profile.to_tenant) - variables_of(profile.to_boot)
+    chosen = {key: machine.variables[key] for key in sorted(only_to_tenant & machine.variables.keys())}
+    if not chosen:
+        return ""
+    same = {name for name, site, values in others if site == machine.site and chosen.items() <= values.items()}
+    strangers = ", ".join(sorted(same - {tenant})[:_NAMED_MAX])
+    note = f"its port gets {', '.join(map('='.join, chosen.items()))}"
+    return f"{note}, and so may share a network with {strangers}" if strangers else note
 
 
 def _values(request: MachineRequest, planned: PlannedMachine) -> dict[str, str]:
@@ -127,13 +148,13 @@ def _problem(profile: PortProfile, values: Mapping[str, str]) -> str:
 
 
 def _with_requests(
-    request: MachineRequest, planned: PlannedMachine, profile: PortProfile, values: Mapping[str, str]
+    request: MachineRequest, planned: PlannedMachine, profile: PortProfile, values: Mapping[str, str], *, note: str
 ) -> PlannedMachine:
     slower = "it starts by its firmware, because it is off while its port moves" if request.start is Start.KEXEC else ""
     return replace(
         planned,
         port_requests={name: each.filled(values) for name, each in _named(profile).items()},
-        warning="; ".join(filter(None, (planned.warning, slower))),
+        warning="; ".join(filter(None, (planned.warning, note, slower))),
     )
 
 

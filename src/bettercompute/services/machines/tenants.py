@@ -42,7 +42,7 @@ _CURES: Final = {
 }
 _RESTORED: Final = "the database was restored, and does not know who has got it since the backup"
 _CONFIRM: Final = (
-    "check your records, and run `better-compute machines confirm NAME`, with --tenant if it was rented since"
+    "check your records, and run `better-compute machines confirm NAME`, with --owner if it was rented since"
 )
 _TAKE_OR_WRITE_OFF: Final = "add --disk all to erase USB disks too, or take one out and add --write-off SERIAL"
 _FIND_OR_WRITE_OFF: Final = (
@@ -55,7 +55,7 @@ def check_request(request: MachineRequest) -> None:
     """Refuse a bad name, and `with_bcd` alone: whoever forgot the tenant would give a customer one of our nodes."""
     check_name(request.tenant)
     if request.with_bcd and not request.tenant:
-        raise refuse(Reason.BAD_REQUEST, "--with-bcd needs --tenant; your own machines always get bcd")
+        raise refuse(Reason.BAD_REQUEST, "--with-bcd needs --owner; your own machines always get bcd")
     if request.write_off and len(set(request.names or ())) != 1:
         raise refuse(Reason.BAD_REQUEST, "--write-off is for the disks of one machine: name that machine alone")
 
@@ -122,7 +122,8 @@ async def amend(queries: Queries, request: MachineRequest, planned: PlannedMachi
     if request.tenant and not machine.tenant and (worn := [disk for disk in disks if disk.read_only]):
         problem = f"{write_offs.described(worn)} is read-only, so no wipe could take the machine back"
         refuse_each("erase-not-supported", {machine.name: problem}, cure="take that disk out, and inspect the machine")
-    if not machine.hardware.system.uefi and (systems := _with_partitions(machine, others)):
+    boots_by_bios = request.action is Action.DEPLOY and not machine.hardware.system.uefi
+    if boots_by_bios and (systems := _with_partitions(machine, others)):
         first = f"its BIOS starts the first disk that has boot code, and {_names(systems)} may have some"
         planned = _warned(planned, f"{first}: wipe that disk at the level signatures, or check the boot order")
     if request.tenant and (back := await tenant_disks.returned(queries, present, tenant=request.tenant)):

@@ -16,6 +16,8 @@ __all__ = ["ClaimRules"]
 # ASCII only, so that no name looks like another in the audit log.
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@+'#|-]{0,99}")
 _GROUPS_SHOWN_MAX: Final = 20
+# Authentik calls every address unverified, and has no way to verify one.
+_ANOTHER_NAME: Final = 'verify it there, or have an administrator set name_claim = "preferred_username" in [oidc]'
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,12 +30,16 @@ class ClaimRules:
 
     def is_complete(self, claims: Mapping[str, Any]) -> bool:
         """Return whether all claims that the rules read are there."""
-        needed = {self.name_claim, self.groups_claim}
-        return all(name in claims for name in needed | ({"email_verified"} if "email" in needed else set()))
+        return self.is_enough(claims) and (self.name_claim != "email" or "email_verified" in claims)
+
+    def is_enough(self, claims: Mapping[str, Any]) -> bool:
+        """Return whether the claims are there without which nobody can sign in."""
+        needed = [self.name_claim, self.groups_claim, *(["email_verified"] if self.groups_claim == "email" else [])]
+        return all(_claim(claims, name) is not None for name in needed)
 
     def name(self, claims: Mapping[str, Any]) -> str:
         """Return the user's name. Raises `Refused` if the claim cannot be one."""
-        name = claims.get(self.name_claim)
+        name = _claim(claims, self.name_claim)
         if not (isinstance(name, str) and _NAME.fullmatch(name)):
             said = "is missing" if name is None else f"is {shown(name)}"
             raise refuse(
@@ -43,14 +49,14 @@ class ClaimRules:
             )
         # Entra ID never says whether an address is verified. That will do for a name, which gives no rights.
         if self.name_claim == "email" and "email_verified" in claims:
-            _check_verified(claims)
+            _check_verified(claims, cure=_ANOTHER_NAME)
         return PREFIX + name.lower()
 
     def rights(self, claims: Mapping[str, Any]) -> Rights:
         """Return the rights of the first role whose group the account has. Raises `Refused` if there is none."""
         if self.groups_claim == "email":
-            _check_verified(claims)
-        value = claims.get(self.groups_claim)
+            _check_verified(claims, cure="verify it there first")
+        value = _claim(claims, self.groups_claim)
         # Some issuers send a single group without a list around it. A group's name may have spaces and commas.
         groups = [group for group in (value if isinstance(value, list) else [value]) if isinstance(group, str)]
         for group, rights in self.roles:
@@ -69,9 +75,19 @@ class ClaimRules:
         raise refuse(Reason.ACCESS_DENIED, f"none of your groups has a role here: {came}. An administrator can {cure}")
 
 
-def _check_verified(claims: Mapping[str, Any]) -> None:
+def _claim(claims: Mapping[str, Any], name: str) -> Any:
+    """Return a claim, or one inside another, as `realm_access.roles`. Names may have dots of their own, as URLs do."""
+    if name in claims:
+        return claims[name]
+    for outer, inner in claims.items():
+        if isinstance(inner, dict) and name.startswith(f"{outer}."):
+            return _claim(inner, name.removeprefix(f"{outer}."))
+    return None
+
+
+def _check_verified(claims: Mapping[str, Any], *, cure: str) -> None:
     if claims.get("email_verified") not in (True, "true"):  # some issuers send a string
         raise refuse(
             Reason.ACCESS_DENIED,
-            f"the issuer has not verified your address {shown(claims.get('email'))}: verify it there first",
+            f"the issuer has not verified your address {shown(claims.get('email'))}: {cure}",
         )

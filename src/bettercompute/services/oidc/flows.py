@@ -167,7 +167,11 @@ class SingleSignOn:
         )
         account, rules = Account(issuer=issuer.name, subject=claims["sub"]), self.settings.rules
         if not rules.is_complete(claims):  # Okta, for one, keeps its ID tokens small
-            claims = _merged(claims, await issuer.user_info(answer.get("access_token")))
+            try:
+                claims = _merged(claims, await issuer.user_info(answer.get("access_token")))
+            except Unavailable:  # AD FS refuses this request
+                if not rules.is_enough(claims):
+                    raise
         try:
             name, rights = rules.name(claims), rules.rights(claims)
         except Refused as refusal:

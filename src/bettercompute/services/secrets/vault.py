@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 import httpx
 
+from bettercompute.pki.web_trust import as_lenient_as_curl
 from bettercompute.services.secrets.errors import NoSecret, SecretError
 from bettercompute.services.secrets.references import VaultReference
 from bettercompute.transport.proxy import is_this_machine
@@ -243,7 +244,7 @@ class Vault:
         if self._client is None:
             settings = self._settings
             try:
-                context = ssl.create_default_context(cafile=settings.ca_file)
+                context = as_lenient_as_curl(ssl.create_default_context(cafile=settings.ca_file))
             except OSError as error:
                 raise NoSecret(SecretError.UNAVAILABLE, f"{settings.ca_file} cannot be used: {error}") from error
             self._client = httpx.AsyncClient(

@@ -22,6 +22,7 @@ import h11
 
 import bettercompute
 from bettercompute.models.events import EventShape
+from bettercompute.pki.web_trust import as_lenient_as_curl
 from bettercompute.services.webhooks.bodies import body_of
 from bettercompute.services.webhooks.credentials import Credentials
 from bettercompute.services.webhooks.destinations import parse_url, why_refused
@@ -58,7 +59,7 @@ class Egress:
     @cached_property
     def tls(self) -> ssl.SSLContext:
         """Return the context for `https`. It takes a while to load, and many installations never need it."""
-        context = ssl.create_default_context()
+        context = as_lenient_as_curl(ssl.create_default_context())
         if self.ca_der:
             context.load_verify_locations(cadata=self.ca_der)
         return context

@@ -109,6 +109,9 @@ class Effects:
                 await self._apply(Effect.MARK_FAILED)
             message = f"{refused.message}; {port_steps.EXPOSED}" if is_exposed else refused.message
             decision = End(WorkflowState.FAILED, "refused", message)
+        if self.progress.port_step not in {before.port_step, port_steps.OFF} and not self.running.removed:
+            at_boot = port_steps.may_be_at_boot(self.progress)
+            await machines.set_port_at_boot(self.transaction, name=self.running.workflow.name, at_boot=at_boot)
         if isinstance(decision, End):
             await self._cancel([*self._own_command(), *self.running.workflow.target.held.values()])
             if self.running.progress.override:

@@ -21,7 +21,7 @@ REBOOT_LOOP = "RebootLoop"
 
 CURE = (
     "find out which machine is the real one, stop the other, and re-join the real one with a new join token "
-    "(`better-compute token create`, then `bcd rejoin`)"
+    "(`better-compute join-tokens create`, then `bcd rejoin`)"
 )
 
 

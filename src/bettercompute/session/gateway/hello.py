@@ -47,7 +47,7 @@ def decide(facts: HelloFacts, hello: messages.Hello) -> HelloPlan | HelloRefusal
         return HelloRefusal(
             refuse(
                 Reason.NOT_JOINED,
-                f"node {hello.node_id} has not joined here: join it with a token (`better-compute token create`)",
+                f"node {hello.node_id} has not joined here: join it with a token (`better-compute join-tokens create`)",
             )
         )
     lock = node_locks.in_force(facts.node.lock, now_ms=facts.now_ms)

@@ -15,4 +15,6 @@ ALTER TABLE machines
   ADD COLUMN tagged_vlan integer NOT NULL DEFAULT 0,
   ADD COLUMN secure_boot boolean NOT NULL DEFAULT false,
   -- Empty: nothing moves its switch port.
-  ADD COLUMN port_profile text NOT NULL DEFAULT '';
+  ADD COLUMN port_profile text NOT NULL DEFAULT '',
+  -- A workflow has asked the switch for the boot network, and none has led the port out since.
+  ADD COLUMN port_at_boot boolean NOT NULL DEFAULT false;

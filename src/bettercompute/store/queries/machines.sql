@@ -8,7 +8,7 @@ SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc
        erased_disks::text AS erased_disks,
        bmc_certificate_sha256, bmc_guid, bmc_next_password_ref, bmc_next_password_refused, power,
        to_ms(power_at) AS power_at_ms, tenant, unconfirmed, bmc_candidate_ref,
-       kernel_args, tagged_vlan, secure_boot, port_profile
+       kernel_args, tagged_vlan, secure_boot, port_profile, port_at_boot
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.set_state
@@ -25,6 +25,10 @@ UPDATE machines SET erased_disks = :disks::text::jsonb WHERE name = :name;
 -- other: by the machine's one running workflow, or under machines.lock if it has none
 UPDATE machines SET tenant = :tenant WHERE name = :name;
 
+-- name: machines.set_port_at_boot
+-- other: by the machine's one running workflow
+UPDATE machines SET port_at_boot = :at_boot WHERE name = :name;
+
 -- name: machines.set_hardware
 -- other: by the machine's one running workflow
 UPDATE machines SET hardware = :hardware, inspected_at = compute_now() WHERE name = :name;
@@ -40,7 +44,7 @@ SELECT name, site, agent_id, mac_address, ramdisk_id, serial, bmc, bmc_user, bmc
        to_ms(created_at) AS created_at_ms, created_by,
        bmc_certificate_sha256, bmc_guid, bmc_next_password_ref, bmc_next_password_refused, power,
        to_ms(power_at) AS power_at_ms, tenant, unconfirmed, bmc_candidate_ref,
-       kernel_args, tagged_vlan, secure_boot, port_profile
+       kernel_args, tagged_vlan, secure_boot, port_profile, port_at_boot
   FROM machines WHERE name = ANY (:names::text[]) ORDER BY name;
 
 -- name: machines.choose
@@ -75,7 +79,8 @@ ON CONFLICT (name) DO UPDATE
        ramdisk_id = excluded.ramdisk_id, serial = excluded.serial, bmc = excluded.bmc, bmc_user = excluded.bmc_user,
        bmc_password_ref = excluded.bmc_password_ref, labels = excluded.labels, variables = excluded.variables,
        kernel_args = excluded.kernel_args, tagged_vlan = excluded.tagged_vlan, secure_boot = excluded.secure_boot,
-       port_profile = excluded.port_profile;
+       port_profile = excluded.port_profile,
+       port_at_boot = machines.port_at_boot AND excluded.port_profile <> '';
 
 -- name: machines.forget_hardware
 -- other: under machines.lock, for machines without a workflow

@@ -24,3 +24,7 @@ DELETE FROM port_profiles WHERE name = :name;
 -- name: port_profiles.users
 -- other: under machines.lock
 SELECT name FROM machines WHERE port_profile = :name ORDER BY name LIMIT :limit;
+
+-- name: port_profiles.rented
+-- other: under machines.lock
+SELECT DISTINCT tenant, site, variables::text FROM machines WHERE port_profile = :name AND tenant <> '';

@@ -1,0 +1,30 @@
+"""How the command line and the Python client repeat a request, wait for a change, and follow pages."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Iterator
+from typing import Any, Final
+
+__all__ = ["UNDER_WAY", "pauses", "read_page"]
+
+UNDER_WAY: Final = frozenset({"starting", "stopping", "deleting"})
+"""The states of an instance whose host has yet to carry out a change."""
+
+_FIRST_PAUSE_S: Final = 0.05
+_GROWTH: Final = 1.5
+
+
+def pauses(*, until_s: float, first_s: float | None = None, longest_s: float = 1.5) -> Iterator[float]:
+    """Yield how long to sleep before each further try, ever longer, until a monotonic time."""
+    pause_s = _FIRST_PAUSE_S if first_s is None else first_s
+    while (left_s := until_s - time.monotonic()) > 0:
+        # Clients that have lost the API together must not return together.
+        yield min(pause_s * random.uniform(0.5, 1), left_s)  # noqa: S311 - no secret
+        pause_s = min(_GROWTH * pause_s, longest_s)
+
+
+def read_page(page: Any) -> tuple[list[Any], str | None]:
+    """Return the items of a listing's answer, and the `after` of the next page. A few old routes answer with a list."""
+    return (page, None) if isinstance(page, list) else (page["items"], page.get("next"))

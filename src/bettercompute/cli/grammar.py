@@ -1,0 +1,116 @@
+"""What all commands have in common: their help, and `--wait`. See docs/command-line.md.
+
+An option's first long name is the one that the help shows. Its further names are those of earlier releases.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, Final
+
+from typer.core import TyperCommand
+
+__all__ = ["SAME_VERBS", "Command", "placeholder", "shown_names"]
+
+# Whoever guesses the other verb of a pair is understood.
+SAME_VERBS: Final = {"add": "create", "create": "add", "remove": "delete", "delete": "remove", "get": "show"}
+
+_WAIT, _DETACH = "--wait", "--detach"
+# Longer than any backup or move, and a script still ends.
+_LONGEST_WAIT: Final = "24h"
+# Also a mistyped duration, so that it is refused instead of being taken for a name.
+_LIKE_A_DURATION: Final = re.compile(r"-?[\d.,:]+ ?[A-Za-z]*|(?:[\d.]+ ?[dhms][a-z]* ?)+", re.IGNORECASE)
+_LIKE_AN_ID: Final = re.compile(r"(?=.*[abcef])[0-9a-f]{4,}")
+
+
+# Typed as Any because typer vendors click, whose classes have no public name.
+
+
+def shown_names(option: Any) -> list[str]:
+    """Return the names under which the help lists an option."""
+    short = [name for name in option.opts if not name.startswith("--")]
+    return [*short, *[name for name in option.opts if name not in short][:1], *option.secondary_opts]
+
+
+def placeholder(parameter: Any) -> str:
+    """Return the word in capitals that stands for a value, or its choices. It is empty for a flag."""
+    if parameter.param_type_name == "argument":
+        name = (parameter.metavar or parameter.name.upper()).strip("[].")
+        return f"{name}..." if parameter.nargs == -1 else str(name)
+    if parameter.is_flag:
+        return ""
+    word = parameter.metavar or "|".join(getattr(parameter.type, "choices", ()))
+    word = word or ("N" if parameter.type.name.startswith("int") else shown_names(parameter)[-1].lstrip("-").upper())
+    return f"[{word}]" if parameter.opts[0] == _WAIT else str(word)
+
+
+class Command(TyperCommand):
+    """A command of `better-compute`."""
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """Return the words of the usage line."""
+        arguments = [one for one in self.get_params(ctx) if one.param_type_name == "argument"]
+        return ["[OPTIONS]", *(placeholder(one) if one.required else f"[{placeholder(one)}]" for one in arguments)]
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the arguments and the options into the help."""
+        for title, kind in (("Arguments", "argument"), ("Options", "option")):
+            parameters: list[Any] = [one for one in self.get_params(ctx) if one.param_type_name == kind]
+            if rows := [(_heading(one), _meaning(one)) for one in parameters if not one.hidden]:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the words. A command that has `--wait` or `--detach` takes both, and `--wait` needs no value."""
+        options: dict[str, Any] = {name: one for one in self.params for name in one.opts}
+        if _WAIT not in options and _DETACH not in options:
+            return super().parse_args(ctx, args)
+        words: list[str | None] = list(args)
+        found = {args[place].partition("=")[0]: place for place in _places_of_options(args, options)}
+        if _WAIT in found and _DETACH in found:
+            ctx.fail(f"give either {_WAIT} or {_DETACH}")
+        for place in _places_of_options(args, options):
+            if args[place] == _DETACH and _DETACH not in options:
+                words[place] = None if options[_WAIT].default is None else _DETACH
+            elif args[place].partition("=")[0] == _WAIT:
+                has_value = args[place] != _WAIT or _is_value("".join(args[place + 1 : place + 2]))
+                if _WAIT in options:
+                    words[place] = args[place] if has_value else f"{_WAIT}={options[_WAIT].default or _LONGEST_WAIT}"
+                elif has_value:
+                    ctx.fail(f"it waits until the work has ended: give {_WAIT} no duration")
+                else:
+                    words[place] = None
+        return super().parse_args(ctx, [word for word in words if word is not None])
+
+
+def _places_of_options(words: list[str], options: dict[str, Any]) -> Iterator[int]:
+    """Yield where the words are that are no value of an option."""
+    is_value = False
+    for place, word in enumerate(words):
+        if is_value:
+            is_value = False
+        elif word == "--":
+            return
+        elif word.startswith("-"):
+            yield place
+            is_value = word != _WAIT and word in options and not options[word].is_flag
+
+
+def _is_value(word: str) -> bool:
+    return bool(_LIKE_A_DURATION.fullmatch(word.strip())) and not _LIKE_AN_ID.fullmatch(word)
+
+
+def _heading(parameter: Any) -> str:
+    if parameter.param_type_name == "argument":
+        return placeholder(parameter)
+    return f"{', '.join(shown_names(parameter))} {placeholder(parameter)}".rstrip()
+
+
+def _meaning(parameter: Any) -> str:
+    text, default = parameter.help or "", parameter.default
+    if parameter.required and parameter.param_type_name == "option":
+        return f"{text} Required.".lstrip()
+    if isinstance(default, str | int | float) and not isinstance(default, bool) and default != "":
+        return text if "Default" in text else f"{text} Default: {default}.".lstrip()
+    return str(text)

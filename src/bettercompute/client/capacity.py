@@ -1,0 +1,83 @@
+"""`client.capacity`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from typing import Any
+
+from bettercompute.client.area import Area, call, listing
+from bettercompute.client.session import Transport, given, parse, path_of, target_of
+from bettercompute.models.capacity import CapacityShape, ChangedGpus, ChangedHosts, PlacementPreview
+from bettercompute.models.moves import DrainShape
+
+__all__ = ["Capacity"]
+
+
+class Capacity(Area[Transport]):
+    """The hosts of instances and bookings."""
+
+    @listing
+    def list(self) -> AsyncGenerator[CapacityShape]:
+        """List the nodes that are or were enabled."""
+        return self._session.pages(CapacityShape, "/v1/capacity", limit=500)
+
+    @call
+    async def get(self, node_id: str) -> CapacityShape:
+        """Return the room of a node."""
+        return await self._session.get(CapacityShape, path_of("capacity", node_id))
+
+    @call
+    async def preview(self, /, **fields: Any) -> PlacementPreview:
+        """Say where an instance or a booking would go. `fields` are those of `PreviewRequest`."""
+        return parse(PlacementPreview, await self._session.send("POST", "/v1/capacity/preview", fields, safe=True))
+
+    @call
+    async def enable(
+        self, /, node_ids: Sequence[str] | None = None, *, idempotency_key: str | None = None, **fields: Any
+    ) -> ChangedHosts:
+        """Let nodes take instances and bookings. `fields` are the others of `EnableRequest`."""
+        body = given(node_ids=node_ids, **fields)
+        return await self._session.once(ChangedHosts, "/v1/capacity/enable", body, key=idempotency_key)
+
+    @call
+    async def disable(
+        self, node_ids: Sequence[str] | None = None, *, selector: str | None = None, idempotency_key: str | None = None
+    ) -> ChangedHosts:
+        """Place nothing new on nodes."""
+        body = given(node_ids=node_ids, selector=selector)
+        return await self._session.once(ChangedHosts, "/v1/capacity/disable", body, key=idempotency_key)
+
+    @call
+    async def enable_gpus(
+        self, node_id: str, gpus: Sequence[str], *, idempotency_key: str | None = None
+    ) -> ChangedGpus:
+        """Put GPUs on sale again, by their PCI addresses or UUIDs."""
+        path = path_of("capacity", node_id, "gpus", "enable")
+        return await self._session.once(ChangedGpus, path, {"gpus": gpus}, key=idempotency_key)
+
+    @call
+    async def disable_gpus(
+        self, node_id: str, gpus: Sequence[str], *, why: str, idempotency_key: str | None = None
+    ) -> ChangedGpus:
+        """Take GPUs off sale."""
+        path = path_of("capacity", node_id, "gpus", "disable")
+        return await self._session.once(ChangedGpus, path, {"gpus": gpus, "why": why}, key=idempotency_key)
+
+    @call
+    async def drain(
+        self, /, node_id: str, *, skip_store_check: bool = False, idempotency_key: str | None = None, **fields: Any
+    ) -> DrainShape:
+        """Disable a host, and move its instances away. `fields` are the others of `DrainRequest`."""
+        target = target_of("/v1/capacity/drain", {"skip_store_check": skip_store_check or None})
+        return await self._session.once(DrainShape, target, given(node_id=node_id, **fields), key=idempotency_key)
+
+    @call
+    async def get_drain(self, node_id: str) -> DrainShape:
+        """Return how far the drain of a host has got."""
+        return await self._session.get(DrainShape, path_of("capacity", node_id, "drain"))
+
+    @call
+    async def declare_lost(self, node_id: str, *, why: str, idempotency_key: str | None = None) -> CapacityShape:
+        """Declare a host destroyed, so that its instances and bookings can be repaired without it."""
+        path = path_of("capacity", node_id, "lost")
+        return await self._session.once(CapacityShape, path, {"why": why}, key=idempotency_key)

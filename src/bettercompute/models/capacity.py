@@ -1,0 +1,261 @@
+"""The requests and answers of `/v1/capacity`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from pydantic import AwareDatetime, Field
+
+from bettercompute.capacity import calendar
+from bettercompute.capacity.room import SIZE_BYTES_MAX, VCPU_FACTOR_MAX
+from bettercompute.models.fields import Body, LowerText, NodeId, Text
+from bettercompute.models.instances import PlacingRequest
+from bettercompute.models.model import Model, Time
+from bettercompute.models.nodes import NodeIds, Selector, Why
+from bettercompute.models.pages import Page
+from bettercompute.protocol.limits import MAX_BIGINT, MAX_DEVICES
+
+__all__ = [
+    "AmountsShape",
+    "CapacityList",
+    "CapacityShape",
+    "ChangedGpus",
+    "ChangedHosts",
+    "DisableGpusRequest",
+    "EnableRequest",
+    "GpuShape",
+    "GpusRequest",
+    "HostsRequest",
+    "LackShape",
+    "LostRequest",
+    "PlacementPreview",
+    "PreviewRequest",
+    "RefusedHostsShape",
+]
+
+_Size = Annotated[int, Field(ge=0, le=SIZE_BYTES_MAX)]
+# The rules of `calendar` refuse what is out of range, and name the cure.
+_Count = Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)]
+
+
+class HostsRequest(Body):
+    """Nodes by their ids, or by a selector."""
+
+    node_ids: NodeIds | None = None
+    """The ids of the nodes. Give these or `selector`."""
+    selector: Selector | None = None
+    """The labels of the nodes, such as `site=fra,gpu=h100`."""
+
+
+class EnableRequest(HostsRequest):
+    """Hosts, and how they are sold. What is left out stays as it is, or has its default on a new host."""
+
+    vcpu_factor: Annotated[int, Field(ge=1, le=VCPU_FACTOR_MAX)] | None = None
+    """vCPUs for each logical processor; the default is 4. With 1, each instance has processors of its own."""
+    keep_memory_bytes: _Size | None = None
+    """What the host keeps for itself; the default is 4 GiB."""
+    keep_disk_bytes: _Size | None = None
+    """The disk space that the host keeps for itself; the default is 20 GiB."""
+
+
+class LostRequest(Body):
+    """What happened to the host, for the audit log."""
+
+    why: Annotated[Why, Field(min_length=1)]
+    """A few words, such as `burnt with rack r7`."""
+
+
+class GpusRequest(Body):
+    """GPUs of one node."""
+
+    gpus: Annotated[list[Text], Field(min_length=1, max_length=MAX_DEVICES)]
+    """Their PCI addresses or their UUIDs."""
+
+
+class DisableGpusRequest(GpusRequest):
+    """GPUs of one node, and what is wrong with them."""
+
+    why: Annotated[Why, Field(min_length=1)]
+    """A few words, such as `fan rattles`. They are shown as the message of the fault."""
+
+
+class PreviewRequest(PlacingRequest):
+    """An instance or, with `ends_at`, a booking. A booking has no vCPUs and no memory unless they are given."""
+
+    gpus: _Count = 0
+    """How many GPUs, on each node of a booking."""
+    model: Text | None = None
+    """Of the GPUs. For an instance it is the same as `gpu_model`."""
+    ends_at: AwareDatetime | None = None
+    """The booking's end, with a time zone."""
+    duration_ms: _Count | None = None
+    """In place of `ends_at`: the booking's length."""
+    starts_at: AwareDatetime | None = None
+    """The booking's start. Null: now."""
+    nodes: _Count | None = None
+    """How many nodes the booking has. Null: as many as `node_ids` names, or one."""
+    binding: LowerText | None = None
+    """Of a booking. `node`: the whole machine. `kubernetes`: all its GPUs, for the kubelet."""
+    node_ids: Annotated[list[NodeId], Field(max_length=calendar.NODES_MAX)] | None = None
+    """Choose the booking's nodes only among these."""
+
+    def given(self) -> dict[str, Any]:
+        """Return the fields that the caller has set to something else than nothing."""
+        return {name: value for name in sorted(self.model_fields_set) if (value := getattr(self, name))}
+
+
+class GpuShape(Model):
+    """A GPU, or a MIG part of one."""
+
+    device_id: str
+    """The PCI address of a GPU, or the UUID of a part."""
+    model: str
+    """The name of the GPU, or the MIG profile of a part."""
+    uuid: str
+    """NVIDIA's id of it. Empty: NVIDIA's driver does not see it."""
+    parent_id: str
+    """Of a part: the PCI address of its GPU."""
+    not_clean: str
+    """Why the node hands it to nobody. Empty: it is clean, or its holder's."""
+    allocation_id: str | None
+    """The allocation of the booking or the instance that has it now, or else of the booking that waits for it."""
+    booking_id: str | None
+    """The booking of `allocation_id`. Null: it is none's."""
+    instance_id: str | None
+    """The instance of `allocation_id`. Null: it is none's."""
+    fault: str = ""
+    """Why it is off sale, such as `remap-failed` or `disabled`. Empty: it is sound."""
+    fault_message: str = ""
+    """A sentence about `fault`."""
+    fault_since: Time | None = None
+    """When the fault was found. Null: it has none."""
+    numa_node: int | None = None
+    """The NUMA node that it is attached to. Null: it is not known."""
+
+
+class AmountsShape(Model):
+    """Room for instances and bookings."""
+
+    vcpus: int
+    """Virtual processors: the host's logical ones times `vcpu_factor`."""
+    memory_bytes: int
+    """Memory, without what the host keeps for itself."""
+    huge_bytes: int
+    """Memory in huge pages, which `memory_bytes` does not include."""
+    disk_bytes: int
+    """Space for disks, without what the host keeps for itself."""
+    devices: int = 0
+    """GPUs and MIG parts. One is free if it is sound and clean, and nobody has or awaits it now."""
+
+
+class LackShape(Model):
+    """Something that guests need and a host does not have."""
+
+    reason: str
+    """Short and stable, such as `no-kvm`."""
+    message: str
+    """A sentence with the cure."""
+    runtime: str
+    """The runtime whose guests it concerns. Empty: all."""
+    closes: str
+    """What the host does not take: `instances`, or those with `uefi`, `gpus` or `huge-pages`. Empty: it takes all."""
+
+
+class CapacityShape(Model):
+    """The room of one node."""
+
+    node_id: str
+    """The node that is the host."""
+    enabled: bool
+    """New instances and bookings may be placed on it."""
+    reason: str
+    """The first reason why it takes no instance at all; with GPUs and no runtime, no booking. Empty: there is none."""
+    booking_reason: str = ""
+    """The first reason why it takes no booking at all."""
+    draining: bool = False
+    """Its instances are being moved away."""
+    lost: bool = False
+    """It was declared lost and has not returned. Its amounts are those of its last report, with nothing sold."""
+    away_since: Time | None
+    """When its session ended. Null: it is connected."""
+    rack: str | None
+    """Its label `rack`. Null: it has none."""
+    runtimes: list[str]
+    """What it can run guests with, the default first."""
+    vcpu_factor: int
+    """How many vCPUs are sold for each logical processor."""
+    keep_memory_bytes: int
+    """The memory that the host keeps for itself."""
+    keep_disk_bytes: int
+    """The disk space that the host keeps for itself."""
+    instances: int
+    """How many instances have room on it."""
+    bookings: int = 0
+    """Those that count on it, now or ahead."""
+    shortage: str
+    """What was sold and is not there, as in the condition `CapacityShort`. Empty: nothing."""
+    total: AmountsShape
+    """What may be sold."""
+    free: AmountsShape
+    """Of vCPUs and memory: what no instance has, and no booking at any time ahead."""
+    gpus: list[GpuShape] = Field(default_factory=list)
+    """Its GPUs and MIG parts, with their holders."""
+    lacks: list[LackShape] = Field(default_factory=list)
+    """What it lacked for guests at its last report. An older `bcd` states nothing."""
+
+
+class ChangedGpus(CapacityShape):
+    """A node after a request about some of its GPUs."""
+
+    changed_device_ids: list[str]
+    """Those of `gpus` that the request has named."""
+
+
+class CapacityList(Page[CapacityShape]):
+    """Every node that is or was enabled, or what has changed since a tag. Without `limit` it is one page."""
+
+    tag: str = ""
+    """Pass the first page's as `since` to get only later changes."""
+    whole: bool = True
+    """True: the response lists every host, not just changes."""
+    gone: list[str] = Field(default_factory=list)
+    """Hosts that were deleted (`nodes forget`)."""
+
+
+class ChangedHosts(Model):
+    """The hosts of a request, as they are after it."""
+
+    items: list[CapacityShape]
+    """Each host that was named or selected."""
+    approval_batch_id: str | None = None
+    """The batch that approvers must sign before the hosts take instances."""
+
+
+class RefusedHostsShape(Model):
+    """The nodes that one reason speaks against."""
+
+    count: int
+    """How many nodes they are."""
+    node_ids: list[str]
+    """The first 10,000."""
+
+
+class PlacementPreview(Model):
+    """Where an instance or a booking would go now."""
+
+    node_id: str | None
+    """The host, or a booking's first node. Null: a create would be refused."""
+    text: str
+    """The choice or the refusal in one line."""
+    fits: int
+    """How many hosts have room for it."""
+    reasons: dict[str, RefusedHostsShape]
+    """The other nodes, by the first reason against them."""
+    node_ids: list[str] = Field(default_factory=list)
+    """All nodes that it would get."""
+    device_ids: dict[str, list[str]] = Field(default_factory=dict)
+    """The GPUs that it would get, by node."""
+    model: str | None = None
+    """The model of those GPUs. Null: it would get none."""
+    next_free_at: Time | None = None
+    """Of a booking that does not fit: the earliest start at which it does with the same length. Null: there is none."""

@@ -1,0 +1,32 @@
+"""When the embedded database was last backed up. `db backup` leaves an empty file for `doctor`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from bettercompute.server.config import ServerConfig
+from bettercompute.services.doctor.finding import Unsaved
+
+__all__ = ["note_backup", "unsaved"]
+
+_FILE: Final = "last-backup"
+
+
+def note_backup(config: ServerConfig) -> None:
+    """Note that a backup has just succeeded. A full disk must not turn that into a failure."""
+    path = config.state_path / _FILE
+    with suppress(OSError):
+        # Made anew, because root and the service's user take turns, and root must follow no link.
+        path.unlink(missing_ok=True)
+        path.touch(exist_ok=False)
+
+
+def unsaved(config: ServerConfig) -> Unsaved | None:
+    """Return since when changes are in no backup. None: the database is not the embedded one."""
+    if not config.database.dsn:
+        for name in (_FILE, "postgres/cluster/PG_VERSION"):  # PostgreSQL writes that file once
+            with suppress(OSError):
+                since_ms = (config.state_path / name).stat().st_mtime_ns // 1_000_000
+                return Unsaved(since_ms=since_ms, has_backup=name == _FILE)
+    return None
