@@ -49,10 +49,10 @@ $(VENV)/.terminal: packaging/fetch-terminal | $(VENV)/.runtime
 
 setup: $(VENV)/.dev $(VENV)/.terminal  ## the environment for development, from the hash locks
 
-demo: $(VENV)/.runtime $(VENV)/.terminal  ## control plane, three real nodes and two pretended instances; ONCE=1 ends after the first full round
-	$(BIN)/better-compute dev --nodes 3 --runtime files --instances 2 $(if $(ONCE),--once)
+demo: $(VENV)/.runtime $(VENV)/.terminal  ## control plane, three real nodes, and pretended instances, GPUs and machines; ONCE=1 ends after the first full round
+	$(BIN)/better-compute dev --showcase $(if $(ONCE),--once)
 
-terminal: $(VENV)/.runtime  ## fetch xterm.js, the terminal of the web console, by its hash
+terminal: $(VENV)/.runtime  ## fetch xterm.js and noVNC, the terminal and the screen of the web console, by their hashes
 	$(BIN)/python packaging/fetch-terminal
 
 wheel: terminal  ## a wheel in dist/, with that terminal

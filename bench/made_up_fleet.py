@@ -56,9 +56,9 @@ def operator_token(running: BenchStack) -> str:
     return (running.folder / OPERATOR_TOKEN_FILE).read_text(encoding="utf-8").strip()
 
 
-def console_link(running: BenchStack) -> str:
-    """Return the link that signs in and opens the fleet."""
-    return f"{running.api_url}/console/#token={operator_token(running)}"
+def console_link(running: BenchStack, view: str = "nodes") -> str:
+    """Return the link that signs in and opens a view."""
+    return f"{running.api_url}/console/{view}#token={operator_token(running)}"
 
 
 @contextlib.asynccontextmanager

@@ -168,7 +168,9 @@ def sentence_for(entry: Entry, caller: Principal) -> str:
     details = details_for(entry, caller) or {}
     noun, _, name = entry.target.partition("/")
     subject, _, verb = entry.action.rpartition(".")
-    if entry.action == "command.run":
+    if entry.action == "command.run" and details.get("purpose"):
+        said = f"sent {details.get('kind')} for the {details['purpose']}"
+    elif entry.action == "command.run":
         named, count = details.get("node_ids", [])[:3], details.get("nodes", 0)
         more = f" and {count - len(named):,} more" if count > len(named) else ""
         nodes = ", ".join(named) + more if named else f"{count:,} node{'' if count == 1 else 's'}"

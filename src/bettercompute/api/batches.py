@@ -242,9 +242,12 @@ async def list_batches(
     after: AfterId = None,
     limit: Annotated[int, Query(ge=1, le=BATCHES_MAX, description="Rows per page.")] = BATCHES_MAX,
     login: Annotated[Login, Depends(_login)] = Login.NONE,
+    steps: Annotated[bool, Query(description="False: leave out the inner steps of machines' rollouts.")] = True,
 ) -> Page[BatchSummary]:
     """List runs with the number of their commands in each state, the newest first."""
-    page = await commands.newest_batches(context.database, before=after or commands.NEWEST, page_size=limit)
+    page = await commands.newest_batches(
+        context.database, before=after or commands.NEWEST, page_size=limit, with_steps=steps
+    )
     outlines = await run_groups.outlines(context.database, run_ids=[batch.batch_id for batch in page])
     return Page(
         items=[
@@ -256,11 +259,12 @@ async def list_batches(
                 counts={state.name.lower(): count for state, count in batch.counts.items()},
                 program=program_of(outline.kind, outline.payload, login=login),
                 first_nodes=list(outline.first_nodes),
+                purpose=batch.purpose,
             )
             for batch in page
-            if (outline := outlines.get(batch.batch_id))
+            if (steps or not batch.is_step) and (outline := outlines.get(batch.batch_id))
         ],
-        next=page[-1].batch_id if len(page) == limit else None,
+        next=page[-1].batch_id if page and page[-1].ends_page else None,
     )
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 from fastapi import APIRouter, Depends, Query, Request, Response
-from pydantic import StringConstraints
+from pydantic import AwareDatetime, Field, StringConstraints
 
 from bettercompute.api import fleet, label_scopes
 from bettercompute.api.auth import LabelScope, Principal, Role, require
@@ -20,7 +20,7 @@ from bettercompute.api.paging import PAGE_ROWS_MAX, AfterNode
 from bettercompute.capacity import calendar, gpus, placement
 from bettercompute.capacity.gpus import Device
 from bettercompute.capacity.lacks import NOT_EXAMINED
-from bettercompute.capacity.room import Amounts, Host, Terms
+from bettercompute.capacity.room import SIZE_BYTES_MAX, VCPU_FACTOR_MAX, Amounts, Host, Terms
 from bettercompute.models.bookings import BookingRequest
 from bettercompute.models.capacity import (
     AmountsShape,
@@ -28,20 +28,17 @@ from bettercompute.models.capacity import (
     CapacityShape,
     ChangedGpus,
     ChangedHosts,
-    DisableGpusRequest,
-    EnableRequest,
     GpuShape,
-    GpusRequest,
-    HostsRequest,
     LackShape,
-    LostRequest,
     PlacementPreview,
-    PreviewRequest,
     RefusedHostsShape,
 )
-from bettercompute.models.fields import Storable
+from bettercompute.models.fields import Body, LowerText, NodeId, Storable, Text
+from bettercompute.models.instances import PlacingRequest
+from bettercompute.models.nodes import NodeIds, Selector, Why
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_BIGINT, MAX_DEVICES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import selector_keys
 from bettercompute.services.capacity import hosts, off_sale, room
@@ -65,7 +62,77 @@ _HOSTS_PER_SLICE: Final = 100
 # The most nodes that a preview names for one reason.
 _NAMED_MAX: Final = 10_000
 
+_Size = Annotated[int, Field(ge=0, le=SIZE_BYTES_MAX)]
+# The rules of `calendar` refuse what is out of range, and name the cure.
+_Count = Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)]
+
 router = APIRouter(prefix="/v1/capacity", tags=["capacity"])
+
+
+class HostsRequest(Body):
+    """Nodes by their ids, or by a selector."""
+
+    node_ids: NodeIds | None = None
+    """The ids of the nodes. Give these or `selector`."""
+    selector: Selector | None = None
+    """The labels of the nodes, such as `site=fra,gpu=h100`."""
+
+
+class EnableRequest(HostsRequest):
+    """Hosts, and how they are sold. What is left out stays as it is, or has its default on a new host."""
+
+    vcpu_factor: Annotated[int, Field(ge=1, le=VCPU_FACTOR_MAX)] | None = None
+    """vCPUs for each logical processor; the default is 4. With 1, each instance has processors of its own."""
+    keep_memory_bytes: _Size | None = None
+    """What the host keeps for itself; the default is 4 GiB."""
+    keep_disk_bytes: _Size | None = None
+    """The disk space that the host keeps for itself; the default is 20 GiB."""
+
+
+class LostRequest(Body):
+    """What happened to the host, for the audit log."""
+
+    why: Annotated[Why, Field(min_length=1)]
+    """A few words, such as `burnt with rack r7`."""
+
+
+class GpusRequest(Body):
+    """GPUs of one node."""
+
+    gpus: Annotated[list[Text], Field(min_length=1, max_length=MAX_DEVICES)]
+    """Their PCI addresses or their UUIDs."""
+
+
+class DisableGpusRequest(GpusRequest):
+    """GPUs of one node, and what is wrong with them."""
+
+    why: Annotated[Why, Field(min_length=1)]
+    """A few words, such as `fan rattles`. They are shown as the message of the fault."""
+
+
+class PreviewRequest(PlacingRequest):
+    """An instance or, with `ends_at`, a booking. A booking has no vCPUs and no memory unless they are given."""
+
+    gpus: _Count = 0
+    """How many GPUs, on each node of a booking."""
+    model: Text | None = None
+    """Of the GPUs. For an instance it is the same as `gpu_model`."""
+    ends_at: AwareDatetime | None = None
+    """The booking's end, with a time zone."""
+    duration_ms: _Count | None = None
+    """In place of `ends_at`: the booking's length."""
+    starts_at: AwareDatetime | None = None
+    """The booking's start. Null: now."""
+    nodes: _Count | None = None
+    """How many nodes the booking has. Null: as many as `node_ids` names, or one."""
+    binding: LowerText | None = None
+    """Of a booking. `node`: the whole machine. `kubernetes`: all its GPUs, for the kubelet."""
+    node_ids: Annotated[list[NodeId], Field(max_length=calendar.NODES_MAX)] | None = None
+    """Choose the booking's nodes only among these."""
+
+    def given(self) -> dict[str, Any]:
+        """Return the fields that the caller has set to something else than nothing."""
+        return {name: value for name in sorted(self.model_fields_set) if (value := getattr(self, name))}
 
 
 class _HostsCopy:

@@ -1,4 +1,4 @@
-"""What the web console shows of instances: `/v1/instance-table` and `/v1/instances/ID/timeline`.
+"""What the web console shows of instances: `/v1/instance-table`, and the timeline and the metrics of one.
 
 A caller reads the table whole once, and then only what has changed. Its tag is a transaction id of the database, so the
 API keeps nothing and any of its processes can answer.
@@ -6,9 +6,10 @@ API keeps nothing and any of its processes can answer.
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from fastapi import APIRouter, Depends, Query
+from pydantic import Field
 
 from bettercompute.api import label_scopes
 from bettercompute.api.audit import describe_entry, details_for
@@ -16,14 +17,15 @@ from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.instances import VisibleInstance
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
-from bettercompute.capacity import entries
+from bettercompute.capacity import entries, samples
 from bettercompute.capacity.states import State
 from bettercompute.models.fields import Id
+from bettercompute.models.instances import MetricsShape
 from bettercompute.models.model import Model
 from bettercompute.models.timeline import TimelineEntry
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
-from bettercompute.store import audit, instance_views
+from bettercompute.store import audit, instance_samples, instance_views
 from bettercompute.store.instance_views import Change, Listed
 from bettercompute.telemetry import EVENT_INSTANCE_CHANGED
 
@@ -63,6 +65,8 @@ class InstanceTable(Model):
     """Id, name, owner, state, reason, node, addresses, image, vCPUs, memory in bytes, all disks in bytes, suspended."""
     hosts_away: dict[str, str | None]
     """For a customer's token, which cannot read `/v1/capacity`: since when each of its hosts that is away has been."""
+    gpus: dict[str, int] = Field(default_factory=dict)
+    """How many GPUs those of `instances` have that have some, by id."""
 
 
 @router.get("/instance-table")
@@ -81,12 +85,14 @@ async def get_instance_table(
     in_scope = None if owner else await label_scopes.within(database, caller, {one.node_id for one in page})
     seen = [one for one in page if in_scope is None or one.node_id in in_scope]
     away = await instance_views.hosts_away(database, owner=owner) if owner else {}
+    live = [(one, messages.InstanceSpec.FromString(one.entry)) for one in seen if one.state != "deleted"]
     return InstanceTable(
         tag=str(horizon),
         whole=known is None,
         next=page[-1].instance_id if len(page) == _PAGE_ROWS else None,
         gone=[one.instance_id for one in seen if one.state == "deleted"],
-        instances=[_row(one) for one in seen if one.state != "deleted"],
+        instances=[_row(one, entry) for one, entry in live],
+        gpus={one.instance_id: len(entry.device_ids) for one, entry in live if entry.device_ids},
         hosts_away={node_id: rfc3339(since_ms) for node_id, since_ms in away.items()},
     )
 
@@ -114,6 +120,25 @@ async def list_instance_timeline(
             found[entry.id] = _request(entry, caller) if is_own else None
     ids = sorted(found, reverse=True)[:limit]
     return Page(items=[item for key in ids if (item := found[key])], next=ids[-1] if len(ids) == limit else None)
+
+
+@router.get("/instances/{instance_id}/metrics")
+async def list_instance_metrics(
+    context: Context,
+    _: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
+    instance: VisibleInstance,
+    period: Annotated[Literal["hour", "day", "month"], Query(description="How far back, from now.")] = "hour",
+) -> Page[MetricsShape]:
+    """List what an instance has used, the oldest first, in steps of 5 minutes, 30 minutes or 6 hours."""
+    found = await instance_samples.of_instance(context.database, instance_id=instance.instance_id)
+    steps = samples.differences(found, samples.PERIODS[period], now_ms=context.world.clock.now_ms())
+    items = [
+        MetricsShape(
+            since=rfc3339(since_ms), until=rfc3339(used.at_ms), **dict(zip(used._fields[1:], used[1:], strict=True))
+        )
+        for since_ms, used in steps
+    ]
+    return Page(items=items, next=None)
 
 
 def _change(change: Change) -> TimelineEntry:
@@ -146,8 +171,7 @@ def _request(entry: audit.Entry, caller: Principal) -> TimelineEntry:
     return TimelineEntry(at=rfc3339(entry.at_ms), source="audit", type=entry.action, text=text, details=details)
 
 
-def _row(listed: Listed) -> _Row:
-    entry = messages.InstanceSpec.FromString(listed.entry)
+def _row(listed: Listed, entry: messages.InstanceSpec) -> _Row:
     return (
         listed.instance_id,
         entry.name,

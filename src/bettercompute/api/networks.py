@@ -7,14 +7,17 @@ from collections.abc import Sequence
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query
+from pydantic import Field
 
 from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page
 from bettercompute.capacity import addresses
-from bettercompute.models.fields import Id
-from bettercompute.models.networks import NetworkChange, NetworkRequest, NetworkShape
+from bettercompute.models.fields import Body, Id, Text
+from bettercompute.models.networks import NetworkShape
+from bettercompute.models.nodes import Selector
+from bettercompute.protocol.limits import MAX_NAMESERVERS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import selector_keys
 from bettercompute.services.instances import networks
@@ -32,6 +35,32 @@ _COUNT_MAX = 2**53 - 1
 _Name = Annotated[Id, Path(description="The name that the network was added with.")]
 
 router = APIRouter(prefix="/v1/networks", tags=["networks"])
+
+
+class NetworkRequest(Body):
+    """A new network. With ranges of both families, each instance gets an IPv4 address and an IPv6 prefix."""
+
+    name: Text
+    """Up to 63 lower-case letters, digits and inner hyphens."""
+    ranges: Annotated[list[Text], Field(min_length=1, max_length=addresses.RANGES_MAX)]
+    """Each is CIDR, FIRST-LAST or one IPv4 address."""
+    nat: bool = False
+    """The addresses are private: guests leave by their host's address."""
+    selector: Selector = ""
+    """The labels of the hosts that may use it, such as `site=fra`. Empty: all hosts."""
+    nameservers: list[Text] = Field(default_factory=list, max_length=MAX_NAMESERVERS)
+    """The addresses of the DNS servers that guests use. Empty: the host's upstream ones."""
+
+
+class NetworkChange(Body):
+    """A change of a network, for the instances that are created after it."""
+
+    add_ranges: list[Text] = Field(default_factory=list, max_length=addresses.RANGES_MAX)
+    """Further ranges. Each is CIDR, FIRST-LAST or one IPv4 address."""
+    nameservers: Annotated[list[Text], Field(max_length=MAX_NAMESERVERS)] | None = None
+    """They replace the network's DNS servers. Empty: the host's upstream ones. Null: no change."""
+    remove_ranges: list[Text] = Field(default_factory=list, max_length=addresses.RANGES_MAX)
+    """Whole ranges of the network, of which no instance has an address."""
 
 
 @router.get("")

@@ -6,14 +6,15 @@ from dataclasses import asdict
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query
+from pydantic import Field, StringConstraints
 
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page
-from bettercompute.metal.port_requests import PortRequest, variables_of
-from bettercompute.models.fields import Id, LowerText
-from bettercompute.models.port_profiles import PortProfileRequest, PortProfileShape
+from bettercompute.metal.port_requests import REQUESTS_MAX, PortRequest, variables_of
+from bettercompute.models.fields import Body, Id, LowerText, Storable, Text
+from bettercompute.models.port_profiles import PortProfileShape
 from bettercompute.services.machines import port_profiles
 from bettercompute.store import port_profiles as stored
 from bettercompute.store.database import Transaction
@@ -25,7 +26,51 @@ _Name = Annotated[LowerText, Path(description="The name that the profile was add
 _Viewer = Annotated[Principal, Depends(require(Role.VIEWER))]
 _Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
 
+_Template = Annotated[str, StringConstraints(max_length=2048), Storable]
+
 router = APIRouter(prefix="/v1/port-profiles", tags=["machines"])
+
+
+class SwitchHeader(Body):
+    """A header of a request to a switch."""
+
+    name: Text
+    """Such as `Content-Type`."""
+    value: Text = ""
+    """Not a secret. It may have variables."""
+    value_ref: Text = ""
+    """The reference of the secret that is its value, such as `secret://switch-login`."""
+
+
+class SwitchRequest(Body):
+    """A request to a switch. `${KEY}` is a machine's variable, or its `name`, `mac` or `tenant`."""
+
+    method: Text = "GET"
+    """Such as `PATCH`."""
+    url: _Template
+    """The site agent must allow its host."""
+    headers: list[SwitchHeader] = Field(default_factory=list, max_length=8)
+    """Its headers."""
+    body: _Template = ""
+    """Its body, as text."""
+    expect: Text = ""
+    """The request has failed unless the body of its answer has this text."""
+
+
+_Requests = Annotated[list[SwitchRequest], Field(min_length=1, max_length=REQUESTS_MAX)]
+
+
+class PortProfileRequest(Body):
+    """A new port profile."""
+
+    name: LowerText
+    """What machines name as their `port_profile`."""
+    to_boot: _Requests
+    """These put the port into the boot network, in this order. Each may be sent twice."""
+    to_tenant: _Requests
+    """These put it into the tenant's network."""
+    replace: bool = False
+    """Take the place of a profile with this name."""
 
 
 @router.get("")

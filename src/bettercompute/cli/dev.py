@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from bettercompute.cli import output
+from bettercompute.cli import output, showcase
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.hardware import describe_bytes, describe_cpu, describe_disk
 from bettercompute.cli.instances import dev as guests
@@ -59,8 +59,16 @@ def dev(
     machines: Annotated[
         int, typer.Option(help="Run a site agent and this many pretend machines to deploy.", min=0, max=50)
     ] = 0,
+    with_showcase: Annotated[
+        bool, typer.Option("--showcase", help="Begin with pretended instances, GPU bookings and machines.")
+    ] = False,
 ) -> None:
     """Run database, control plane and nodes on this machine until Ctrl-C."""
+    if with_showcase:
+        from bettercompute.testing.rack.programs import missing_packages
+
+        nodes, runtime, instances, gpus = max(nodes, 3), runtime or guests.PRETENDED, instances or 2, gpus or 4
+        machines = machines or (0 if missing_packages() else 2)
     guests.check_options(runtime=runtime, accelerator=accelerator, nodes=nodes, instances=instances, gpus=gpus)
     options = _Options(
         folder=folder,
@@ -72,6 +80,7 @@ def dev(
         instances=instances,
         gpus=gpus,
         machines=machines,
+        showcase=with_showcase,
     )
     output.run(lambda: _dev(options, config=config))
 
@@ -87,6 +96,7 @@ class _Options:
     instances: int
     gpus: int
     machines: int
+    showcase: bool = False
 
 
 def _dev(options: _Options, *, config: Path | None) -> None:
@@ -149,6 +159,9 @@ async def _run(
                     stopped=stop.is_set,
                     gpus=options.gpus,
                 )
+            if options.showcase and not stop.is_set():
+                listed = None if rack is None else rack.machines_file
+                await asyncio.to_thread(showcase.fill, client, gpus=options.gpus, machines_file=listed)
             if json:
                 output.print_json(
                     {
@@ -177,6 +190,9 @@ async def _run(
                     await asyncio.to_thread(guests.show, client, runtime=runtime)
             if not json:
                 facts = _facts(running, stack.folder, stack.dsn, hosting) | _first_deployment(rack)
+                if options.showcase:
+                    showcase.say_what_is_pretended(has_rack=rack is not None)
+                    facts |= {"to add the machines": None, "to inspect them": None}
                 _print_addresses(stack_facts=facts, began_at=began_at)
             if not options.once:
                 _say("Ctrl-C stops everything", quiet=json)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import base64
 from collections.abc import AsyncGenerator, Sequence
-from typing import Any
+from typing import Any, Literal
 
 from bettercompute.api_access.patience import UNDER_WAY
 from bettercompute.client.api_error import ApiError
 from bettercompute.client.area import Area, call, listing
 from bettercompute.client.session import Transport, given, parse, path_of, target_of
 from bettercompute.client.units import Duration, Size, in_bytes, in_ms
-from bettercompute.models.instances import InstanceShape, PasswordShape, WorkflowShape
+from bettercompute.models.instances import InstanceShape, MetricsShape, PasswordShape, WorkflowShape
 from bettercompute.models.moves import RepairShape
 from bettercompute.models.timeline import TimelineEntry
 
@@ -251,6 +251,13 @@ class Instances(Area[Transport]):
     def timeline(self, instance: str) -> AsyncGenerator[TimelineEntry]:
         """List what has happened to an instance, the newest first."""
         return self._session.pages(TimelineEntry, path_of("instances", instance, "timeline"))
+
+    @listing
+    def metrics(
+        self, instance: str, *, period: Literal["hour", "day", "month"] = "hour"
+    ) -> AsyncGenerator[MetricsShape]:
+        """List what an instance has used lately, step by step, for graphs."""
+        return self._session.pages(MetricsShape, path_of("instances", instance, "metrics"), period=period)
 
     @call
     async def delete(

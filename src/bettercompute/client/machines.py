@@ -6,12 +6,13 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import Any, Literal
 
 from bettercompute.client.area import Area, call, listing
-from bettercompute.client.session import Transport, given, path_of
+from bettercompute.client.session import Transport, given, parse, path_of
 from bettercompute.models.machines import (
     AddAnswer,
     BmcCommand,
     ConfirmAnswer,
     ErasureShape,
+    ListAnswer,
     MachineDetails,
     MachineRolloutAnswer,
     MachineShape,
@@ -32,6 +33,12 @@ class Machines(Area[Transport]):
         """Add a machine, or update it. `fields` are the others of `MachineEntry`."""
         body = {"machines": [given(name=name, mac=mac, **fields)]}
         return await self._session.once(AddAnswer, "/v1/machines", body, key=idempotency_key)
+
+    @call
+    async def read_list(self, /, text: str, **fields: Any) -> ListAnswer:
+        """Show how a supplier's list reads, and store nothing. `fields` are the others of `ListRequest`."""
+        body = given(text=text, **fields)
+        return parse(ListAnswer, await self._session.send("POST", "/v1/machine-lists", body, safe=True))
 
     @listing
     def list(

@@ -18,9 +18,10 @@ from starlette.types import Scope
 WEB: Final = Path(__file__).parent / "web"
 # The host's MIME table may lack JavaScript modules, and browsers require this type to run them.
 TYPES: Final = {".js": "text/javascript; charset=utf-8", ".mjs": "text/javascript; charset=utf-8"}
+_POLICY: Final = "content-security-policy"
 HEADERS: Final = {
     # Untrusted text cannot run as a script, even if a view renders it as markup by mistake.
-    "content-security-policy": (
+    _POLICY: (
         "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; "
         "worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     ),
@@ -37,15 +38,17 @@ class _Files(StaticFiles):
         name = _file_of(path)
         response = await super().get_response(name, scope)
         response.headers.update(HEADERS)
+        if name == "screen.html":  # noVNC draws cursors and JPEG tiles from such addresses
+            response.headers[_POLICY] = HEADERS[_POLICY].replace("img-src 'self'", "img-src 'self' data:")
         if response.status_code == 200 and (kind := TYPES.get(Path(name).suffix)):
             response.headers["content-type"] = kind
         return response
 
 
 def _file_of(path: str) -> str:
-    """Map a URL path to a file. A view's path has no extension, and all views but the terminal use `index.html`."""
-    if path == "terminal":
-        return "terminal.html"
+    """Map a URL path to a file. A view's path has no extension, and all but two views use `index.html`."""
+    if path in {"terminal", "screen"}:
+        return f"{path}.html"
     # The id of a node, and so the name of a machine, may have dots.
     return path if Path(path).suffix and not path.startswith(("nodes/", "machines/")) else "index.html"
 

@@ -251,6 +251,8 @@ class BatchSummary(Model):
     """The first line of its script, if the caller may see it."""
     first_nodes: list[str] = Field(default_factory=list)
     """Up to 50 of its nodes."""
+    purpose: str = ""
+    """The request that it serves, such as `backup of instance web-1`. Empty: somebody has asked for this very run."""
 
 
 class BatchItem(Model):

@@ -20,6 +20,7 @@ __all__ = [
     "InstanceRequest",
     "InstanceShape",
     "InstanceStateName",
+    "MetricsShape",
     "PasswordShape",
     "PlacingRequest",
     "RebuildRequest",
@@ -338,6 +339,27 @@ class UsageShape(Model):
     """The network traffic from the guest."""
     gpus: int = 0
     """The GPUs that it has for good. Those of a booking count in `/v1/booking-usage`."""
+
+
+class MetricsShape(Model):
+    """What an instance has used between two reports of its host."""
+
+    since: Time
+    """The earlier report."""
+    until: Time
+    """The later report."""
+    running_ms: int
+    """How long the guest ran. Divide the other fields by it for their rates."""
+    cpu_ms: int
+    """Processor time, of all vCPUs together."""
+    received_bytes: int
+    """From the network."""
+    sent_bytes: int
+    """To the network."""
+    read_bytes: int
+    """From its disks. 0: also if its runtime does not tell."""
+    written_bytes: int
+    """To its disks."""
 
 
 class BackupRequest(Body):

@@ -159,6 +159,10 @@ class BatchCounts:
     created_by: str
     created_at_ms: int
     counts: Mapping[CommandState, int]
+    purpose: str = ""
+    is_step: bool = False
+    ends_page: bool = False
+    """Older batches may follow."""
 
 
 async def allocate_seqs(queries: Queries, *, count: int) -> list[int]:
@@ -277,9 +281,13 @@ async def nodes_of_batch(queries: Queries, *, batch_id: str) -> list[str]:
     return [row["node_id"] for row in await queries.fetch("commands.nodes_of_batch", batch_id=batch_id)]
 
 
-async def newest_batches(queries: Queries, *, before: str = NEWEST, page_size: int) -> list[BatchCounts]:
-    """Return the next older batches before the id `before`, newest first."""
-    rows = await queries.fetch("commands.newest_batches", before=before, page_size=page_size)
+async def newest_batches(
+    queries: Queries, *, before: str = NEWEST, page_size: int, with_steps: bool = True
+) -> list[BatchCounts]:
+    """Return the next older batches before the id `before`, newest first. One that ends the page may be a step."""
+    rows = await queries.fetch(
+        "commands.newest_batches", before=before, page_size=page_size, with_steps=with_steps, visits_max=40 * page_size
+    )
     return [
         BatchCounts(
             batch_id=row["batch_id"],
@@ -287,6 +295,9 @@ async def newest_batches(queries: Queries, *, before: str = NEWEST, page_size: i
             created_by=row["created_by"],
             created_at_ms=row["created_at_ms"],
             counts={CommandState(int(state)): count for state, count in json_columns.decode(row["counts"]).items()},
+            purpose=row["purpose"],
+            is_step=row["is_step"],
+            ends_page=row["ends_page"],
         )
         for row in rows
     ]

@@ -76,7 +76,7 @@ def signed_in(stack: Stack, page: Page) -> Page:
     return sign_in(page, stack)
 
 
-def sign_in(page: Page, stack: Stack, *, token: str = "", view: str = "") -> Page:
+def sign_in(page: Page, stack: Stack, *, token: str = "", view: str = "nodes") -> Page:
     """Open a view with an API token, by default the administrator's, and wait until it is live."""
     page.goto(f"{stack.ready['api']}/console/{view}#token={token or stack.ready['operator_token']}")
     expect(page.get_by_role("status")).to_have_text("live")
@@ -84,8 +84,7 @@ def sign_in(page: Page, stack: Stack, *, token: str = "", view: str = "") -> Pag
 
 
 def assert_accessible(page: Page) -> None:
-    """Fail if axe finds a serious barrier in what the page shows now."""
+    """Fail if axe finds a barrier in what the page shows now."""
     # With `preload`, axe fetches style sheets and inlines them, which the policy refuses.
     found = Axe().run(page, options={"resultTypes": ["violations"], "preload": False}).response["violations"]
-    serious = [one for one in found if one["impact"] in {"serious", "critical"}]
-    assert [(one["id"], node["html"]) for one in serious for node in one["nodes"]] == [], page.url
+    assert [(one["id"], node["html"]) for one in found for node in one["nodes"]] == [], page.url

@@ -96,7 +96,7 @@ def rows(page):
 
 
 def find(page, text):
-    page.get_by_role("textbox", name="find").fill(text)
+    page.get_by_label("find", exact=True).fill(text)
 
 
 def test_each_failed_or_slow_read_greys_its_view_within_15_s(stack, views, page):

@@ -59,7 +59,10 @@ def views(stack):
     waiting = {"kind": "inventory.refresh", "nodes": ["spare-10"], "why": MARKUP}
     rollout = stack.client.post("/v1/rollouts", waiting)["rollout_id"]
     return {
-        "": "node-1",
+        "": "The way to your first virtual machine",
+        "nodes": "node-1",
+        "images": "There is no image yet",
+        "networks": "name servers",
         "nodes/spare-10": f"Locked by operator: {MARKUP}",
         "nodes/node-1?tab=spec": "Spec as JSON",
         "runs": "on node-1",
@@ -100,17 +103,18 @@ def tour(page, views, *, with_axe):
 
 
 def open_run(page, find, what):
-    page.get_by_role("textbox", name="find").fill(find)
+    page.get_by_label("find", exact=True).fill(find)
     page.get_by_label("select all that were found").check()
     button(page, "Run…").click()
     page.get_by_label("What").select_option(what)
 
 
-def test_the_link_of_dev_opens_the_fleet_and_leaves_no_token(stack, page):
+def test_the_link_of_dev_opens_the_front_page_and_leaves_no_token(stack, page):
     page.goto(stack.ready["console"])
-    page.get_by_role("textbox", name="find").fill("spare-42")
+    link(page, "Fleet").click()
+    page.get_by_label("find", exact=True).fill("spare-42")
     expect(page.get_by_role("grid").get_by_role("link")).to_have_text(["spare-42"])
-    assert page.url.endswith("/console/?find=spare-42")
+    assert page.url.endswith("/console/nodes?find=spare-42")
     assert stack.ready["operator_token"] not in json.dumps(page.context.storage_state())
     link(page, "spare-42").click()
     expect(headline(page)).to_contain_text("spare-42 joined")
@@ -239,7 +243,7 @@ def test_a_script_goes_on_without_the_page_and_runs_again_where_it_failed(stack,
 
 def test_output_looks_as_on_a_terminal_and_its_nodes_open_in_the_fleet(stack, signed_in):
     page = signed_in
-    page.get_by_role("textbox", name="find").fill("node-")
+    page.get_by_label("find", exact=True).fill("node-")
     page.get_by_label("select all that were found").check()
     button(page, "Run…").click()
     submit(page, "Run", {"Script": r"seq 20000; printf '10%%\r100%% \033[32mok\033[0m\n'; echo oops >&2"})
@@ -374,13 +378,13 @@ def test_the_rarer_acts(stack, signed_in):
     expect(page.get_by_text("There is no secret.")).to_be_visible()
 
     # The page goes on where it was after its session has ended.
-    show(page, "")
+    show(page, "nodes")
     page.get_by_label("select node-1").check()
     show(page, "settings?tab=sessions")
     button(page.get_by_role("row", name="this browser"), "End…").click()
     submit(page, "End")
     type_token(page, stack.ready["operator_token"])
-    show(page, "")
+    show(page, "nodes")
     expect(page.get_by_label("select node-1")).to_be_checked()
 
 
@@ -446,6 +450,6 @@ def test_eight_tabs_outlast_an_api_that_stops_and_is_killed(stack, folder, views
         for tab in (page, touring, *tabs):
             expect(tab.get_by_role("status")).to_have_text("live")
         expect(page.get_by_role("row", name=changed)).to_contain_text("unreachable")
-        expect(page.get_by_role("textbox", name="find")).to_have_value("spare")
+        expect(page.get_by_label("find", exact=True)).to_have_value("spare")
         expect(page.get_by_text("1 selected")).to_be_visible()
         assert page.locator(".table").evaluate("(table) => table.scrollTop") == 640

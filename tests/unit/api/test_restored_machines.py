@@ -145,7 +145,7 @@ async def test_the_command_line_shows_and_confirms_machines(rack, bettercompute,
     await machines.mark_unconfirmed(rack.database)
     assert "machines confirm 'c1'" in await run("add", "c1", "--mac", C, "--label", "rack=7")
     assert (await clients["operator"].post("/v1/machine-confirmations", json={"machines": ["a"]})).status_code == 403
-    assert "--tenant is empty" in await run("confirm", "a", "--tenant", "")
+    assert "--owner is empty" in await run("confirm", "a", "--tenant", "")
     assert "no machine 'c2'" in await run("confirm", "c[1-2]")
     assert "would be confirmed" in await run("confirm", "--all", "--dry-run")
     assert (await run("list")).count("unconfirmed") == 3

@@ -64,7 +64,7 @@ def test_a_key_that_others_could_have_read_is_none(tmp_path: Path, capsys: pytes
         (("pki", "approvers", "propose", "--approver", "alice"), "write NAME=FILE"),
         (("pki", "approvers", "propose", "--approver", "a={file}", "--nobody"), "or --nobody"),
         (("pki", "approvers", "propose", "--approver", "a={file}"), "does not contain a PEM public key"),
-        (("approve", "b1", "--refuse"), "needs --reason"),
+        (("approve", "b1", "--refuse"), "needs --why"),
     ],
 )
 def test_mistakes_are_said(tmp_path: Path, arguments: tuple[str, ...], says: str) -> None:
@@ -126,7 +126,7 @@ def test_what_is_approved_cannot_be_dressed_up(monkeypatch: pytest.MonkeyPatch, 
     env = {"BETTER_COMPUTE_API": "http://127.0.0.1:1", "BETTER_COMPUTE_TOKEN": "t"}
     done = RUNNER.invoke(app, arguments, env=env)
     assert (done.exit_code, signed) == (2, []), "a payload that is not shown is not signed"
-    assert "read them all, with --all" in done.output
+    assert "read them all, with --full" in done.output
     done = RUNNER.invoke(app, [*arguments, "--all"], env=env)
     assert (done.exit_code, len(signed)) == (0, 1), done.output
     assert all(f'"delay_ms": {number}' in done.output for number in range(6))

@@ -116,7 +116,7 @@ def test_an_interrupt_while_commands_are_imported_is_silent_and_nothing_else_is(
         ("nodes lst", "better-compute nodes: there is no command lst; did you mean list?"),
         ("gateway pause", "better-compute gateway: there is no command pause; the commands are list, drain"),
         ("nodes list --jsn", "better-compute nodes list has no option --jsn: did you mean --json?"),
-        ("--json nodes list", "options go after the command, as in `better-compute run --help`"),
+        ("--json nodes list", "options go after the command, as in `better-compute instances --help`"),
         ("nodes show", "better-compute nodes show: NODE_ID is missing; `better-compute nodes list` shows them"),
         ("nodes show a b", "better-compute nodes show: unexpected argument b"),
         ("nodes show a bct1_0123456789abcdef", "unexpected argument bct1_..."),

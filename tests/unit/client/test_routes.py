@@ -35,4 +35,4 @@ def test_every_route_has_a_call_and_every_change_takes_a_key():
                 assert seen[-1].headers.get("idempotency-key", "k") == "k", f"{name} takes no key"
     called = {(request.method, request.target.partition("?")[0]) for request in seen}
     missing = {path for method, path in routes if (method, re.sub(r"{\w+}", "x", path)) not in called}
-    assert missing == {"/v1/instances/{instance_id}/tunnel"}, "only the WebSocket has no call"
+    assert missing == {"/v1/instances/{instance_id}/tunnel", "/v1/booking-table"}, "a WebSocket, and the console's own"

@@ -100,7 +100,7 @@ def test_the_digest_that_an_operator_expects(machine, capsys):
     shown = capsys.readouterr()
     assert f"ek_sha256           {swtpm.digest(made)}\n" in shown.out
     assert "certificate_issuer  O=Example TPMs\n" in shown.out
-    assert f"token create --attestor tpm --ek-sha256 {swtpm.digest(made)} --node-id NODE" in shown.err
+    assert f"join-tokens create --attestor tpm --ek-sha256 {swtpm.digest(made)} --node-id NODE" in shown.err
 
 
 @swtpm.needs_swtpm

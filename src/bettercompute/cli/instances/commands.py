@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection
 from typing import Annotated, Any
 
@@ -16,6 +17,7 @@ from bettercompute.cli.instances.guest_files import read_ssh_keys, read_user_dat
 from bettercompute.cli.instances.options import Instance, Instances, Wait, expand, given, split
 from bettercompute.cli.instances.usage import usage
 from bettercompute.cli.options import Api, Json, Selector, Wide
+from bettercompute.system import environment
 from bettercompute.text.quantities import format_size
 
 __all__ = ["app"]
@@ -412,6 +414,22 @@ def rescue(
         _act(client, [instance], "rescue", {"off": True}, wanted=SETTLED, wait_ms=wait, json=json)
     else:
         _with_password(client, instance, "rescue", {"image": image}, wait_ms=wait, json=json)
+
+
+@app.command()
+def screen(
+    instance: Annotated[str, typer.Argument(help="Its name or id.")], api: Api = None, json: Json = False
+) -> None:
+    """Open the screen of an instance in the browser, and print its address."""
+    client = ApiClient.from_environment(api)
+    url = f"{client.address}/console/screen?instance={client.get(path_of('instances', instance))['instance_id']}"
+    if json:
+        output.print_json({"url": url})
+        return
+    output.console.print(url, markup=False)
+    # Without a desktop, Python would start a browser for text in this terminal.
+    if output.on_terminal() and (sys.platform != "linux" or environment().keys() & {"DISPLAY", "WAYLAND_DISPLAY"}):
+        typer.launch(url)
 
 
 app.command()(usage)

@@ -11,7 +11,10 @@ let shown = null;
 
 /** @param {string} title @param {() => any} content it is drawn again after each change */
 export function openDialog(title, content) {
-  shown = { title, content, opener: shown?.opener ?? document.activeElement };
+  // A menu closes with the dialog's opening, and what is in it can no longer take the focus.
+  const menu = document.activeElement?.closest("[popover]");
+  const opener = menu ? document.querySelector(`[popovertarget="${menu.id}"]`) : document.activeElement;
+  shown = { title, content, opener: shown?.opener ?? opener };
   draw();
 }
 

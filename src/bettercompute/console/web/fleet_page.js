@@ -1,12 +1,10 @@
 // @ts-check
 /** The fleet: how it stands in one sentence, what went away together, the map, and a table of every node. */
-import { read } from "./api.js";
 import { h } from "./dom.js";
 import { AWAY, fleet, isAiling } from "./fleet.js";
 import { fleetTable } from "./fleet_table.js";
 import { act, asked, draw, go, want } from "./frame.js";
-import { eventLog } from "./history_pages.js";
-import { findProblem, mark, quiet, section, top } from "./lists.js";
+import { findProblem, mark, quiet, top } from "./lists.js";
 import { at, group, layout, paint } from "./map.js";
 import { meets, misread, NODE_COLUMNS, parse } from "./selector.js";
 import { clock, counted, listed, number, utc } from "./words.js";
@@ -68,7 +66,6 @@ export function fleetPage() {
     fleet.nodes.size
       ? fleetTable(text, found)
       : quiet("“Add a node” gives you a line to paste on a machine. It then appears here by itself."),
-    !hasMap && fleet.nodes.size ? latest() : null,
   ];
 }
 
@@ -95,7 +92,6 @@ function box(text) {
   return [
     h("input", {
       id: "find",
-      role: "textbox",
       "aria-label": "find",
       placeholder: "Name, address, or gpu=h100,site!=ams1",
       list: "texts",
@@ -126,7 +122,11 @@ function groupLine({ text, nodes, size }) {
     "li",
     null,
     mark(nodes[0].state),
-    h("a", { href: `/console/?find=${encodeURIComponent(text)}` }, text.replaceAll(/[^,=]+=/g, "").replace(",", " · ")),
+    h(
+      "a",
+      { href: `/console/nodes?find=${encodeURIComponent(text)}` },
+      text.replaceAll(/[^,=]+=/g, "").replace(",", " · "),
+    ),
     nodes.length === size ? ` all ${size} nodes` : ` ${nodes.length} of ${size} nodes`,
     h("span", { title: utc(since) }, `since ${clock(since)}`),
   );
@@ -144,7 +144,7 @@ function restLine(text, away, groups) {
     "li",
     null,
     mark(others[0].state),
-    h("a", { href: `/console/?find=${encodeURIComponent(find)}` }, name),
+    h("a", { href: `/console/nodes?find=${encodeURIComponent(find)}` }, name),
     h("span", { title: utc(others[0].since_ms) }, `the latest since ${clock(others[0].since_ms)}`),
   );
 }
@@ -161,7 +161,7 @@ function conditionLine(text, ailing) {
     mark("warning"),
     h(
       "a",
-      { href: `/console/?find=${encodeURIComponent(find)}` },
+      { href: `/console/nodes?find=${encodeURIComponent(find)}` },
       `${counted(ailing.length, "node")} with a condition`,
     ),
     h("span", null, listed(types, 3)),
@@ -218,9 +218,4 @@ function paintMap(text) {
   const wanted = parse(text, isNode);
   drawn = layout([...fleet.nodes.values()], by(), canvas.clientWidth, innerHeight * MAP_SHARE);
   paint(canvas, drawn, text.trim() ? (node) => !view.problem && meets(node, wanted) : null);
-}
-
-function latest() {
-  const events = read("/v1/events?newest_first=true&limit=12").value?.items ?? [];
-  return events.length > 0 && section("Latest events", eventLog(events));
 }

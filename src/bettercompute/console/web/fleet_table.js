@@ -103,7 +103,7 @@ export function fleetTable(text, found) {
 export function showSelection(ids) {
   picked.clear();
   for (const id of ids) picked.add(id);
-  go(query("/console/", { find: listText(ids) }));
+  go(query("/console/nodes", { find: listText(ids) }));
 }
 
 /** No act reaches a node that the box hides. @param {FleetNode[]} found */

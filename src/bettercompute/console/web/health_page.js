@@ -4,6 +4,7 @@ import { ask, read, reread } from "./api.js";
 import { attempt, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { act } from "./frame.js";
+import { killSwitch } from "./kill_switch.js";
 import { facts, marked, missing, nodeLink, opened, pages, section, table, time, top, withCode } from "./lists.js";
 import { counted, number } from "./words.js";
 
@@ -23,6 +24,7 @@ export function healthPage() {
       reading.value ? headline : "Health",
       h("span", { class: "quiet" }, reading.value && ["checked at ", time(reading.value.at)]),
       h("button", { onclick: reread }, "Check again"),
+      killSwitch(),
     ),
     reading.value ? bad.map(finding) : missing(reading),
     section("Gateways", pages("/v1/gateways", "No gateway has started, so no node can connect.", gateways)),

@@ -16,13 +16,55 @@ const filter = (name, placeholder) =>
     oninput: (/** @type {any} */ event) => want({ [name]: event.target.value }),
   });
 
+const ID = /[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}/.source;
+const RAMDISK = /^m-[a-z2-7]{16}$/;
+// The kinds of command that only the workflows of machines and instances send.
+const STEP = /^(boot|bmc|deploy|disk|instance)\./;
+const SUCCEEDED = 5;
+
+/** A sentence without the ids of runs and bookings, which its details have. @param {string} text */
+const withoutIds = (text) =>
+  text.replace(new RegExp(`\\b(rollout|booking|batch|token|tunnel) ${ID}`, "g"), "a $1").replace(
+    new RegExp(`: ${ID}$`),
+    "",
+  );
+
+/** Leave out what the workflows do on their way. A failure stays. @param {any[]} events */
+export const withoutSteps = (events) =>
+  events.filter(({ type, node_id, payload }) =>
+    type === "command.finished"
+      ? payload.state !== SUCCEEDED || !STEP.test(payload.kind) && !RAMDISK.test(node_id)
+      : !type.startsWith("node.") || !RAMDISK.test(node_id)
+  );
+
+const stepsSwitch = () =>
+  h(
+    "label",
+    { class: "check" },
+    h("input", {
+      type: "checkbox",
+      checked: asked("steps") !== "",
+      onchange: (/** @type {any} */ event) => want({ steps: event.target.checked ? "1" : "" }),
+    }),
+    "Inner steps",
+  );
+
 /** @param {any[]} events */
 export const eventLog = (events) =>
-  log(events, ({ id, at, type, text, node_id, payload }) => ({
-    key: id,
-    at,
-    line: opened(id, inZone(text), () => [h("p", null, type, node_id && [" of ", nodeLink(node_id)]), json(payload)]),
-  }));
+  log(events, ({ id, at, type, text, node_id, payload }) => {
+    const run = payload.rolloutId ?? payload.batchId;
+    const details = () => [
+      h(
+        "p",
+        null,
+        type,
+        node_id && [" of ", nodeLink(node_id)],
+        run && [", ", h("a", { class: "link", href: `/console/runs/${encodeURIComponent(run)}` }, "its run")],
+      ),
+      json(payload),
+    ];
+    return { key: id, at, line: opened(id, inZone(withoutIds(text)), details) };
+  });
 
 export function eventsPage() {
   const node_id = asked("node").trim().toLowerCase();
@@ -32,8 +74,13 @@ export function eventsPage() {
   // In a large fleet, new events would push the open one off the page within seconds.
   const held = document.querySelector("main details[open]") !== null;
   return [
-    top("Events", held && quiet("paused while an event is open"), filter("node", "Node")),
-    pages(query("/v1/events", { newest_first: "true", node_id }), empty, eventLog, { held }),
+    top("Events", held && quiet("paused while an event is open"), stepsSwitch(), filter("node", "Node")),
+    pages(
+      query("/v1/events", { newest_first: "true", node_id }),
+      empty,
+      (all) => eventLog(asked("steps") || node_id ? all : withoutSteps(all)),
+      { held },
+    ),
   ];
 }
 
@@ -57,7 +104,11 @@ function targetLink({ target, details }) {
   const [noun, name] = target.split("/");
   const page = ["node", "machine"].includes(noun) ? `${noun}s` : ["batch", "rollout"].includes(noun) && "runs";
   const href = page ? `/console/${page}/${encodeURIComponent(name)}` : address({ target, after: "" });
-  return h("a", { class: page ? "link wraps" : "", href }, target);
+  return h(
+    "a",
+    { class: page ? "link wraps" : "", href, title: target },
+    page === "runs" ? "run" : target.replace(new RegExp(`/${ID}$`), ""),
+  );
 }
 
 export function auditPage() {
@@ -73,18 +124,19 @@ export function auditPage() {
       filter("action", "Action, as node.lock"),
       filter("target", "Node, or a target as token/ci"),
     ),
-    h("div", { class: "top" }, moment("since"), moment("until")),
+    h("div", { class: "top" }, moment("since"), moment("until"), stepsSwitch()),
     pages(
       query("/v1/audit", filters),
       "No entry matches. A filter takes the whole name, as node.lock or web-7.",
       (entries) =>
-        table(entries, "id", {
+        table(asked("steps") || filters.target ? entries : entries.filter(({ details }) => !details?.step), "id", {
           time: ({ at }) => time(at, { seconds: true }),
           what: ({ id, outcome, text, details }) =>
             h(
               "div",
               { class: "outcome" },
-              opened(id, [outcome !== "done" && mark("failed"), text], () => json({ id, outcome, ...details })),
+              opened(id, [outcome !== "done" && mark("failed"), withoutIds(text)], () =>
+                json({ id, outcome, ...details })),
             ),
           target: targetLink,
           actor: narrowing("actor"),

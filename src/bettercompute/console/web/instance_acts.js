@@ -39,7 +39,8 @@ export function instanceActs(instance) {
   /** @param {string} name @param {import("./frame.js").Right} right @param {(instance: Detail) => unknown} open */
   const button = (name, right, open) => offer(name, right, () => open(instance));
   const more = [
-    isMoving ? !suspended && button("Suspend…", PROVIDER, suspendDialog) : button("Change…", PROVIDER, changeDialog),
+    !isMoving && button("Change…", PROVIDER, changeDialog),
+    !suspended && button("Suspend…", PROVIDER, suspendDialog),
     canRebuild(instance) && button("Rebuild…", OPERATOR, rebuildDialog),
     canBoot && button("Password…", OPERATOR, passwordDialog),
     canRebuild(instance) &&
@@ -50,6 +51,7 @@ export function instanceActs(instance) {
     button("Delete…", PROVIDER, deleteDialog),
   ].flat().filter(Boolean);
   return [
+    suspended && !isMoving && button("Lift the suspension…", PROVIDER, liftDialog),
     canBoot && !isOn && state !== "starting" &&
     button("Start", OPERATOR, () => attempt(() => ask(`${pathOf(instance)}/start`, { method: "POST" }))),
     (canBoot || isMoving) && isWanted && button("Stop…", OPERATOR, stopDialog),
@@ -107,8 +109,21 @@ const says = (text) => () => h("p", null, text);
 const suspendDialog = (instance) =>
   actDialog(instance, "set", {
     button: "Suspend",
-    content: says("It stops, and its owner may only look at it. The move goes on."),
+    content: says(
+      `It stops, and its owner may only look at it.${
+        isBusy(instance) ? ` The ${instance.workflow.type} goes on.` : ""
+      }`,
+    ),
     body: () => ({ suspended: true }),
+  });
+
+/** @param {Detail} instance */
+const liftDialog = (instance) =>
+  actDialog(instance, "set", {
+    title: `Lift the suspension of ${instance.name}`,
+    button: "Lift",
+    content: says("It stays stopped, and its owner may start it again."),
+    body: () => ({ suspended: false }),
   });
 
 const CUT = "The guest loses its power at once, and what it has not written to its disks.";

@@ -16,8 +16,11 @@ export function imageChoice(values, owner, except) {
   const reading = read("/v1/images?limit=500");
   if (!reading.value) return missing(reading);
   if (reading.value.next) return field("Image", values, "image", { required: true });
-  const images = /** @type {{name: string, owner: string, backup_of: string | null}[]} */ (reading.value.items)
-    .filter((image) => (!image.owner || image.owner === owner) && image.name !== except);
+  const images =
+    /** @type {{name: string, owner: string, format: string, backup_of: string | null}[]} */ (reading.value.items)
+      .filter((image) =>
+        (!image.owner || image.owner === owner) && image.name !== except && image.format !== "ramdisk"
+      );
   const plain = images.filter((image) => !image.backup_of).map(({ name }) => name);
   const backups = images.filter((image) => image.backup_of).map(({ name }) => ({
     value: name,
@@ -30,7 +33,7 @@ export function imageChoice(values, owner, except) {
   if (![...plain, ...backups.map(({ value }) => value)].includes(values.image)) values.image = plain[0] ?? "";
   if (plain.length || backups.length) return choice("Image", values, "image", [...plain, ...backups]);
   return quiet(
-    withCode(`There is no ${except ? "other " : ""}image. The provider adds one with \`better-compute images add\`.`),
+    withCode(`There is no ${except ? "other " : ""}image. The provider adds one under “Images”.`),
   );
 }
 

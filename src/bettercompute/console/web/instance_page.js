@@ -5,6 +5,7 @@ import { h } from "./dom.js";
 import { customer } from "./frame.js";
 import { instanceActs, isGone, pathOf } from "./instance_acts.js";
 import { backupsView, workflowNote } from "./instance_backups.js";
+import { graphsView } from "./instance_graphs.js";
 import { LIMITS } from "./instance_request.js";
 import { usageView } from "./instance_usage.js";
 import { ownerLink } from "./instances_page.js";
@@ -37,13 +38,23 @@ export function instancePage(id) {
   const reading = readInstance(id), instance = reading.value;
   if (!instance) return [top(h("b", null, id)), missing(reading)];
   const { name, state, state_since, suspended } = instance;
-  const hasConsole = !consoleRefusal("user") && !isGone(instance) && !(suspended && customer());
+  const hasConsole = !consoleRefusal() && !isGone(instance) && !(suspended && customer());
   return [
-    top([mark(state), h("b", null, name), ` ${state} since ${clock(state_since)}`], instanceActs(instance)),
+    top(
+      [mark(state), h("b", null, name), ` ${state} since ${clock(state_since)}`],
+      hasConsole &&
+        h(
+          "a",
+          { class: "button", href: `/console/screen?instance=${instance.instance_id}`, target: "_blank" },
+          "Screen",
+        ),
+      instanceActs(instance),
+    ),
     notes(instance),
     overview(instance),
     tabs({
       ...(hasConsole && { Console: () => serialConsole(instance) }),
+      Graphs: () => graphsView(instance),
       Usage: () => usageView(instance),
       Timeline: () => timeline(instance),
       Backups: () => backupsView(instance),

@@ -8,7 +8,7 @@ import { query } from "./lists.js";
 
 /** @typedef {{vcpus: number, memory_bytes: number, disk_bytes: number}} Sizes */
 /** `disk_bytes` includes the volumes.
- * @typedef {Sizes & {id: string, name: string, owner: string, state: string, reason: string, node_id: string, addresses: string[], image: string, suspended: boolean}} Instance */
+ * @typedef {Sizes & {id: string, name: string, owner: string, state: string, reason: string, node_id: string, addresses: string[], image: string, suspended: boolean, gpus?: number}} Instance */
 /** @typedef {{device_id: string, model: string, parent_id: string | null, not_clean: string, fault: string, fault_message: string, fault_since: string | null, booking_id: string | null, instance_id: string | null}} Gpu */
 /** @typedef {{node_id: string, enabled: boolean, reason: string, away_since: string | null, rack: string, runtimes: string[], gpus: Gpu[], bookings: number, vcpu_factor: number, instances: number, total: Sizes, free: Sizes}} Host */
 
@@ -96,6 +96,7 @@ export const instances = new Feed(async (since) => {
   while (pages.at(-1).next) pages.push(await ask(query("/v1/instance-table", { since, after: pages.at(-1).next })));
   const [{ tag, whole, hosts_away }] = pages;
   customersAway = hosts_away;
+  const gpus = Object.assign({}, ...pages.map((page) => page.gpus));
   const changed = pages.flatMap((page) => page.instances).map((row) => {
     const [id, name, owner, state, reason, node_id, addresses, image, vcpus, memory_bytes, disk_bytes, suspended] = row;
     const one = {
@@ -111,6 +112,7 @@ export const instances = new Feed(async (since) => {
       memory_bytes,
       disk_bytes,
       suspended,
+      gpus: gpus[id],
     };
     return /** @type {[string, Instance]} */ ([id, one]);
   });

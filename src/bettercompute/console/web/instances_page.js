@@ -4,7 +4,9 @@ import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { address, asked, customer, offer, refusal, want } from "./frame.js";
 import { hostFill, measured } from "./host_fill.js";
+import { OPERATOR } from "./instance_acts.js";
 import { createPanel, openCreate, proposal, PROVIDER } from "./instance_create.js";
+import { severalDialog } from "./instance_several.js";
 import { awaySince, BROKEN, hosts, instances, isHost } from "./instances.js";
 import { findBox, findProblem, mark, missing, quiet, top, withCode } from "./lists.js";
 import { LongTable } from "./long_table.js";
@@ -79,6 +81,7 @@ export function instancesPage() {
     top(
       headline(text),
       findBox(customer() ? "Name, address, or state=stopped" : "Name, address, or owner=acme,rack=7"),
+      text.trim() && found.length > 1 && offer("All found…", OPERATOR, () => severalDialog(found)),
       canCreate && offer("Create…", PROVIDER, () => openCreate()),
     ),
     h(
@@ -100,7 +103,7 @@ export function instancesPage() {
 /** @param {boolean} canCreate */
 function firstStep(canCreate) {
   if (customer()) return "Your provider makes instances for you. They then appear here by themselves.";
-  if (!canCreate) return "`better-compute capacity enable NODE` makes a node a host of instances.";
+  if (!canCreate) return "No host is on sale. On the page of a node, press “More” and “Enable…”.";
   return refusal(PROVIDER) ? "An operator can create one." : "Press “Create…”, or click on a host's column.";
 }
 
@@ -183,7 +186,7 @@ export const awayNote = (since) =>
 export function instanceTable(found, text, without = customer() ? ["owner", "host"] : []) {
   /** @type {Record<string, (one: Instance) => any>} */
   const columns = {
-    name: ({ id, name }) => h("a", { href: `/console/instances/${id}` }, name),
+    name: ({ id, name }) => h("a", { class: "name", href: `/console/instances/${id}` }, name),
     state: ({ state, reason, suspended, node_id }) => [
       mark(state),
       state + (reason && `: ${reason}`) + (suspended ? ", suspended" : ""),
@@ -191,7 +194,7 @@ export function instanceTable(found, text, without = customer() ? ["owner", "hos
     ],
     owner: ({ owner }) => ownerLink(owner),
     address: ({ addresses }) => addresses[0],
-    size: sized,
+    size: (one) => sized(one) + (one.gpus ? `, ${counted(one.gpus, "GPU")}` : ""),
     image: ({ image }) => image,
     host: ({ node_id }) => [h("a", { href: `/console/nodes/${node_id}` }, node_id), awayNote(awaySince(node_id))],
   };

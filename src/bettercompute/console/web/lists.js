@@ -64,9 +64,12 @@ const MARKS = {
   expired: "amber",
   paused: "amber",
   warning: "amber",
+  ...Object.fromEntries(["active", "connected", "live", "ok", "running", "succeeded"].map((state) => [state, "green"])),
+  ...Object.fromEntries(["deleting", "ending", "starting", "stopping", "waiting"].map((state) => [state, "blue"])),
+  ...Object.fromEntries(["cancelled", "deleted", "joined", "off", "stopped"].map((state) => [state, "hollow"])),
 };
 
-/** The mark of a state that needs attention. @param {string} state */
+/** The mark of a state. Its shape tells as much as its colour. @param {string} state */
 export const mark = (state) => MARKS[state] ? h("i", { class: MARKS[state] }) : null;
 
 /** @param {string} state */
@@ -113,7 +116,15 @@ export const table = (items, key, columns) =>
   h(
     "table",
     { class: "plain" },
-    h("thead", null, h("tr", null, Object.keys(columns).map((name) => h("th", null, name)))),
+    h(
+      "thead",
+      null,
+      h(
+        "tr",
+        null,
+        Object.keys(columns).map((name) => h("th", null, name || h("span", { class: "unseen" }, "actions"))),
+      ),
+    ),
     h(
       "tbody",
       null,

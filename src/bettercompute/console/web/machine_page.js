@@ -6,7 +6,7 @@ import { h } from "./dom.js";
 import { go, offer } from "./frame.js";
 import { facts, mark, missing, nodeLink, pages, quiet, section, table, time, top, withCode } from "./lists.js";
 import { workflowButtons } from "./machine_acts.js";
-import { powerDialog, powerView } from "./machine_power.js";
+import { consoleDialog, powerDialog, powerView, rotateDialog } from "./machine_power.js";
 import { ACTIONS, ADMIN, isBusy, OPERATOR, standing } from "./machines.js";
 import { shellLine } from "./run_request.js";
 import { counted, labelled, size } from "./words.js";
@@ -33,7 +33,11 @@ export function machinePage(name) {
   return [
     top(
       [mark(state), h("b", null, name), ` ${state}`, image && ` with ${image}`, in_ramdisk && ", in the ramdisk"],
-      machine.bmc && offer("Power…", OPERATOR, () => powerDialog(machine)),
+      machine.bmc && [
+        offer("Power…", OPERATOR, () => powerDialog(machine)),
+        offer("Console…", OPERATOR, () => consoleDialog(machine)),
+        offer("BMC password…", ADMIN, () => rotateDialog(machine)),
+      ],
       machine.unconfirmed ? offer("Confirm…", ADMIN, () => confirmDialog(machine)) : workflowButtons([machine]),
       isBusy(machine)
         ? ["", "prepare", "boot"].includes(machine.step) && offer("Cancel…", OPERATOR, () => cancelDialog(name))

@@ -3,6 +3,7 @@
 import { ask, read } from "./api.js";
 import { checkbox, choice, closeButton, field, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
+import { go } from "./frame.js";
 import { mark, missing, quiet, time, withCode } from "./lists.js";
 import { shellLine } from "./run_request.js";
 import { nodeState } from "./runs.js";
@@ -50,6 +51,34 @@ export function powerDialog({ name }) {
     },
   });
 }
+
+/** @param {Machine} machine */
+export const rotateDialog = ({ name }) =>
+  bmcDialog(name, "rotate", {
+    title: `New BMC password for ${name}`,
+    button: "Change it",
+    text: "The account on its BMC gets a new password. It is stored, and nobody is shown it.",
+  });
+
+/** @param {Machine} machine */
+export const consoleDialog = ({ name }) =>
+  bmcDialog(name, "console", {
+    title: `Serial console of ${name}`,
+    button: "Watch",
+    text: "Its output appears as a run, for 10 minutes or until you cancel that. It takes no input.",
+  });
+
+/** @param {string} name @param {string} verb @param {{title: string, button: string, text: string}} words */
+const bmcDialog = (name, verb, { title, button, text }) =>
+  formDialog(title, {
+    button,
+    content: () => h("p", null, text),
+    command: () => shellLine(["better-compute", "machines", verb, name]),
+    async submit(key) {
+      const { batch_id } = await ask(`/v1/machines/${name}/${verb}`, { method: "POST", key });
+      go(`/console/runs/${batch_id}`);
+    },
+  });
 
 /** @param {ReturnType<typeof read>} reading @param {{interrupt: boolean}} values */
 function occupancyView(reading, values) {

@@ -13,6 +13,7 @@ import { takeFreshness } from "./freshness.js";
 import { gpusPage } from "./gpus_page.js";
 import { healthPage } from "./health_page.js";
 import { auditPage, eventsPage } from "./history_pages.js";
+import { imagesPage } from "./images_page.js";
 import { instancePage, readInstance } from "./instance_page.js";
 import { instancesPage } from "./instances_page.js";
 import { joinPage } from "./join_page.js";
@@ -21,7 +22,9 @@ import { tableKeys } from "./long_table.js";
 import { machinePage } from "./machine_page.js";
 import { hasSiteAgent } from "./machines.js";
 import { machinesPage } from "./machines_page.js";
+import { networksPage } from "./networks_page.js";
 import { nodePage } from "./node_page.js";
+import { overviewPage } from "./overview_page.js";
 import { pauseBar } from "./pause_bar.js";
 import { runPage } from "./run_page.js";
 import { runsPage } from "./runs_page.js";
@@ -36,14 +39,17 @@ import { zone } from "./zone.js";
 
 /** By the address below /console/. @type {Map<string, View>} */
 const VIEWS = new Map(Object.entries({
-  "": { name: "Fleet", page: fleetPage, provider: true },
-  "nodes/ID": { name: "", page: nodePage, provider: true, below: "" },
-  join: { name: "Add a node", page: joinPage, whole: true, below: "" },
+  "": { name: "Overview", page: overviewPage, whole: true },
   instances: { name: "Instances", page: instancesPage },
   "instances/ID": { name: "", page: instancePage, below: "instances" },
   gpus: { name: "GPUs", page: gpusPage },
   machines: { name: "Machines", page: machinesPage, whole: true },
   "machines/ID": { name: "", page: machinePage, whole: true, below: "machines" },
+  images: { name: "Images", page: imagesPage, whole: true },
+  networks: { name: "Networks", page: networksPage, whole: true },
+  nodes: { name: "Fleet", page: fleetPage, provider: true },
+  "nodes/ID": { name: "", page: nodePage, provider: true, below: "nodes" },
+  join: { name: "Add a node", page: joinPage, whole: true, below: "nodes" },
   runs: { name: "Runs", page: runsPage, provider: true },
   "runs/ID": { name: "Run", page: runPage, provider: true, below: "runs" },
   approvals: { name: "Approvals", page: approvalsPage, whole: true },
@@ -76,7 +82,7 @@ const places = new Map();
 
 function paint() {
   isDrawing = false;
-  if (customer() && location.pathname === "/console/") history.replaceState(null, "", "/console/instances");
+  if (frame.me && location.pathname === "/console/") leaveFrontPage();
   const [, , here = "", id = ""] = location.pathname.toLowerCase().split("/");
   const { me } = frame, view = VIEWS.get(id ? `${here}/ID` : here) ?? UNKNOWN;
   firstRelease ||= fleet.release;
@@ -115,6 +121,12 @@ function paint() {
   );
 }
 
+/** Only a token for everything sees it. Bookmarks of earlier releases have the fleet's questions at this address. */
+function leaveFrontPage() {
+  if (customer()) history.replaceState(null, "", "/console/instances");
+  else if (frame.me?.labels || location.search) history.replaceState(null, "", `/console/nodes${location.search}`);
+}
+
 /** @param {string} problem */
 const resumingView = (problem) =>
   problem
@@ -135,6 +147,8 @@ const links = (current) =>
 
 /** Instances and GPUs enter the bar once there is one, and machines with a site agent. @param {string} path */
 function isInUse(path) {
+  if (path === "images") return fleet.hasInstances || hasSiteAgent();
+  if (path === "networks") return fleet.hasInstances;
   if (path === "machines") return hasSiteAgent();
   if (path === "instances") return fleet.hasInstances || customer();
   if (path !== "gpus") return true;

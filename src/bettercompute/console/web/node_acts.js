@@ -97,7 +97,7 @@ export const forgetDialog = (id) =>
     "It is revoked and leaves the fleet, with its labels, inventory and spec.",
     async (reason) => {
       await change(`/v1/nodes/${id}?${new URLSearchParams({ reason })}`, { method: "DELETE" });
-      go("/console/");
+      go("/console/nodes");
     },
   );
 

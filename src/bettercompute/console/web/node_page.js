@@ -5,6 +5,7 @@ import { commandLog } from "./commands.js";
 import { h } from "./dom.js";
 import { flagged, fleet } from "./fleet.js";
 import { act, frame } from "./frame.js";
+import { hostActs } from "./host_acts.js";
 import { isHost } from "./instances.js";
 import { facts, mark, missing, pages, quiet, section, table, tabs, time, timelineLog, top } from "./lists.js";
 import { forgetDialog, labelDialog, lockDialog, revokeDialog, terminalLink, unlockDialog } from "./node_acts.js";
@@ -38,7 +39,7 @@ export function nodePage(id) {
   return [
     top(
       [mark(node.state), h("b", null, id), ` ${node.state} since ${clock(node.since_ms)}${flagged(node)}`],
-      acts(node, detail, host !== undefined),
+      acts(node, detail, host),
     ),
     notes(detail, drainNote(host)),
     overview(detail, host && roomView(host)),
@@ -54,8 +55,8 @@ export function nodePage(id) {
   ];
 }
 
-/** @param {import("./fleet.js").FleetNode} node @param {any} detail @param {boolean} canDrain */
-function acts(node, detail, canDrain) {
+/** @param {import("./fleet.js").FleetNode} node @param {any} detail @param {import("./instances.js").Host | undefined} host */
+function acts(node, detail, host) {
   const { id } = node, operator = { needs: "operator" }, dashboard = frame.me?.node_link.replaceAll("{node}", id);
   return [
     dashboard && h("a", { class: "button", href: dashboard, target: "_blank" }, "Dashboard"),
@@ -69,7 +70,8 @@ function acts(node, detail, canDrain) {
       "div",
       { id: "more", popover: true },
       act("Label…", { ...operator, whole: true }, () => labelDialog([id])),
-      canDrain && act("Drain…", operator, () => drainDialog(id)),
+      node.role === "node" && hostActs(id, host),
+      host && act("Drain…", operator, () => drainDialog(id)),
       act("Revoke…", { needs: "admin" }, () => revokeDialog(id)),
       act("Forget…", { needs: "admin" }, () => forgetDialog(id)),
     ),
@@ -112,7 +114,10 @@ function overview({ host, session, load, inventory, site, role, labels }, room) 
         own.map((
           text,
           index,
-        ) => [index > 0 && ", ", h("a", { class: "link", href: `/console/?find=${encodeURIComponent(text)}` }, text)]),
+        ) => [
+          index > 0 && ", ",
+          h("a", { class: "link", href: `/console/nodes?find=${encodeURIComponent(text)}` }, text),
+        ]),
       host: host && joined(host.hostname, host.address),
       daemon: session.daemon_version && `${session.daemon_version}, at ${session.gateway_id ?? "no gateway"}`,
       "last seen": time(session.last_seen_at),

@@ -81,13 +81,13 @@ export function ofBatch(batch) {
   const { program, first_nodes } = batch;
   return {
     id: batch.batch_id,
-    title: batch.kind,
+    title: batch.purpose || batch.kind,
     by: batch.created_by,
     at: batch.created_at,
     state,
     counts,
     program,
-    first_nodes,
+    first_nodes: batch.purpose ? [] : first_nodes,
   };
 }
 

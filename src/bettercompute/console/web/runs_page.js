@@ -25,7 +25,7 @@ export function runsPage() {
   // A follower stays open for longer than it stays among the newest runs.
   const followers = after ? [] : read(query("/v1/rollouts", { following: "true" })).value?.items ?? [];
   // Batches are closed to a token with a label scope.
-  const batches = frame.me?.labels ? null : read(query("/v1/batches", page));
+  const batches = frame.me?.labels ? null : read(query("/v1/batches", { ...page, steps: "false" }));
   for (const reading of [rollouts, batches]) if (reading && !reading.value) return [top("Runs"), missing(reading)];
   /** @type {Run[]} */ const both = [
     ...(batches?.value.items ?? []).map(ofBatch),
@@ -49,7 +49,7 @@ export function runsPage() {
         begun: ({ at }) => time(at),
         why: ({ why }) => why,
       })
-      : quiet("Select nodes in the ", h("a", { class: "link", href: "/console/" }, "fleet"), " and press Run…"),
+      : quiet("Select nodes in the ", h("a", { class: "link", href: "/console/nodes" }, "fleet"), " and press Run…"),
     pageLinks(next),
   ];
 }

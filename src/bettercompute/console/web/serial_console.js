@@ -14,9 +14,8 @@ import { Tunnel } from "./tunnel.js";
 
 const STYLES = "/console/terminal/xterm/css/xterm.css";
 
-/** Why the token may not read the log (login `user`) or use the line (login `root`), or "". A customer needs no login.
- * @param {string} login */
-export const consoleRefusal = (login) => refusal({ needs: "operator", login: customer() ? "none" : login });
+/** Why the token may not use a guest's serial line or screen, or "". A customer needs no login. */
+export const consoleRefusal = () => refusal({ needs: "operator", login: customer() ? "none" : "user" });
 
 /** @type {SerialConsole | null} */
 let open = null;
@@ -28,11 +27,7 @@ export function serialConsole(instance) {
       "div",
       { key: "closed", class: "screen closed" },
       h("a", { class: "button", href: address({ tab: "console" }) }, "Connect"),
-      quiet(
-        consoleRefusal("root")
-          ? "The end of the serial line's log."
-          : "The serial line, from the end of its log. Connecting ends any other console on it.",
-      ),
+      quiet("The serial line, from the end of its log. Connecting ends any other console on it."),
     );
   }
   if (!open || open.id !== instance.instance_id) {
@@ -133,8 +128,7 @@ class SerialConsole {
   #connect(instance) {
     this.#screen?.erase();
     [this.#tried, this.#ending] = [instance.state_since, ""];
-    const hindrance = consoleRefusal("root") ||
-      instance.state !== "running" && "The line connects when the guest runs.";
+    const hindrance = instance.state !== "running" && "The line connects when the guest runs.";
     const line = () => this.#dial(instance, "serial", () => "The guest has closed its serial line.");
     this.#dial(instance, "log", () => {
       if (hindrance) return `This is the end of the log. ${hindrance}`;

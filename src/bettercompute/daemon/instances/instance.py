@@ -141,6 +141,7 @@ class Instance:
         self._count(running=state is GuestState.RUNNING and not stalled, traffic=traffic)
         if guest is not None and state is GuestState.RUNNING:
             self._meter, situation.cleared = self._meter.with_cpu(guest.cpu_ms), False
+            self._meter = self._meter.with_disks(read_bytes=guest.read_bytes, written_bytes=guest.written_bytes)
             if guest.machine_type and guest.machine_type != self._machine_type:
                 self._machine_type = guest.machine_type
                 self.save_soon()

@@ -52,6 +52,8 @@ _DEFINITION = "domain.xml"
 # Allocating and clearing the memory of a large guest takes minutes.
 _START_TIMEOUT_S = 600
 _RESUME_S = 30
+# libvirt asks each QEMU for the counters of its disks, which would slow every look down.
+_COUNT_DISKS_S = 60
 
 # libvirt's virDomainState, and the reasons for two of its values.
 _PAUSED, _SHUT_OFF, _CRASHED = 3, 5, 6
@@ -78,6 +80,7 @@ class LibvirtKvm:
         """If such a guest shuts down by then, it was not its own decision. libvirt keeps the same reason for both."""
         self._pressed_by_us: set[str] = set()
         self._resume_at = 0.0
+        self._count_disks_at = time.monotonic() + _COUNT_DISKS_S
         self._offering = asyncio.Lock()
         self._offered_page_bytes: set[int] = set()
 
@@ -203,8 +206,11 @@ class LibvirtKvm:
 
     async def look(self) -> Mapping[str, Guest]:
         """Return our guests. It takes one call of virsh, and a second only when an unknown name has appeared."""
+        groups = ["--state", "--cpu-total"]
+        if time.monotonic() >= self._count_disks_at:
+            groups, self._count_disks_at = [*groups, "--block"], time.monotonic() + _COUNT_DISKS_S
         try:
-            statistics = _parse_statistics(await virsh("domstats", "--state", "--cpu-total", "--nowait"))
+            statistics = _parse_statistics(await virsh("domstats", *groups, "--nowait"))
             self._known = {name: found for name, found in self._known.items() if name in statistics}
             ours = await self._ours(statistics)
         except ProgramFailed as failure:
@@ -274,6 +280,8 @@ class LibvirtKvm:
         return Guest(
             state=found,
             cpu_ms=values.get("cpu.time", 0) // 1_000_000,
+            read_bytes=sum(count for key, count in values.items() if key.endswith(".rd.bytes")),
+            written_bytes=sum(count for key, count in values.items() if key.endswith(".wr.bytes")),
             stalled=(state, reason) == (_PAUSED, _PAUSED_BY_IO_ERROR),
             machine_type=definition.machine_type,
         )

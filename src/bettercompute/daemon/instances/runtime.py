@@ -98,6 +98,9 @@ class Guest:
     state: GuestState
     cpu_ms: int = 0
     """Processor time since its last start."""
+    read_bytes: int = 0
+    """From its disks, since its last start. A runtime need not tell at every look."""
+    written_bytes: int = 0
     stalled: bool = False
     """It is paused until the host's disk has space for its write."""
     machine_type: str = ""

@@ -21,11 +21,15 @@ class Meter:
     cpu_ms: int = 0
     received_bytes: int = 0
     sent_bytes: int = 0
+    read_bytes: int = 0
+    written_bytes: int = 0
     seen_running_at_ms: int | None = None
     """On the monotonic clock of the host's present boot."""
     cpu_reading: int = 0
     received_reading: int = 0
     sent_reading: int = 0
+    read_reading: int = 0
+    written_reading: int = 0
 
     def with_time(self, *, running: bool, now_ms: int) -> Meter:
         """Add the time since the guest was last seen running."""
@@ -39,6 +43,18 @@ class Meter:
             return self
         return replace(self, cpu_ms=self.cpu_ms + _rise(self.cpu_reading, reading_ms), cpu_reading=reading_ms)
 
+    def with_disks(self, *, read_bytes: int, written_bytes: int) -> Meter:
+        """Add the readings of the guest's disks. Two zeros mean that the runtime has not told."""
+        if not (read_bytes or written_bytes):
+            return self
+        return replace(
+            self,
+            read_bytes=self.read_bytes + _rise(self.read_reading, read_bytes),
+            written_bytes=self.written_bytes + _rise(self.written_reading, written_bytes),
+            read_reading=read_bytes,
+            written_reading=written_bytes,
+        )
+
     def with_traffic(self, *, received_bytes: int, sent_bytes: int) -> Meter:
         """Add the readings of the guest's tap."""
         return replace(
@@ -51,7 +67,15 @@ class Meter:
 
     def without_readings(self) -> Meter:
         """Keep only the sums, because guest and tap are gone."""
-        return replace(self, seen_running_at_ms=None, cpu_reading=0, received_reading=0, sent_reading=0)
+        return replace(
+            self,
+            seen_running_at_ms=None,
+            cpu_reading=0,
+            received_reading=0,
+            sent_reading=0,
+            read_reading=0,
+            written_reading=0,
+        )
 
     def usage(self) -> messages.InstanceUsage:
         """Return the sums."""
@@ -60,6 +84,8 @@ class Meter:
             cpu_ms=self.cpu_ms,
             received_bytes=self.received_bytes,
             sent_bytes=self.sent_bytes,
+            read_bytes=self.read_bytes,
+            written_bytes=self.written_bytes,
         )
 
 

@@ -683,6 +683,8 @@ COMMENTS = {
     'bettercompute.agent.v1.InstanceUsage.cpu_ms': 'Processor time.',
     'bettercompute.agent.v1.InstanceUsage.received_bytes': 'Bytes that the guest received.',
     'bettercompute.agent.v1.InstanceUsage.sent_bytes': 'Bytes that the guest sent.',
+    'bettercompute.agent.v1.InstanceUsage.read_bytes': 'Bytes that the guest read from its disks, where the runtime tells.',
+    'bettercompute.agent.v1.InstanceUsage.written_bytes': 'Bytes that the guest wrote to its disks, where the runtime tells.',
     'bettercompute.agent.v1.HostRoom': 'All that a host has for instances, before anything is kept for the host or sold.',
     'bettercompute.agent.v1.HostRoom.runtimes': 'The runtimes that it offers, the default first.',
     'bettercompute.agent.v1.HostRoom.processors': 'Its logical processors by NUMA node. A host without NUMA has the node 0.',

@@ -86,6 +86,10 @@ class EnqueueRequest:
     """The commands take the place of approved ones in the batch `batch_id`. No route may set this."""
     internal: bool = False
     """A workflow has made the payload, so it may be of an internal kind and name any secret. No route may set this."""
+    purpose: str = ""
+    """The request that it serves, such as `backup of instance web-1`. Lists show that in place of its kind."""
+    is_step: bool = False
+    """It is an inner step of a rollout, which lists show in its place."""
 
     @property
     def name(self) -> str:
@@ -291,6 +295,7 @@ async def _make_run(context: ServiceContext, transaction: Transaction, request: 
             "approvals": plan.approvals_required,
             "node_ids": [node.node_id for node in plan.nodes[: audit_content.NAMED_NODES_MAX]],
             "payload": audit_content.of_payload(plan.payload),
+            **({"purpose": request.purpose, "step": request.is_step} if request.purpose else {}),
         },
         node_ids=[node.node_id for node in plan.nodes],
     )

@@ -53,9 +53,13 @@ async def send(
     *,
     asked_by: str,
     not_after_in_ms: int = DEFAULT_NOT_AFTER_MS,
+    purpose: str = "",
+    is_step: bool = False,
 ) -> str:
     """Make a command in a batch of its own, and return its id. It waits for approvers if its kind needs them."""
-    request = replace(_request(command, asked_by=asked_by), not_after_in_ms=not_after_in_ms)
+    request = replace(
+        _request(command, asked_by=asked_by), not_after_in_ms=not_after_in_ms, purpose=purpose, is_step=is_step
+    )
     [made] = (await enqueue_in(context, transaction, request)).commands
     return made.id
 

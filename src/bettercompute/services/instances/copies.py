@@ -125,6 +125,7 @@ async def _send(
         targets=Targets(node_ids=[node_id]),
         asked_by=workflow.asked_by,
         internal=True,
+        purpose=f"{workflow.type} of instance {entry.name}" + (copy.volume_id and f", volume {copy.volume_id}"),
     )
     [command] = (await enqueue_in(context, transaction, request)).commands
     await store_files.add(transaction, file, workflow_id=workflow.workflow_id, command_id=command.id)

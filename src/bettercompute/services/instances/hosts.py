@@ -24,7 +24,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import booked as booked_instances
 from bettercompute.services.instances import losses, networks, rows
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
-from bettercompute.store import capacity, conditions, instances
+from bettercompute.store import capacity, conditions, instance_samples, instances
 from bettercompute.store import specs as stored_specs
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Host, Instance
@@ -127,6 +127,7 @@ async def _take_report(
         context, transaction, reading.learned, node_id=node_id, before=before, created_by=f"node/{node_id}"
     )
     await instances.put_usage(transaction, reading.learned, at_ms=body.at_ms)
+    await instance_samples.put(transaction, reading.learned, at_ms=body.at_ms)
     # Without its session the host counts as `not-reported`: room that the rows cannot account for is not sold.
     session_id = body.session_id if reading.complete and knows_bookings else ""
     await room.take_room(transaction, node_id, body.room, at_ms=body.at_ms, session_id=session_id)

@@ -30,6 +30,7 @@ from bettercompute.store.machines import Machine, MachineSummary
 
 __all__ = ["Sent", "check_passwords_known", "console", "note_ended", "power", "rotate", "withdraw"]
 
+_SUBJECTS: Final = {BMC_STATUS_KIND: "power state", BMC_POWER_KIND: "power switch", BMC_CONSOLE_KIND: "serial console"}
 _ACTIONS: Final[Mapping[str, messages.site.PowerAction.ValueType]] = {
     "on": messages.site.POWER_ACTION_ON,
     "off": messages.site.POWER_ACTION_OFF,
@@ -268,7 +269,10 @@ async def _send(
     required = await planned.approvals_required(transaction, [kind])
     not_after_in_ms = DEFAULT_NOT_AFTER_MS if required else _NOT_AFTER_MS
     wanted = PlannedCommand(node_id=agent.node_id, kind=kind, payload=payload)
-    command_id = await planned.send(context, transaction, wanted, asked_by=asked_by, not_after_in_ms=not_after_in_ms)
+    purpose = f"{_SUBJECTS.get(kind, 'BMC password')} of machine {machine.name}"
+    command_id = await planned.send(
+        context, transaction, wanted, asked_by=asked_by, not_after_in_ms=not_after_in_ms, purpose=purpose
+    )
     await stored_bmcs.watch(
         transaction, stored_bmcs.Watched(command_id=command_id, machine=machine.name, accepts_certificate=accepts)
     )

@@ -156,6 +156,8 @@ class MachineWork(Work):
                 terms.prepare(agent_id),
                 asked_by=rollout.created_by,
                 not_after_in_ms=KINDS[PREPARE_KIND].timeout_ms,
+                purpose=f"{terms.action} of machines",
+                is_step=True,
             )
             for agent_id in sorted({workflow.agent_id for workflow in workflows})
         }

@@ -185,7 +185,13 @@ class Effects:
 
     async def _send(self, command: PlannedCommand, *, within_ms: int) -> None:
         self.command_id = await planned.send(
-            self.context, self.transaction, command, asked_by=self.rollout.created_by, not_after_in_ms=within_ms
+            self.context,
+            self.transaction,
+            command,
+            asked_by=self.rollout.created_by,
+            not_after_in_ms=within_ms,
+            purpose=f"{self.terms.action} of machine {self.running.workflow.name}",
+            is_step=True,
         )
 
     async def _ask_bmc(self, kind: str, *, within_ms: int) -> None:

@@ -192,14 +192,20 @@ SELECT id AS command_id, node_id, state, reason, message FROM commands
  WHERE batch_id = ANY (ARRAY[:batch_id::text]) AND id > :after ORDER BY batch_id, id LIMIT (SELECT :page_size::bigint);
 
 -- name: commands.newest_batches
--- other: read; skips along the index from batch to batch, so it reads only the commands of the returned batches
+-- other: read; skips along the index from batch to batch, and past at most :visits_max inner steps
 WITH RECURSIVE newest AS (
-  (SELECT batch_id, 1 AS place FROM commands WHERE batch_id < :before ORDER BY batch_id DESC LIMIT 1)
+  SELECT :before::text COLLATE "C" AS batch_id, 0 AS place, 0 AS visits, ''::text AS purpose, false AS is_step
   UNION ALL
-  SELECT (SELECT c.batch_id FROM commands c WHERE c.batch_id < newest.batch_id ORDER BY c.batch_id DESC LIMIT 1),
-         newest.place + 1
-    FROM newest WHERE newest.batch_id IS NOT NULL AND newest.place < :page_size)
-SELECT newest.batch_id, one.kind, one.created_by, to_ms(one.created_at) AS created_at_ms, totals.counts
+  SELECT older.batch_id, newest.place + (:with_steps OR NOT coalesce(asked.is_step, false))::int, newest.visits + 1,
+         coalesce(asked.purpose, ''), coalesce(asked.is_step, false)
+    FROM newest
+   CROSS JOIN LATERAL (SELECT c.batch_id FROM commands c WHERE c.batch_id < newest.batch_id
+                        ORDER BY c.batch_id DESC LIMIT 1) older
+    LEFT JOIN LATERAL (SELECT a.details ->> 'purpose' AS purpose, a.details ->> 'step' = 'true' AS is_step
+                         FROM audit_log a WHERE a.target = 'batch/' || older.batch_id ORDER BY a.id LIMIT 1) asked ON true
+   WHERE newest.place < :page_size AND newest.visits < :visits_max)
+SELECT newest.batch_id, one.kind, one.created_by, to_ms(one.created_at) AS created_at_ms, totals.counts,
+       newest.purpose, newest.is_step, newest.place = :page_size OR newest.visits = :visits_max AS ends_page
   FROM newest
  CROSS JOIN LATERAL (
    SELECT c.kind, c.created_by, c.created_at FROM commands c
@@ -208,4 +214,5 @@ SELECT newest.batch_id, one.kind, one.created_by, to_ms(one.created_at) AS creat
    SELECT json_object_agg(state, commands)::text AS counts
      FROM (SELECT c.state, count(*) AS commands FROM commands c
             WHERE c.batch_id = newest.batch_id GROUP BY c.state) counted) totals
+ WHERE newest.visits > 0 AND (:with_steps OR NOT newest.is_step OR newest.visits = :visits_max)
  ORDER BY newest.batch_id DESC;

@@ -12,7 +12,7 @@ from bettercompute.errors import Unavailable
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.system import environment
 
-__all__ = ["check_programs", "run"]
+__all__ = ["check_programs", "missing_packages", "run"]
 
 _PACKAGES: Final = {
     "sgdisk": "gdisk",
@@ -22,6 +22,11 @@ _PACKAGES: Final = {
     "zstd": "zstd",
 }
 _TIMEOUT_S: Final = 120.0
+
+
+def missing_packages() -> list[str]:
+    """Return Debian's packages of the programs that this host lacks."""
+    return [package for program, package in _PACKAGES.items() if _find(program) is None]
 
 
 def check_programs() -> None:

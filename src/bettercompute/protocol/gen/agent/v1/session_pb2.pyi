@@ -2621,6 +2621,8 @@ class InstanceUsage(_message.Message):
     CPU_MS_FIELD_NUMBER: _builtins.int
     RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
     SENT_BYTES_FIELD_NUMBER: _builtins.int
+    READ_BYTES_FIELD_NUMBER: _builtins.int
+    WRITTEN_BYTES_FIELD_NUMBER: _builtins.int
     running_ms: _builtins.int
     """How long the guest ran."""
     cpu_ms: _builtins.int
@@ -2629,6 +2631,10 @@ class InstanceUsage(_message.Message):
     """Bytes that the guest received."""
     sent_bytes: _builtins.int
     """Bytes that the guest sent."""
+    read_bytes: _builtins.int
+    """Bytes that the guest read from its disks, where the runtime tells."""
+    written_bytes: _builtins.int
+    """Bytes that the guest wrote to its disks, where the runtime tells."""
     def __init__(
         self,
         *,
@@ -2636,10 +2642,12 @@ class InstanceUsage(_message.Message):
         cpu_ms: _builtins.int = ...,
         received_bytes: _builtins.int = ...,
         sent_bytes: _builtins.int = ...,
+        read_bytes: _builtins.int = ...,
+        written_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_ms", b"cpu_ms", "received_bytes", b"received_bytes", "running_ms", b"running_ms", "sent_bytes", b"sent_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_ms", b"cpu_ms", "read_bytes", b"read_bytes", "received_bytes", b"received_bytes", "running_ms", b"running_ms", "sent_bytes", b"sent_bytes", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,63 @@
+"""The graphs of an instance: which reports are kept, and the rates between them. See docs/instances.md, "Graphs"."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+__all__ = ["FINEST_MS", "PERIODS", "Period", "Sample", "differences", "slot_of"]
+
+FINEST_MS: Final = 300_000
+"""Hosts report usage this often."""
+
+
+class Period(NamedTuple):
+    """A ring of samples."""
+
+    step_ms: int
+    steps: int
+
+
+PERIODS: Final = {"month": Period(72 * FINEST_MS, 120), "day": Period(6 * FINEST_MS, 48), "hour": Period(FINEST_MS, 12)}
+# A ring also holds the sample before its period, and the one that is being replaced.
+_SPARE: Final = 2
+
+
+class Sample(NamedTuple):
+    """The sums that a host has signed at a time."""
+
+    at_ms: int
+    running_ms: int
+    cpu_ms: int
+    received_bytes: int
+    sent_bytes: int
+    read_bytes: int
+    written_bytes: int
+
+
+def slot_of(at_ms: int) -> int:
+    """Return where the sample of a time is kept: in the longest ring of which it begins a step."""
+    began_ms, first = at_ms - at_ms % FINEST_MS, 0
+    for step_ms, steps in PERIODS.values():
+        if began_ms % step_ms == 0:
+            return first + began_ms // step_ms % (steps + _SPARE)
+        first += steps + _SPARE
+    raise AssertionError("every time begins a step of the finest ring")
+
+
+def differences(samples: Sequence[Sample], period: Period, *, now_ms: int) -> list[tuple[int, Sample]]:
+    """Return when each step of a period began, and what was used until it ended. `samples` are in the order of time."""
+    since_ms = now_ms - (period.steps + 1) * period.step_ms
+    firsts: dict[int, Sample] = {}
+    for sample in samples:
+        if sample.at_ms >= since_ms:
+            firsts.setdefault(sample.at_ms // period.step_ms, sample)
+    kept = sorted({*firsts.values(), *(samples[-1:] if firsts else ())})
+    found = []
+    for before, after in pairwise(kept):
+        used = Sample(after.at_ms, *(now - then for then, now in zip(before[1:], after[1:], strict=True)))
+        # The sums begin again on another host, and nobody knows how much of such a step lay before that.
+        if min(used) >= 0:
+            found.append((before.at_ms, used))
+    return found

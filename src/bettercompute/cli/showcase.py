@@ -1,0 +1,38 @@
+"""`better-compute dev --showcase`: something of each product to look at."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient
+from bettercompute.testing.rack.programs import missing_packages
+
+__all__: list[str] = []
+
+_HOUR_MS = 3_600_000
+_WITHOUT_A_RACK = [{"name": f"machine-{number}", "mac": f"52:54:00:00:00:0{number}"} for number in (1, 2)]
+
+
+def fill(client: ApiClient, *, gpus: int, machines_file: Path | None) -> None:
+    """Book GPUs and add machines, unless a kept stack has some. Nothing is waited for."""
+    if not any(client.pages("/v1/bookings", all=True)):
+        for owner, count, hours in (("acme", gpus, 30), ("globex", max(1, gpus // 2), 8)):
+            client.post("/v1/bookings", {"owner": owner, "gpus": count, "duration_ms": hours * _HOUR_MS})
+    if any(client.pages("/v1/machines")):
+        return
+    if machines_file is None:
+        client.post("/v1/machines", {"machines": _WITHOUT_A_RACK})
+    else:
+        client.post("/v1/machines", {"text": machines_file.read_text(encoding="utf-8")})
+        client.post("/v1/rollouts/machines", {"action": "inspect", "all": True})
+
+
+def say_what_is_pretended(*, has_rack: bool) -> None:
+    """Print which parts are not real."""
+    output.console.print("The GPUs are pretended too. Database, control plane, nodes and their sessions are real.")
+    if not has_rack:
+        install = f"on Debian, `apt install {' '.join(missing_packages())}`"
+        output.console.print(f"The two machines are only rows. To have pretend ones boot and be deployed: {install}.")
+    else:
+        output.console.print("The two machines are processes with files as disks. They are being inspected now.")

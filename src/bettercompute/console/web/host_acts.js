@@ -1,0 +1,92 @@
+// @ts-check
+/** Put a node's room on sale, take it off sale, or give the host up. */
+import { ask } from "./api.js";
+import { field, fields, fold, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { fleet } from "./fleet.js";
+import { act, go } from "./frame.js";
+import { bytes, entries, whole } from "./inputs.js";
+import { shellLine } from "./run_request.js";
+import { exactSize } from "./words.js";
+
+export const ADMIN = { needs: "admin" };
+
+/** The buttons for a node's page. @param {string} id @param {import("./instances.js").Host | undefined} host */
+export const hostActs = (id, host) => [
+  act(host?.enabled ? "Terms of sale…" : "Enable…", ADMIN, () => enableDialog(id)),
+  host?.enabled && act("Disable…", { needs: "operator" }, () => disableDialog(id)),
+  host?.away_since && act("Declare lost…", ADMIN, () => lostDialog(id)),
+];
+
+/** Without an id it asks for the nodes. @param {string} [id] */
+export function enableDialog(id) {
+  const only = fleet.nodes.size === 1 ? [...fleet.nodes.keys()][0] : "";
+  /** @type {Record<string, string>} */ const values = { nodes: id ?? only };
+  const body = () => ({
+    node_ids: entries(values.nodes.toLowerCase()),
+    vcpu_factor: whole(values.vcpu_factor),
+    keep_memory_bytes: bytes(values.keep_memory),
+    keep_disk_bytes: bytes(values.keep_disk),
+  });
+  formDialog(id ? `Enable ${id}` : "Enable a host", {
+    button: "Enable",
+    content: () => [
+      h("p", null, "New instances and GPU bookings may then be placed on it."),
+      !id && field("Nodes", values, "nodes", { placeholder: "e.g. host-1, host-2" }),
+      fold(
+        "How much is sold",
+        h("p", { class: "quiet" }, "What is left empty stays as it is, or has the default on a new host."),
+        fields(
+          field("vCPUs for each processor", values, "vcpu_factor", { placeholder: "4", inputmode: "numeric" }),
+          field("Memory that the host keeps", values, "keep_memory", { placeholder: "4GiB" }),
+          field("Disk that the host keeps", values, "keep_disk", { placeholder: "20GiB" }),
+        ),
+      ),
+    ],
+    isReady: () => entries(values.nodes).length > 0,
+    command() {
+      const { node_ids, vcpu_factor, keep_memory_bytes, keep_disk_bytes } = body();
+      const sizes = Object.entries({ "--keep-memory": keep_memory_bytes, "--keep-disk": keep_disk_bytes });
+      return shellLine([
+        ..."better-compute capacity enable".split(" "),
+        ...node_ids,
+        ...vcpu_factor === undefined ? [] : ["--vcpu-factor", String(vcpu_factor)],
+        ...sizes.flatMap(([option, size]) => size === undefined ? [] : [option, exactSize(size)]),
+      ]);
+    },
+    async submit(key) {
+      const { approval_batch_id } = await ask("/v1/capacity/enable", { method: "POST", body: body(), key });
+      if (approval_batch_id) go("/console/approvals");
+    },
+  });
+}
+
+/** @param {string} id */
+const disableDialog = (id) =>
+  formDialog(`Disable ${id}`, {
+    button: "Disable",
+    content: () => h("p", null, "Nothing new is placed on it. Its instances and bookings go on."),
+    command: () => shellLine(["better-compute", "capacity", "disable", id]),
+    submit: (key) => ask("/v1/capacity/disable", { method: "POST", body: { node_ids: [id] }, key }),
+  });
+
+/** @param {string} id */
+function lostDialog(id) {
+  const values = { why: "", typed: "" };
+  formDialog(`Declare ${id} lost`, {
+    button: "Declare lost",
+    content: () => [
+      h(
+        "p",
+        null,
+        h("b", null, "Do this only if the host is destroyed, or off for good."),
+        " Its instances and bookings can then be repaired or ended without it.",
+      ),
+      field("What has happened", values, "why"),
+      field(`Type ${id} to confirm`, values, "typed"),
+    ],
+    isReady: () => values.why.trim() !== "" && values.typed.trim().toLowerCase() === id,
+    command: () => shellLine(["better-compute", "capacity", "lost", id, "--why", values.why.trim()]),
+    submit: (key) => ask(`/v1/capacity/${id}/lost`, { method: "POST", body: { why: values.why.trim() }, key }),
+  });
+}

@@ -1,0 +1,53 @@
+// @ts-check
+/** The buttons that pause and resume dispatch. */
+import { ask, read } from "./api.js";
+import { field, fields, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { offer } from "./frame.js";
+import { duration_ms } from "./inputs.js";
+import { shellLine } from "./run_request.js";
+
+const OPERATOR = { needs: "operator", whole: true };
+
+export function killSwitch() {
+  /** @type {{kind: string | null}[]} */ const pauses = read("/v1/dispatch").value?.pauses ?? [];
+  return [
+    pauses.map(({ kind }) => offer(`Resume ${kind ?? "dispatch"}…`, OPERATOR, () => resumeDialog(kind))),
+    pauses.every(({ kind }) => kind) && offer("Pause dispatch…", OPERATOR, pauseDialog),
+  ];
+}
+
+function pauseDialog() {
+  const values = { why: "", kind: "", ttl: "" };
+  formDialog("Pause dispatch", {
+    button: "Pause",
+    content: () => [
+      h("p", null, "No further command is sent to any node. Running commands and guests go on."),
+      field("Why", values, "why", { placeholder: "everybody whose command waits is shown this" }),
+      fields(
+        field("Only the kind", values, "kind", { placeholder: "all; or e.g. node.reboot" }),
+        field("For how long", values, "ttl", { placeholder: "until it is resumed" }),
+      ),
+    ],
+    isReady: () => values.why.trim() !== "",
+    command: () =>
+      shellLine([
+        ..."better-compute dispatch pause".split(" "),
+        ...Object.entries(values).flatMap(([name, value]) => value.trim() ? [`--${name}`, value.trim()] : []),
+      ]),
+    submit() {
+      const body = { reason: values.why.trim(), kind: values.kind.trim() || null, ttl_ms: duration_ms(values.ttl) };
+      return ask("/v1/dispatch/pause", { method: "POST", body });
+    },
+  });
+}
+
+/** @param {string | null} kind */
+const resumeDialog = (kind) =>
+  formDialog(`Resume ${kind ?? "dispatch"}`, {
+    button: "Resume",
+    content: () =>
+      h("p", null, "The commands that have waited are sent at once. First cancel those that must not run."),
+    command: () => shellLine(["better-compute", "dispatch", "resume", ...kind ? ["--kind", kind] : []]),
+    submit: () => ask("/v1/dispatch/resume", { method: "POST", body: { kind } }),
+  });

@@ -1,0 +1,31 @@
+"""The samples behind the graphs of instances."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from bettercompute.capacity.samples import FINEST_MS, Sample, slot_of
+from bettercompute.capacity.sections import Learned
+from bettercompute.protocol.limits import MAX_BIGINT
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = ["of_instance", "put"]
+
+
+async def put(transaction: Transaction, learned: Sequence[Learned], *, at_ms: int) -> None:
+    """Keep the sums that a host signed at a time, unless this step has a sample already."""
+    if used := [(item.entry, item.usage) for item in learned if item.usage is not None]:
+        await transaction.execute(
+            "instance_samples.put",
+            slot=slot_of(at_ms),
+            at_ms=at_ms,
+            step_began_ms=at_ms - at_ms % FINEST_MS,
+            allocation_ids=[entry.allocation_id for entry, _ in used],
+            instance_ids=[entry.instance_id for entry, _ in used],
+            **{name: [min(getattr(sums, name), MAX_BIGINT) for _, sums in used] for name in Sample._fields[1:]},
+        )
+
+
+async def of_instance(queries: Queries, *, instance_id: str) -> list[Sample]:
+    """Return the samples of an instance, the oldest first."""
+    return [Sample(**dict(row)) for row in await queries.fetch("instance_samples.of_instance", instance_id=instance_id)]

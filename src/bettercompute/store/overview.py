@@ -1,0 +1,41 @@
+"""What the front page of the console counts."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from bettercompute.capacity.room import Host, Terms
+from bettercompute.protocol import messages
+from bettercompute.store.database import Queries
+from bettercompute.store.slices import paced_slices
+
+__all__ = ["counts", "free", "sold"]
+
+_HOSTS_PER_SLICE = 500
+
+
+async def counts(queries: Queries) -> dict[str, int]:
+    """Count nodes, images, bookings and machines."""
+    [row] = await queries.fetch("overview.counts")
+    return dict(row)
+
+
+async def sold(queries: Queries) -> dict[str, int]:
+    """Add up what instances and bookings hold now."""
+    [row] = await queries.fetch("overview.sold")
+    return dict(row)
+
+
+async def free(queries: Queries) -> tuple[int, Counter[str]]:
+    """Return how many hosts are enabled and connected, and what nobody holds on them now."""
+    rows, found = await queries.fetch("overview.hosts"), Counter[str]()
+    async for some in paced_slices(rows, _HOSTS_PER_SLICE):
+        for row in some:
+            terms = Terms(*(row[name] for name in Terms._fields))
+            host = Host(node_id="", terms=terms, room=messages.HostRoom.FromString(row["room"]))
+            for name in ("vcpus", "memory_bytes", "disk_bytes") if host.room.runtimes else ():
+                found[name] += max(0, getattr(host.total, name) - row[name])
+            for one in host.devices:
+                is_closed = one.device_id in row["closed_devices"] or one.parent_id in row["closed_devices"]
+                found["gpus"] += not (is_closed or one.not_clean or one.HasField("fault"))
+    return len(rows), found

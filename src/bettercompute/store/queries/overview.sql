@@ -1,0 +1,35 @@
+-- What the front page of the console counts.
+
+-- name: overview.counts
+-- other: read; a ramdisk is no node of the fleet
+SELECT (SELECT count(*) FROM nodes WHERE role <> 'ramdisk') AS nodes,
+       (SELECT count(*) FROM nodes WHERE role <> 'ramdisk' AND state IN ('disconnected', 'unreachable')) AS nodes_away,
+       (SELECT count(*) FROM images WHERE format <> 'ramdisk' AND backup_of IS NULL) AS images,
+       (SELECT count(*) FROM bookings WHERE state = 'active') AS bookings_active,
+       (SELECT count(*) FROM bookings WHERE state IN ('booked', 'waiting')) AS bookings_ahead,
+       machines.*
+  FROM (SELECT count(*) AS machines, count(*) FILTER (WHERE tenant <> '') AS machines_rented,
+               count(*) FILTER (WHERE tenant = '' AND NOT unconfirmed AND state IN ('inspected', 'wiped'))
+                 AS machines_free
+          FROM machines) machines;
+
+-- name: overview.hosts
+-- other: read; the hosts that can take something now, each with what is held on it
+SELECT c.room, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_bytes,
+       coalesce(held.vcpus, 0) AS vcpus, least(coalesce(held.memory_bytes, 0), 4e18)::bigint AS memory_bytes,
+       least(coalesce(held.disk_bytes, 0), 4e18)::bigint AS disk_bytes,
+       coalesce(devices.ids, '{}') || ARRAY (SELECT jsonb_object_keys(c.disabled_gpus)) COLLATE "C" AS closed_devices
+  FROM capacity c JOIN nodes n ON n.node_id = c.node_id
+  LEFT JOIN (SELECT node_id, sum(vcpus) AS vcpus, sum(memory_bytes) AS memory_bytes,
+                    sum(disk_bytes) AS disk_bytes
+               FROM allocations WHERE state IN ('active', 'ending') GROUP BY node_id) held ON held.node_id = c.node_id
+  LEFT JOIN (SELECT node_id, array_agg(device_id) AS ids FROM allocation_devices WHERE active GROUP BY node_id) devices
+         ON devices.node_id = c.node_id
+ WHERE c.enabled AND n.state = 'connected' AND c.room IS NOT NULL;
+
+-- name: overview.sold
+-- other: read; also on hosts that are away or disabled
+SELECT coalesce(sum(vcpus), 0) AS vcpus, least(coalesce(sum(memory_bytes + huge_bytes), 0), 4e18)::bigint AS memory_bytes,
+       least(coalesce(sum(disk_bytes), 0), 4e18)::bigint AS disk_bytes,
+       (SELECT count(*) FROM allocation_devices WHERE active) AS gpus
+  FROM allocations WHERE state IN ('active', 'ending');
