@@ -4,7 +4,7 @@ For the row `console`, each page is an HTTP client with a session that follows `
 is API and an idle gateway in one process. `shared_rss_mb` is what the first page adds to it, the copy of the fleet;
 `rss_mb_per_page` is what each further page adds. The row `console_page` is a real Chromium with an empty cache beside
 those clients, timed until the frame after the result. The row `node_groups` labels, locks and unlocks the whole fleet,
-with one request each.
+with one request each. The row `console_front_page` times the front page, with five instances on each node.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from playwright.async_api import Browser
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the file also runs by its path
 
-from bench.made_up_fleet import ROLES, add_fleet, chromium, console_link, operator_token
+from bench.made_up_fleet import ROLES, add_fleet, add_sales, chromium, console_link, operator_token
 from bench.measure import Figures, Meter, TreeMeter, options, report
 from bench.stack import BenchStack, stack
 from bettercompute.store.database import Database
@@ -44,6 +44,8 @@ const shown = async (isThere) => {
   return performance.now();
 };
 window.first_nodes_ms = shown(() => document.querySelector("[role=grid] tbody a"));
+window.sales_ms = shown(() => document.querySelector(".products"));
+window.findings_ms = shown(() => document.querySelector(".products") && !document.querySelector("[aria-busy=true]"));
 window.timeFilter = async (text) => {
   const headline = () => document.querySelector("h1").textContent, box = document.getElementById("find");
   const before = headline(), began_ms = performance.now();
@@ -105,6 +107,20 @@ async def measure(running: BenchStack, sizes: Sizes) -> None:
         for task in load:
             task.cancel()
     report("node_groups", [await _time_acts(running, node_ids) for _ in range(sizes.repeats)], nodes=sizes.nodes)
+    if shutil.which("chromium"):
+        async with running.database() as database, chromium() as browser:
+            await add_sales(database, instances=5 * sizes.nodes)
+            # Only the first finds nothing kept in the server.
+            runs = [await _time_front_page(running, browser)]
+        report("console_front_page", runs, nodes=sizes.nodes, instances=5 * sizes.nodes)
+
+
+async def _time_front_page(running: BenchStack, browser: Browser) -> Figures:
+    """Return the time from the link to what is sold and free, and to the doctor's findings."""
+    async with asyncio.timeout(WAIT_S), await browser.new_page(viewport={"width": 1440, "height": 900}) as page:
+        await page.add_init_script(TIMERS)
+        await page.goto(console_link(running, ""))
+        return {name: await page.evaluate(f"() => {name}") for name in ("sales_ms", "findings_ms")}
 
 
 async def _time_acts(running: BenchStack, node_ids: list[str]) -> Figures:

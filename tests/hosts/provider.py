@@ -56,6 +56,10 @@ class Provider(Host):
         self.enable(self)
 
     def enable(self, host):
+        self.join(host)
+        self.run("capacity", "enable", host.node_id, "--keep-memory", "0B", "--keep-disk", "0B", *WAIT)
+
+    def join(self, host):
         self.run("nodes", "provision", host.node_id, "--out", host.folder / "identity")
         (host.folder / "bcd.toml").write_text(
             f'state_dir = "{host.folder}/state"\nidentity_import = "{host.folder}/identity"\n'
@@ -64,7 +68,6 @@ class Provider(Host):
         host.start_bcd()
         with self.machine.network.entered():
             connected(self.stack.client, host.node_id)
-        self.run("capacity", "enable", host.node_id, "--keep-memory", "0B", "--keep-disk", "0B", *WAIT)
 
     def set_store_password(self, password):
         with tempfile.NamedTemporaryFile("w") as file:
@@ -129,8 +132,8 @@ class Provider(Host):
 
 
 @contextlib.contextmanager
-def providing(machine, folder, store=None):
-    provider = Provider(machine, folder, store)
+def providing(machine, folder, store=None, *, kind=Provider):
+    provider = kind(machine, folder, store)
     try:
         provider.begin()
         yield provider

@@ -42,10 +42,10 @@ write:
 """
 
 
-def _assemble():
+def _assemble(code):
     """A word is a byte in hexadecimal, a label with its colon, or the distance of a short jump to a label."""
     words, labels = [], {}
-    for word in (word for line in _CODE.splitlines() for word in line.partition("#")[0].split()):
+    for word in (word for line in code.splitlines() for word in line.partition("#")[0].split()):
         if word.endswith(":"):
             labels[word[:-1]] = len(words)
         else:
@@ -53,6 +53,18 @@ def _assemble():
     return bytes((labels[word] - end) % 256 if word in labels else int(word, 16) for end, word in enumerate(words, 1))
 
 
-SECTOR = (_assemble().ljust(_TEXT_AT, b"\0") + b"boot 0\r\n").ljust(510, b"\0") + b"\x55\xaa"
+def _sector(code):
+    return (_assemble(code).ljust(_TEXT_AT, b"\0") + b"boot 0\r\n").ljust(510, b"\0") + b"\x55\xaa"
+
+
+_KEYBOARD = """
+    b4 01 cd 16 74 wait # mov ah, 1; int 0x16; jz wait: no key has come
+    b4 00 cd 16         # mov ah, 0; int 0x16
+    ba f8 03            # mov dx, 0x3F8
+"""
+
+SECTOR = _sector(_CODE)
+TYPIST = _sector(_CODE[: _CODE.index("    ba fd 03")] + _KEYBOARD + _CODE[_CODE.index("echo:") :])
+"""The same guest, which writes the keys of its keyboard to its serial line."""
 DEAF = SECTOR.replace(bytes.fromhex("f6 c4 01"), bytes.fromhex("f6 c4 00"))
 """The same guest, which ignores the power button."""

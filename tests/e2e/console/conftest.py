@@ -33,6 +33,11 @@ PLAIN_SHELL = """{
 # Not for the session: Playwright keeps an event loop running in this thread, and asyncio tests need the thread.
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
+    yield from launch()
+
+
+def launch() -> Iterator[Browser]:
+    """Run Chromium in the network namespace of this thread."""
     chromium = shutil.which("chromium")
     if chromium is None:
         pytest.skip("needs chromium on the PATH")

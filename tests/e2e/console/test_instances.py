@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from playwright.sync_api import expect
@@ -211,3 +212,52 @@ def test_the_views_work_by_keyboard_and_on_a_phone_and_say_when_they_are_stale(s
     expect(link(page, "keys")).to_be_visible()
     page.unroute_all()
     expect(page.get_by_role("status")).to_have_text("live")
+
+
+@needs_terminal
+def test_support_staff_types_into_a_guest_without_the_login_root(stack, page):
+    made = running(stack, "ticket")
+    sign_in(page, stack, token=token_of(stack, "support", role="operator"), view=f"instances/{made['instance_id']}")
+    link(page, "Connect").click()
+    expect(page.get_by_text("Connected.")).to_be_visible()
+
+
+def test_graphs_suspension_several_instances_and_the_kill_switch(stack, signed_in):
+    page, made = signed_in, [running(stack, name, owner="initech") for name in ("twin-1", "twin-2")]
+    now, used = datetime.now(UTC), dict.fromkeys(("received_bytes", "sent_bytes", "read_bytes", "written_bytes"), 3e8)
+    step = {
+        "since": f"{now - timedelta(minutes=5)}",
+        "until": f"{now}",
+        "running_ms": 300_000,
+        "cpu_ms": 75_000,
+        **used,
+    }
+    page.route("**/metrics?period=day", lambda route: route.fulfill(json={"items": [step], "next": None}))
+    show(page, f"instances/{made[0]['instance_id']}?tab=graphs")
+    link(page, "Last day").click()
+    expect(page.get_by_role("img", name="Processor: latest 25 %")).to_be_visible()
+    expect(page.get_by_role("img", name="Network out: latest 8 Mbit/s")).to_be_visible()
+    assert_accessible(page)
+
+    more(page, "Suspend…")
+    page.keyboard.press("Escape")
+    expect(button(page, "More")).to_be_focused()
+    more(page, "Suspend…")
+    submit(page, "Suspend")
+    button(page, "Lift the suspension…").click()
+    submit(page, "Lift")
+    expect(button(page, "Start")).to_be_visible()
+
+    show(page, "instances?find=owner=initech")
+    button(page, "All found…").click()
+    page.get_by_label("What to do").select_option("stop")
+    submit(page, "Send", {"Type their number to confirm": "2"})
+    expect(headline(page)).to_contain_text("2 of 2 instances are not running")
+
+    show(page, "health")
+    button(page, "Pause dispatch…").click()
+    submit(page, "Pause", {"Why": "bad script"})
+    expect(page.get_by_role("note")).to_contain_text("bad script")
+    button(page, "Resume dispatch…").click()
+    submit(page, "Resume")
+    assert stack.client.get("/v1/dispatch")["pauses"] == []

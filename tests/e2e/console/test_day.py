@@ -1,0 +1,110 @@
+"""A provider's first day in the browser alone, with two hosts that have libvirt and a real guest."""
+
+import pytest
+from playwright.sync_api import expect
+
+from bettercompute.console.app import WEB
+from tests.e2e.conftest import until
+from tests.e2e.console.conftest import assert_accessible, launch, sign_in
+from tests.e2e.console.steps import button, headline, link, more, show, submit
+from tests.hosts.conftest import images, machine, machine_site, store  # noqa: F401 - fixtures
+from tests.hosts.provider import Provider, providing
+from tests.hosts.sector import TYPIST
+
+pytestmark = [
+    pytest.mark.foreign,
+    pytest.mark.skipif(not (WEB / "terminal/novnc").is_dir(), reason="needs noVNC: make terminal"),
+]
+HAS_TEXT = """() => {
+  const canvas = document.querySelector("canvas");
+  return canvas.getContext("2d").getImageData(0, 0, canvas.width, 64).data.some((value, at) => at % 4 < 3 && value);
+}"""
+
+
+class Newcomer(Provider):
+    """Its nodes have only joined."""
+
+    enable = Provider.join
+
+
+@pytest.fixture(scope="module")
+def browser(machine):  # noqa: F811 - the fixture
+    with machine.network.entered():
+        yield from launch()
+
+
+@pytest.fixture
+def provider(machine, machine_site, store, tmp_path):  # noqa: F811 - the fixtures
+    with providing(machine, tmp_path, store, kind=Newcomer) as running, running.second_host(machine_site):
+        yield running
+
+
+def enable(page, fields):
+    page.get_by_text("How much is sold").click()
+    submit(page, "Enable", fields | {"Memory that the host keeps": "0", "Disk that the host keeps": "0"})
+
+
+def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, images, page, new_page):  # noqa: F811 - the fixture
+    stack, image = provider.stack, images.add(TYPIST)
+    sign_in(page, stack, view="")
+    expect(headline(page)).to_have_text("Nothing is sold yet")
+    button(page, "Enable a host…").click()
+    enable(page, {"Nodes": "host-1"})
+    button(page, "Add an image…").click()
+    page.get_by_label("Format").select_option("raw")
+    submit(page, "Add", {"Name": "typist", "URL": image.url, "SHA-256": f"{image.sha256.hex()}  typist.raw"})
+    button(page, "Add a network…").click()
+    page.get_by_label("The addresses are private").check()
+    submit(page, "Add", {"Name": "lab", "Ranges": "10.77.0.10 - 10.77.0.20"})
+    button(page, "Create…").click()
+    form = page.get_by_role("complementary")
+    form.get_by_label("Network").select_option("lab")
+    for label, text in {"Name": "shop", "Owner": "acme", "Memory": "32MiB", "Disk": "1MiB"}.items():
+        form.get_by_label(label, exact=True).fill(text)
+    button(form, "Create").click()
+    expect(headline(page)).to_contain_text("shop running")
+    expect(page.get_by_role("main")).to_contain_text("10.77.0.10")
+
+    def has_shown(text):
+        with provider.started("instances", "console", "shop", "--log") as log:
+            return text.encode() in log.stdout.read()
+
+    with page.context.expect_page() as opened:
+        link(page, "Screen").click()
+    screen = opened.value
+    expect(screen.get_by_role("status")).to_have_text("live")
+    until(lambda: has_shown("boot 1") and screen.evaluate(HAS_TEXT), what="the BIOS on the screen")
+    screen.keyboard.type("hello")
+    button(screen, "Type a text…").click()
+    assert_accessible(screen)
+    screen.get_by_role("textbox").fill("Pa$s_w?rd")
+    button(screen, "Type").click()
+    until(lambda: has_shown("helloPa$s_w?rd"), what="the keys")
+
+    for owner, says in (("globex", "there is no instance"), ("acme", None)):
+        token = stack.client.post("/v1/api-tokens", {"name": owner, "role": "operator", "owner": owner})["token"]
+        other = sign_in(new_page(), stack, token=token, view="instances")
+        other.goto(screen.url)
+        expect(other.get_by_role("status")).to_have_text("ended" if says else "live")
+        expect(other.get_by_role("alert")).to_contain_text([says] if says else [])
+        other.close()
+
+    show(page, "nodes/host-2")
+    more(page, "Enable…")
+    enable(page, {})
+    until(lambda: not stack.client.get("/v1/capacity/host-2")["reason"], what="the second host")
+    show(page, "nodes/host-1")
+    more(page, "Drain…")
+    submit(page, "Drain", {"Type host-1 to confirm": "host-1"})
+    until(lambda: stack.client.get("/v1/instances/shop")["node_id"] == "host-2", what="the move")
+    until(lambda: stack.client.get("/v1/instances/shop")["state"] == "running" and has_shown("boot 2"), what="the boot")
+    expect(screen.get_by_role("status")).to_have_text("live")
+    screen.keyboard.type("again")
+    until(lambda: has_shown("again"), what="the keys on the new host")
+    more(page, "Enable…")
+    submit(page, "Enable")
+    assert stack.client.get("/v1/capacity/host-1")["enabled"]
+    show(page, "")
+    expect(headline(page)).to_have_text("Sold: 1 instance")
+    show(page, "runs")
+    expect(link(page, "move of instance shop")).to_be_visible()
