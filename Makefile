@@ -22,7 +22,7 @@ PYTEST := $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo terminal wheel release test test-system test-long durations test-tpm api-tools rack-setup test-rack test-host sim check format golden proto fuzz mutation bench bench-peers docs pictures lock clean
+.PHONY: help setup demo terminal wheel release test test-system test-long durations test-tpm api-tools rack-setup test-rack test-host sim check format golden proto fuzz mutation bench bench-peers docs site pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -124,11 +124,11 @@ $(VENV)/mutation/.installed: $(VENV)/.dev requirements/mutation.lock
 	$(UV) pip install --quiet --target $(VENV)/mutation --require-hashes -r requirements/mutation.lock
 	@touch $@
 
-mutation: $(VENV)/mutation/.installed  ## change the rules of sessions and commands one by one; a test must notice: docs/testing.md, "Mutation tests"
+mutation: $(VENV)/mutation/.installed  ## change the rules of sessions and commands one by one; a test must notice: docs/internals/testing.md, "Mutation tests"
 	PYTHONPATH=$(VENV)/mutation $(BIN)/python -m mutmut run --max-children $(JOBS)
 	PYTHONPATH=$(VENV)/mutation $(BIN)/python -m mutmut results
 
-bench: $(VENV)/.dev  ## the figures of docs/performance.md, as JSON lines; BENCHES= some of them; QUICK=1 only shows that the benches run
+bench: $(VENV)/.dev  ## the figures of bench/README.md, as JSON lines; BENCHES= some of them; QUICK=1 only shows that the benches run
 	@for name in $(BENCHES); do $(BIN)/python bench/$$name.py $(if $(QUICK),--quick); done
 
 bench-peers: $(VENV)/.dev build/peers/.installed  ## beside OpenSSH, Salt, ClusterShell, Ansible and JetStream; ONLY= one part
@@ -136,6 +136,9 @@ bench-peers: $(VENV)/.dev build/peers/.installed  ## beside OpenSSH, Salt, Clust
 
 docs: $(VENV)/.dev  ## the generated pages of docs/
 	$(BIN)/python -m docs.generate
+
+site: build/site/.installed  ## the manual as web pages with a search, in build/html/
+	build/site/bin/python -m sphinx --quiet --fail-on-warning --doctree-dir build/site/trees docs build/html
 
 pictures: $(VENV)/.dev  ## the picture of the web console in docs/; needs chromium, and the font Inter
 	$(BIN)/python -m docs.pictures
@@ -149,6 +152,7 @@ lock:  ## recompile the hash locks from the ranges in pyproject.toml
 	$$compile requirements/sushy.in -o requirements/sushy.lock; \
 	$$compile requirements/schemathesis.in -o requirements/schemathesis.lock; \
 	$$compile requirements/generator.in -o requirements/generator.lock; \
+	$$compile requirements/site.in -o requirements/site.lock; \
 	$$compile requirements/peers.in -o requirements/peers.lock; \
 	$$compile requirements/mutation.in --constraint requirements/dev.lock -o requirements/mutation.lock
 

@@ -45,7 +45,8 @@ SELECT node_id, label.* FROM made, LATERAL (VALUES
 """
 _HOSTS = """
 WITH sessions AS (UPDATE node_sessions SET session_id = 'session')
-INSERT INTO capacity (node_id, enabled, vcpu_factor, keep_memory_bytes, keep_disk_bytes, room, reported_session_id, marked)
+INSERT INTO capacity (node_id, enabled, vcpu_factor, keep_memory_bytes, keep_disk_bytes, room, reported_session_id,
+                      marked)
 SELECT node_id, true, 4, 4::bigint << 30, 20::bigint << 30, $1, 'session', false FROM nodes
 """
 _INSTANCES = """
@@ -70,8 +71,8 @@ WITH made AS (
    WHERE abs(hashtext(node_id)) % 4 > 0
 ), booked AS (
   INSERT INTO bookings (booking_id, owner, starts_at, ends_at, gpus, state, created_by)
-  SELECT id, 'customer-' || n % 900, now() - n % 70 * interval '1 h', now() + (5 + n % 110) * interval '1 h', 8, 'active',
-         'bench'
+  SELECT id, 'customer-' || n % 900, now() - n % 70 * interval '1 h', now() + (5 + n % 110) * interval '1 h', 8,
+         'active', 'bench'
     FROM made
 ), held AS (
   INSERT INTO allocations (allocation_id, booking_id, node_id, vcpus, memory_bytes, disk_bytes)
@@ -83,8 +84,8 @@ SELECT id, node_id, '0000:0' || gpu || ':00.0', true FROM made, generate_series(
 _MACHINES = """
 INSERT INTO machines (name, site, mac_address, ramdisk_id, state, tenant, created_by)
 SELECT 'server-' || n, 'ams1', ('525400' || lpad(to_hex(n), 6, '0'))::macaddr::text, 'm-' || n,
-       CASE WHEN n % 5 > 0 THEN 'deployed' ELSE 'wiped' END, CASE WHEN n % 5 > 0 THEN 'customer-' || n % 900 ELSE '' END,
-       'bench'
+       CASE WHEN n % 5 > 0 THEN 'deployed' ELSE 'wiped' END,
+       CASE WHEN n % 5 > 0 THEN 'customer-' || n % 900 ELSE '' END, 'bench'
   FROM generate_series(1, (SELECT count(*) / 8 FROM nodes)) AS n
 """
 

@@ -13,6 +13,7 @@ from docs.generators import (
     command_line,
     doctor_checks,
     event_reference,
+    limits,
     module_map,
     openapi,
     powers,
@@ -28,7 +29,8 @@ ROOT = DOCS.parent
 GENERATED_FOLDERS = ("reference",)
 
 PAGES: Mapping[str, Callable[[], str]] = {
-    "security.md": lambda: powers.page(DOCS / "security.md"),
+    "operate/security.md": lambda: powers.page(DOCS / "operate/security.md"),
+    "reference/limits.md": limits.page,
     "reference/map.md": lambda: module_map.page(ROOT),
     "reference/states.md": states.page,
     "reference/cli.md": command_line.page,

@@ -1,4 +1,4 @@
-"""`host.ping`: whether this node reaches another host. A complete kind, as docs/extending.md explains it."""
+"""`host.ping`: whether this node reaches another host. A complete kind, as docs/internals/extending.md explains it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-// The driver of docs/drivers.md in Go. In a module named pdu, beside a copy of driver.proto:
+// The driver of docs/integrate/drivers.md in Go. In a module named pdu, beside a copy of driver.proto:
 //
 //	protoc --go_out=. --go-grpc_out=. --go_opt=Mdriver.proto=./pb --go-grpc_opt=Mdriver.proto=./pb driver.proto
 //	go mod tidy && go build && ./pdu /run/pdu/driver.sock

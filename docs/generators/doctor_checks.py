@@ -14,6 +14,6 @@ def page() -> str:
     return (
         f"# The checks of doctor\n\n{generated('services/doctor/')}\n\n"
         "`better-compute doctor` runs these checks in this order, and `doctor NAME` runs one. "
-        "[Operations](../operations.md#is-everything-well) explains the result.\n\n"
+        "[Operations](../operate/operations.md#is-everything-well) explains the result.\n\n"
         f"{table(('check', 'what it examines'), rows)}"
     )

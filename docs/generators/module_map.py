@@ -13,7 +13,7 @@ INTRODUCTION = """\
 # Map
 
 Every module of `src/bettercompute/` with the first sentence of its docstring, the page that describes it, and the tests
-that are named after it. [Architecture](../architecture.md) describes the packages."""
+that are named after it. [Architecture](../internals/architecture.md) describes the packages."""
 
 
 def page(root: Path) -> str:

@@ -39,8 +39,8 @@ SCALARS = {
 INTRODUCTION = """\
 # Protocol reference
 
-Every declaration with its comment. [protocol.md](../protocol.md) says how the messages behave. All four packages
-are frozen: they only grow."""
+Every declaration with its comment. [protocol.md](../internals/protocol.md) says how the messages behave. All four
+packages are frozen: they only grow."""
 
 Comments = Mapping[tuple[int, ...], str]
 

@@ -1,4 +1,4 @@
-"""References from code and pages into the documentation: `docs/sessions.md, "Hello"`; several headings may follow."""
+"""References into the manual: `docs/internals/sessions.md, "Hello"`. Several headings may follow."""
 
 from __future__ import annotations
 

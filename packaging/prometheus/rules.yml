@@ -1,4 +1,4 @@
-# Alerts for better-compute. docs/monitoring.md has the scrape configuration that they expect.
+# Alerts for better-compute. docs/operate/monitoring.md has the scrape configuration that they expect.
 #
 # Give each installation a job of its own whose name begins with `better-compute`.
 #
@@ -64,7 +64,7 @@ groups:
           severity: warning
         annotations:
           summary: The certificate `{{ $labels.what }}` expires in {{ $value | humanizeDuration }}.
-          description: Renew a gateway's with `better-compute pki issue-gateway`. For any other, follow docs/rotation.md.
+          description: Renew a gateway's with `better-compute pki issue-gateway`. For any other, follow docs/operate/rotation.md.
 
       - alert: BetterComputeCheckFailed
         expr: max by (job, check) (max_over_time(better_compute_doctor_level[3m])) == 2
@@ -155,4 +155,4 @@ groups:
           severity: critical
         annotations:
           summary: The event `{{ $labels.type }}` was published.
-          description: Find the node with `better-compute events --since 1h`. A machine may have been copied, or a gateway may forge results; docs/security.md has the steps for both.
+          description: Find the node with `better-compute events --since 1h`. A machine may have been copied, or a gateway may forge results; docs/operate/security.md has the steps for both.

@@ -1,4 +1,4 @@
-"""Write a driver in Python: `serve` offers the public methods of an object to bcd. See docs/drivers.md."""
+"""Write a driver in Python: `serve` offers the public methods of an object to bcd. See docs/integrate/drivers.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small daemon that follows docs/protocol.md and its three further pages, and imports nothing of ours.
+"""A small daemon that follows docs/internals/protocol.md and its three further pages, and imports nothing of ours.
 
 It joins, renews, runs `script.run` with secrets, and serves `exec`. Its state is in memory, it has one session at a
 time and does not redial, it masks no secret in the output, and it runs no kind that needs an approval.
@@ -75,7 +75,7 @@ def require(holds, reason="BAD_SIGNATURE"):
         raise Rejected(reason)
 
 
-# Encodings, signatures and JWEs: docs/protocol.md
+# Encodings, signatures and JWEs: docs/internals/protocol.md
 
 
 def sha256(data):
@@ -158,7 +158,7 @@ class Stream:
         self._outgoing.put(None)
 
 
-# docs/protocol-joining.md
+# docs/internals/protocol-joining.md
 
 
 def read_token(text):
@@ -260,7 +260,7 @@ class Identity:
         self.set_clock(body.server_time_ms)
 
 
-# docs/protocol-commands.md
+# docs/internals/protocol-commands.md
 
 
 def verify_worker(identity, signature, purpose, *parts, kind, issued_at_ms):
@@ -471,7 +471,7 @@ class Daemon:
             )
         )
 
-    # docs/protocol-tunnels.md
+    # docs/internals/protocol-tunnels.md
 
     def _check_ticket(self, opening):
         keys = KeySet.import_key_set(json.loads(self._access.ticket_jwks))

@@ -1,4 +1,4 @@
-"""`cp` and the real scp or rsync make the same copies, twice, and leave the same. docs/files.md has each difference."""
+"""`cp` and the real scp or rsync make the same copies, twice. docs/fleet/files.md has each difference."""
 
 import os
 import random
@@ -17,7 +17,7 @@ from tests.unit.cli.test_copy import copy
 from tests.unit.cli.test_copy_targets import ACCESS, DEFAULT, access_list
 from tests.unit.cli.tunnel_api import tunnel_api
 
-MANUAL = Path(__file__).parents[2] / "docs/files.md"
+MANUAL = Path(__file__).parents[2] / "docs/fleet/files.md"
 LARGE = random.Random(1).randbytes(MIB + 1)
 LONG_AGO = 1_000_000_000
 # The options of `cp` that do the same as each of these commands.

@@ -66,7 +66,7 @@ def running(path, *argv):
 
 
 def of_the_page(path):
-    [code] = re.findall(r"```python\n(.*?)```", (REPOSITORY / "docs/drivers.md").read_text(), re.DOTALL)
+    [code] = re.findall(r"```python\n(.*?)```", (REPOSITORY / "docs/integrate/drivers.md").read_text(), re.DOTALL)
     return running(path, sys.executable, "-uc", code.replace("/run/pdu/driver.sock", str(path)))
 
 

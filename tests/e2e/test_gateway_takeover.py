@@ -1,4 +1,4 @@
-"""Two gateways without a load balancer, set up as docs/high-availability.md says. Nothing is changed on any node."""
+"""Two gateways without a load balancer, set up as docs/install/high-availability.md says. No node is changed."""
 
 import shutil
 import subprocess

@@ -1,4 +1,4 @@
-"""docs/install.md, run as it stands: by root, on a machine whose folders, processes and network end with the test.
+"""docs/install/install.md as it stands: by root, on a machine whose folders, processes and network end with the test.
 
 Stand-ins are `pip`, which is uv with the packages of `make setup`, and `systemctl`, which runs what a unit says as the
 unit's user: no systemd runs where tests do.

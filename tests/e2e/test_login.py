@@ -1,6 +1,6 @@
 """`exec` and `script` beside a real sshd with PAM, on a host whose /etc, /run and /var/lib are the test's own.
 
-The rows that differ are those of docs/login.md.
+The rows that differ are those of docs/fleet/login.md.
 """
 
 from __future__ import annotations

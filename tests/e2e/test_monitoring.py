@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "packaging/prometheus/rules.yml"
 RULES_TEST = RULES.with_name("rules_test.yml")
 DASHBOARD = json.loads((ROOT / "packaging/grafana/better-compute.json").read_text())
-PAGE = (ROOT / "docs/monitoring.md").read_text()
+PAGE = (ROOT / "docs/operate/monitoring.md").read_text()
 
 
 def test_each_alert_fires_in_its_case_only_and_is_in_the_manual():

@@ -17,7 +17,7 @@ from bettercompute.system import system_world
 from bettercompute.transport.websocket_client import WebSocketConnection, WebSocketTarget
 from tests import nginx_store
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "proxies.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/install/proxies.md"
 HEAD = nginx_store.CONFIGURATION.partition("    server {{")[0]
 
 

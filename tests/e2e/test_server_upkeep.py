@@ -6,6 +6,7 @@ import shutil
 import ssl
 import subprocess
 import time
+import tomllib
 
 import httpx
 import pytest
@@ -20,6 +21,7 @@ from tests.e2e.manual.pages import PAGES, ROOT, blocks
 from tests.unit.client.scripted_api import serving
 
 TOML = [(page, block) for page in PAGES for block in blocks(page) if block.language == "toml"]
+PROFILE = "Where the command line finds address and token"
 
 
 def run(*arguments):
@@ -74,6 +76,9 @@ def test_an_administrator_gets_back_in(server):
 
 @pytest.mark.parametrize(("page", "block"), TOML, ids=[f"{page}: {block.heading}" for page, block in TOML])
 def test_a_block_of_the_manual_can_be_pasted_into_the_installed_file(page, block, tmp_path):
+    if block.heading == PROFILE:
+        assert tomllib.loads(block.text).keys() <= {"api", "token", "ca_file"}
+        return
     problems = []
     for name, load in (("better-compute", server_config.load), ("bcd", daemon_config.load)):
         paths = units.service_paths(name, per_user=False, config=None, variables={})

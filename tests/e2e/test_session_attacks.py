@@ -1,6 +1,6 @@
 """A daemon that keeps to no order, over real TLS and against two gateways on one database.
 
-See docs/sessions.md, "Admission" and "Duplicate identities".
+See docs/internals/sessions.md, "Admission" and "Duplicate identities".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The reference layout of docs/high-availability.md, made of its files and of Debian's programs.
+"""The reference layout of docs/install/high-availability.md, made of its files and of Debian's programs.
 
 The page's own `install` commands put the files in place. There is no systemd here: services are started as Debian's
 units start them. The control plane runs as root, because the tests' Python may be where no other user can read it.

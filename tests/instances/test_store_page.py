@@ -1,4 +1,4 @@
-"""The nginx configuration of docs/backups.md serves files, and nothing else."""
+"""The nginx configuration of docs/vms/backups.md serves files, and nothing else."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ import httpx
 from bettercompute.capacity.backup_store import file_name
 from tests import nginx_store
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "backups.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/vms/backups.md"
 
 
 def test_the_store_of_the_manual_takes_large_files_and_keeps_its_folder(tmp_path, monkeypatch):

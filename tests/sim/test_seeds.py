@@ -1,6 +1,6 @@
 """The simulator over seeds: no promise broken, and everything settled after the last fault.
 
-See docs/testing.md, "Simulator".
+See docs/internals/testing.md, "Simulator".
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ class Lab:
         self.ssh("apt-get install --yes --reinstall /var/tmp/bcd.deb")
 
     def paste_line(self):
-        """Add the host as docs/adding-a-machine.md says, and return what the line prints."""
+        """Add the host as docs/install/adding-a-machine.md says, and return what the line prints."""
         line = self.run("token", "create", "--install", "--allow-root", "--node-id", NAME).stdout
         return self.ssh("sh 2>&1", stdin=line.encode())
 

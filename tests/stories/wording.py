@@ -1,4 +1,4 @@
-"""How frames, rows and numbers are said in a transcript: short, in the words of docs/sessions.md, defaults left out."""
+"""How frames, rows and numbers are said in a transcript: short, as in docs/internals/sessions.md, without defaults."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """The documentation: pages are what the code says, and links lead somewhere."""
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -11,11 +12,14 @@ from docs.generators.markdown import anchors, headings
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 PAGES = sorted(
-    [*DOCS.rglob("*.md"), *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md"))],
+    [
+        *DOCS.rglob("*.md"),
+        *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "bench/README.md")),
+    ],
 )
 # Where references may stand. Generated code repeats the comments of proto/.
 REFERRING = ("src", "tests", "proto", "docs", "bench", "packaging")
-TEXT = {".py", ".proto", ".sql", ".toml", ".md", ".service"}
+TEXT = {".py", ".proto", ".sql", ".toml", ".md", ".service", ".js", ".sh", ".yml"}
 LINK = re.compile(r"(?<!`)\[[^\]]*\]\(([^)\s]+)\)")
 FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 PROSE_WITHOUT_A_PAGE = re.compile(r"\b(?:Sessions|Protocol|Delivery|Gateway|Journal) page\b")
@@ -32,7 +36,7 @@ def texts() -> list[Path]:
         for path in sorted(
             [*found, ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "Makefile", ROOT / "pyproject.toml"]
         )
-        if "gen" not in path.parts and path.is_file() and path != Path(__file__)
+        if not {"gen", "terminal"} & set(path.parts) and path.is_file() and path != Path(__file__)
     ]
 
 
@@ -63,7 +67,7 @@ def test_pages_are_referred_to_by_their_names():
         for path in texts()
         for match in PROSE_WITHOUT_A_PAGE.finditer(references.joined(path.read_text(encoding="utf-8")))
     ]
-    assert wrong == [], 'write docs/sessions.md, "Heading"'
+    assert wrong == [], 'write docs/internals/sessions.md, "Heading"'
 
 
 @pytest.mark.parametrize("path", PAGES, ids=relative)
@@ -90,3 +94,15 @@ def test_every_page_is_reached_from_the_readme():
         links = LINK.findall(page.read_text(encoding="utf-8"))
         waiting += [(page.parent / link.partition("#")[0]).resolve() for link in links if "://" not in link]
     assert [relative(page) for page in PAGES if page not in reached] == []
+
+
+def test_the_index_lists_every_page():
+    listed = LINK.findall((DOCS / "index.md").read_text(encoding="utf-8").partition("\n## Start\n")[2])
+    assert {str(path.relative_to(DOCS)) for path in DOCS.glob("*/*.md")} <= set(listed)
+    assert [path.name for path in DOCS.glob("*.md")] == ["index.md"]
+
+
+@pytest.mark.long
+def test_the_site_is_built_without_a_broken_link_and_has_a_search():
+    subprocess.run(["make", "--silent", "site"], cwd=ROOT, check=True)
+    assert "vms/networks" in (ROOT / "build/html/searchindex.js").read_text(encoding="utf-8")

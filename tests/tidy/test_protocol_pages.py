@@ -13,7 +13,7 @@ from bettercompute.protocol.capabilities import CAPABILITIES
 from bettercompute.protocol.envelopes import SignaturePurpose
 from bettercompute.protocol.kinds import KINDS
 
-DOCS = Path(__file__).resolve().parents[2] / "docs"
+DOCS = Path(__file__).resolve().parents[2] / "docs/internals"
 
 
 def section(page, heading):

@@ -1,7 +1,7 @@
 """`/v1/approvals`: list the batches that need approval, read their commands, approve or refuse them.
 
 An approver reads the bodies of all commands, computes their Merkle root (the "scope root") and signs it, so the API
-cannot show one thing and have another one signed. See docs/approvals.md.
+cannot show one thing and have another one signed. See docs/operate/approvals.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`/v1/approvers`: the set of approvers of destructive batches, and its changes.
 
 Approvers keep their private keys and send only signatures. The rules are in `services.approvals.approvers`. See
-docs/approvals.md.
+docs/operate/approvals.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Backups of instances, and the list of an instance's workflows. See docs/backups.md."""
+"""Backups of instances, and the list of an instance's workflows. See docs/vms/backups.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/v1/bookings`: GPUs for a time. See docs/bookings.md."""
+"""`/v1/bookings`: GPUs for a time. See docs/gpus/bookings.md."""
 
 from __future__ import annotations
 

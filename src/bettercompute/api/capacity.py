@@ -1,4 +1,4 @@
-"""`/v1/capacity`: the room on hosts. See docs/capacity.md."""
+"""`/v1/capacity`: the room on hosts. See docs/vms/capacity.md."""
 
 from __future__ import annotations
 

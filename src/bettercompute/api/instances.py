@@ -1,4 +1,4 @@
-"""`/v1/instances`: virtual machines, and `/v1/usage`: what they have used. See docs/instances.md."""
+"""`/v1/instances`: virtual machines, and `/v1/usage`: what they have used. See docs/vms/instances.md."""
 
 from __future__ import annotations
 

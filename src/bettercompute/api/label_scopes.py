@@ -2,7 +2,7 @@
 
 A scope never widens a role. A route refuses scoped tokens unless it declares another `auth.LabelScope`. Ids in paths
 and queries are checked by `id_prefixes`; a route calls this module only for its lists and for ids in its body. Scoped
-tokens cannot set labels, so a caller cannot move a node into its own scope. See docs/access.md.
+tokens cannot set labels, so a caller cannot move a node into its own scope. See docs/operate/access.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`/v1/machines/NAME/power`, `/rotate` and `/console`: commands for a machine's BMC. See docs/bmc.md."""
+"""`/v1/machines/NAME/power`, `/rotate` and `/console`: commands for a machine's BMC. See docs/metal/bmc.md."""
 
 from __future__ import annotations
 

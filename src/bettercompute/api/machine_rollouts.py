@@ -1,4 +1,4 @@
-"""`/v1/rollouts/machines`: inspect, deploy and wipe machines. See docs/metal.md."""
+"""`/v1/rollouts/machines`: inspect, deploy and wipe machines. See docs/metal/metal.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`/v1/machines`: physical machines, from the supplier's list to the records of their wipes. See docs/metal.md."""
+"""`/v1/machines`: physical machines, from the supplier's list to the records of their wipes.
+
+See docs/metal/metal.md.
+"""
 
 from __future__ import annotations
 

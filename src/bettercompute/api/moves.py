@@ -1,4 +1,4 @@
-"""Moves and repairs of instances, and draining a host. See docs/moves.md."""
+"""Moves and repairs of instances, and draining a host. See docs/vms/moves.md."""
 
 from __future__ import annotations
 

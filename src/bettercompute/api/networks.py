@@ -1,4 +1,4 @@
-"""`/v1/networks`: the pools that instances get their addresses from. See docs/networks.md."""
+"""`/v1/networks`: the pools that instances get their addresses from. See docs/vms/networks.md."""
 
 from __future__ import annotations
 

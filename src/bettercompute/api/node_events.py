@@ -1,6 +1,6 @@
 """`/v1/nodes/ID/events`: events that a node reported, and the gaps between them.
 
-See docs/delivery.md, "Events".
+See docs/internals/delivery.md, "Events".
 """
 
 from __future__ import annotations

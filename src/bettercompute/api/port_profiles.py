@@ -1,4 +1,4 @@
-"""`/v1/port-profiles`: the requests that move machines' switch ports. See docs/switches.md."""
+"""`/v1/port-profiles`: the requests that move machines' switch ports. See docs/metal/switches.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/v1/recovery`: what waits for a person after a restore of the database. See docs/recovery.md."""
+"""`/v1/recovery`: what waits for a person after a restore of the database. See docs/operate/recovery.md."""
 
 from __future__ import annotations
 

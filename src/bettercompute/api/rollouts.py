@@ -1,4 +1,4 @@
-"""`/v1/rollouts`: apply a change to many nodes, a few at a time. See docs/rollouts.md."""
+"""`/v1/rollouts`: apply a change to many nodes, a few at a time. See docs/fleet/rollouts.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/v1/specs/preview`: what a spec rollout would change. See docs/rollouts.md."""
+"""`/v1/specs/preview`: what a spec rollout would change. See docs/fleet/rollouts.md."""
 
 from __future__ import annotations
 

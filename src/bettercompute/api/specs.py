@@ -1,7 +1,7 @@
 """`/v1/nodes/{node_id}/spec`: the desired state of a node, the node's progress, and earlier generations.
 
 PUT sets the whole spec, PATCH the named sections. A repeated request makes no new generation. `expected_generation`
-keeps two people from undoing each other's work. See docs/desired-state.md.
+keeps two people from undoing each other's work. See docs/fleet/desired-state.md.
 """
 
 from __future__ import annotations

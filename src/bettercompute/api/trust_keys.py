@@ -1,7 +1,7 @@
 """`/v1/pki`: the trust bundle, the version that each node holds, and the steps of key rotation.
 
 The command line generates new keys on the host of the key folder, and sends only the public parts here. See
-docs/rotation.md.
+docs/operate/rotation.md.
 """
 
 from __future__ import annotations

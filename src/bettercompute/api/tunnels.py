@@ -1,4 +1,7 @@
-"""The WebSockets `/v1/nodes/ID/tunnel` and `/v1/instances/ID/tunnel`, and the list of tunnels. See docs/tunnels.md."""
+"""The WebSockets `/v1/nodes/ID/tunnel` and `/v1/instances/ID/tunnel`, and the list of tunnels.
+
+See docs/fleet/tunnels.md.
+"""
 
 from __future__ import annotations
 
@@ -162,7 +165,7 @@ def _upgrade_required(path: str) -> JSONResponse:
     return problem(
         HTTPStatus.UPGRADE_REQUIRED,
         f"{path} is a WebSocket, and the request came without an upgrade: the proxy "
-        "must pass the headers Upgrade and Connection, see docs/tunnels.md",
+        "must pass the headers Upgrade and Connection, see docs/fleet/tunnels.md",
         reason="upgrade-required",
         headers={"upgrade": "websocket", "connection": "upgrade"},
     )

@@ -1,6 +1,6 @@
 """Connect a client to the API: trusted CAs, proxies and the choice of address.
 
-The behaviour follows curl. See docs/proxies.md, "Outbound proxies".
+The behaviour follows curl. See docs/install/proxies.md, "Outbound proxies".
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The pure rules of instances and of the room that they take on hosts. See docs/instances.md."""
+"""The pure rules of instances and of the room that they take on hosts. See docs/vms/instances.md."""

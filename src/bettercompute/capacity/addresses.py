@@ -1,4 +1,4 @@
-"""The ranges of a network, and the addresses that instances get from them. See docs/networks.md.
+"""The ranges of a network, and the addresses that instances get from them. See docs/vms/networks.md.
 
 A *lease* is what one instance gets of one range: an IPv4 address, or an IPv6 prefix. Ranges are only ever computed
 with, never listed, so a /32 of IPv6 costs as little as a /29 of IPv4.

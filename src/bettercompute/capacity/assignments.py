@@ -2,7 +2,7 @@
 
 The newer entry wins on both sides. What the clock causes gets the earliest time that is possible, and what people
 decide gets the present. So a restored database, whose clock rules run again, overtakes no decision that it has
-forgotten. See docs/bookings.md.
+forgotten. See docs/gpus/bookings.md.
 """
 
 from __future__ import annotations

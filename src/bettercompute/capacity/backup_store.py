@@ -1,4 +1,4 @@
-"""The store: the web server that holds the files of backups and moves. See docs/backups.md."""
+"""The store: the web server that holds the files of backups and moves. See docs/vms/backups.md."""
 
 from __future__ import annotations
 

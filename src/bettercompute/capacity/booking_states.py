@@ -1,4 +1,4 @@
-"""A booking's allocation on one node, and the states that follow from its allocations. See docs/bookings.md."""
+"""A booking's allocation on one node, and the states that follow from its allocations. See docs/gpus/bookings.md."""
 
 from __future__ import annotations
 

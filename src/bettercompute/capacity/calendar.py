@@ -1,4 +1,4 @@
-"""Choose the nodes and GPUs of a booking, or find the next time at which it fits. See docs/capacity.md.
+"""Choose the nodes and GPUs of a booking, or find the next time at which it fits. See docs/vms/capacity.md.
 
 Times are half-open: a booking may start at the moment at which another ends.
 """
@@ -63,7 +63,9 @@ _CURES: Final = {
     placement.DISABLED: "`better-compute capacity enable NODE` lets a node take bookings",
     placement.NOT_REPORTED: "a node states its GPUs within seconds, unless it is closed or waits for approvers",
     NO_CLUSTER: "join a node to a cluster with the spec's `host.k8s_join`, or book without the binding kubernetes",
-    OTHER_CLUSTER: "a node's cluster has another customer's pods: join it to this customer's, or see docs/gpu-nodes.md",
+    OTHER_CLUSTER: (
+        "a node's cluster has another customer's pods: join it to this customer's, or see docs/gpus/gpu-nodes.md"
+    ),
     HAS_INSTANCES: "the binding node needs a machine without instances: move them away, or book without it",
     CAPABILITY + capabilities.DEVICES_LIMITS: "upgrade bcd, or book without vCPUs and memory",
     CAPABILITY + capabilities.BINDING_KUBERNETES: "upgrade bcd, or book without the binding kubernetes",

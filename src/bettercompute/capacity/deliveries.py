@@ -1,4 +1,4 @@
-"""How much of a booking's time its customer has really had. See docs/gpu-usage.md."""
+"""How much of a booking's time its customer has really had. See docs/gpus/gpu-usage.md."""
 
 from __future__ import annotations
 

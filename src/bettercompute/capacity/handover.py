@@ -1,7 +1,7 @@
 """The entries with which an allocation passes from one instance to another, in a move or a repair.
 
 Hosts keep everything by allocation id. So the allocation that an instance leaves, or has not reached yet, is an
-instance of its own with a fresh id, and is stopped. See docs/moves.md.
+instance of its own with a fresh id, and is stopped. See docs/vms/moves.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Who depends on a node or a machine, and the words in which plans and refusals say it. See docs/in-use.md."""
+"""Who depends on a node or a machine, and the words in which plans and refusals say it. See docs/fleet/in-use.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Choose the host of an instance, and give the first reason against every other node. See docs/capacity.md."""
+"""Choose the host of an instance, and give the first reason against every other node. See docs/vms/capacity.md."""
 
 from __future__ import annotations
 

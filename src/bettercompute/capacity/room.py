@@ -1,6 +1,6 @@
 """The room of one host: what it has, what it keeps for itself, what is sold, and what is free.
 
-Processors may be oversold by the host's factor. Memory and disk never are. See docs/capacity.md.
+Processors may be oversold by the host's factor. Memory and disk never are. See docs/vms/capacity.md.
 """
 
 from __future__ import annotations

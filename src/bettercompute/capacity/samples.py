@@ -1,4 +1,7 @@
-"""The graphs of an instance: which reports are kept, and the rates between them. See docs/instances.md, "Graphs"."""
+"""The graphs of an instance: which reports are kept, and the rates between them.
+
+See docs/vms/instances.md, "Graphs".
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The state of an instance, which follows from what is wanted and what its host has signed.
 
-See docs/instance-states.md.
+See docs/vms/instance-states.md.
 """
 
 from __future__ import annotations

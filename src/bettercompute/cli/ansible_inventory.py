@@ -1,4 +1,4 @@
-"""Nodes as a dynamic inventory of Ansible, which reaches them through tunnels. See docs/integrations.md."""
+"""Nodes as a dynamic inventory of Ansible, which reaches them through tunnels. See docs/integrate/integrations.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`better-compute pki approvers`: who may approve destructive batches, and how that set changes.
 
 Approvers make their keys themselves, hand out the public halves, and sign with the private ones here; only signatures
-are sent. See docs/approvals.md.
+are sent. See docs/operate/approvals.md.
 """
 
 from __future__ import annotations

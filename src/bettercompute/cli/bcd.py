@@ -2,7 +2,7 @@
 
 It uses argparse and imports each command lazily: typer and rich together cost more memory than the daemon's whole
 session, and `bcd status` must answer at once. Results go to standard output, everything else to standard error; a
-failure is one sentence and an exit code. See docs/daemon.md, "Commands".
+failure is one sentence and an exit code. See docs/install/daemon.md, "Commands".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What all commands have in common: their help, and `--wait`. See docs/command-line.md.
+"""What all commands have in common: their help, and `--wait`. See docs/start/command-line.md.
 
 An option's first long name is the one that the help shows. Its further names are those of earlier releases.
 """

@@ -1,4 +1,4 @@
-"""`better-compute rollouts`: apply changes to many nodes, a few at a time. See docs/rollouts.md."""
+"""`better-compute rollouts`: apply changes to many nodes, a few at a time. See docs/fleet/rollouts.md."""
 
 from __future__ import annotations
 

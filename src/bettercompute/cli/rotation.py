@@ -1,7 +1,7 @@
 """`better-compute pki rotate-... --stage` and `pki trust-version`: replace a key that nodes trust, without an outage.
 
 The stage `prepare` makes the new key in the key folder; only the public part is sent to the API. Each stage may be
-repeated after an interruption. See docs/rotation.md.
+repeated after an interruption. See docs/operate/rotation.md.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ Except = Annotated[
 
 _NEXT_STEP = {
     StageName.PREPARE: "check `better-compute pki trust-version` until nodes have it, then --stage switch",
-    StageName.SWITCH: "see docs/rotation.md for the steps before --stage retire",
+    StageName.SWITCH: "see docs/operate/rotation.md for the steps before --stage retire",
     StageName.RETIRE: "the rotation is finished",
 }
 

@@ -2,7 +2,7 @@
 
 `sim herd` simulates N nodes that connect at once under the given limits; `sim run` runs the product's own simulations,
 with seeded faults, and checks the results. Both use the production gateway on a real PostgreSQL that starts and stops
-with the command. See docs/testing.md, "Simulator".
+with the command. See docs/internals/testing.md, "Simulator".
 """
 
 from __future__ import annotations

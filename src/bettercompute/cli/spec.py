@@ -1,6 +1,6 @@
 """`better-compute spec`: get, set and compare a node's desired state, and show its progress.
 
-See docs/desired-state.md.
+See docs/fleet/desired-state.md.
 """
 
 from __future__ import annotations

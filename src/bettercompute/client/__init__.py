@@ -1,4 +1,4 @@
-"""The Python client of the HTTP API, synchronous and asynchronous. See docs/client.md."""
+"""The Python client of the HTTP API, synchronous and asynchronous. See docs/integrate/client.md."""
 
 from bettercompute.client.api_error import ApiError
 from bettercompute.client.clients import AsyncClient, Client

@@ -1,8 +1,8 @@
 """The expiry controller: ends pending commands whose `not_after` has passed.
 
 It expires only commands that are not in flight: those that were never sent, and those that a busy node declined. A
-command in flight on a silent node is only shown as overdue, because its result is unknown. See docs/gateway.md,
-"Controllers".
+command in flight on a silent node is only shown as overdue, because its result is unknown. See
+docs/internals/gateway.md, "Controllers".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The controllers that read the fleet's metrics. Only one worker, the leader, does so.
 
-See docs/monitoring.md.
+See docs/operate/monitoring.md.
 """
 
 from __future__ import annotations

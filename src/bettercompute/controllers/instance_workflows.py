@@ -1,6 +1,6 @@
 """The controller of backups and moves: takes a step in each one that is running, and in each drain.
 
-See docs/backups.md and docs/moves.md.
+See docs/vms/backups.md and docs/vms/moves.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The instances controller: serves each host whose row in `capacity` is marked. See docs/instance-states.md.
+"""The instances controller: serves each host whose row in `capacity` is marked. See docs/vms/instance-states.md.
 
 A step takes everything that has changed on a host at once, so a burst of requests makes few generations of its spec.
 """

@@ -3,7 +3,7 @@
 Normally a gateway records the end of a session. If the gateway itself has died, this controller finds its sessions in
 the database. After an outage of the database or of this controller, it changes nothing for 5 minutes, because
 heartbeats may have gone unrecorded and healthy nodes would look lost. It changes a row only if the row is still as it
-was read. See docs/sessions.md, "Liveness".
+was read. See docs/internals/sessions.md, "Liveness".
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """The node_spec controller: publishes a spec again if the daemon knows a higher generation than the database.
 
 This happens after a restore from a backup. A daemon refuses generations below the highest one that it has applied, so
-the current spec gets a higher generation. See docs/desired-state.md, "After a database restore".
+the current spec gets a higher generation. See docs/fleet/desired-state.md, "After a database restore".
 
 During a rotation of the command root, this controller also signs specs again with the new root. Otherwise nodes could
 not verify them after the old root is retired. Each re-signed spec lists the new worker key for tunnel tickets. A
-leak of the old worker key then opens no tunnel. See docs/rotation.md.
+leak of the old worker key then opens no tunnel. See docs/operate/rotation.md.
 
 It also signs specs that were published before signing was switched on, because nodes then accept only signed specs.
 """

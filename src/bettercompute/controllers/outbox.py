@@ -1,6 +1,6 @@
 """The outbox controller: gives committed events and audit entries their positions, in which the API serves them.
 
-See docs/gateway.md, "Controllers".
+See docs/internals/gateway.md, "Controllers".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The retention controller: deletes old rows in batches. See docs/gateway.md, "Controllers"."""
+"""The retention controller: deletes old rows in batches. See docs/internals/gateway.md, "Controllers"."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stop a rollout's clocks while it must wait, so that no node fails for that. See docs/kill-switch.md."""
+"""Stop a rollout's clocks while it must wait, so that no node fails for that. See docs/operate/kill-switch.md."""
 
 from __future__ import annotations
 

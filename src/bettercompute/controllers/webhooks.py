@@ -1,4 +1,4 @@
-"""The controller that sends events to webhooks. See docs/webhooks.md.
+"""The controller that sends events to webhooks. See docs/integrate/webhooks.md.
 
 It runs in the api role, which alone can decrypt their URLs and secrets. One process leads, and runs a task for each
 webhook. A task stores its cursor after the receiver has accepted the events, so a process that dies costs repeats and

@@ -1,7 +1,7 @@
 """What the host's owner allows operators to do here: the `[access]` table of bcd's configuration.
 
 The control plane has its own rules. The host enforces this table regardless, so a stolen token or a compromised gateway
-cannot bypass it. See docs/daemon.md, "Access".
+cannot bypass it. See docs/install/daemon.md, "Access".
 """
 
 from __future__ import annotations

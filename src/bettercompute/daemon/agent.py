@@ -2,8 +2,8 @@
 
 A journal that is found damaged in use, or a re-join under another name, ends the `NodeRuntime` but not the process. The
 process ends with a message only for a fault that a person must correct: no identity, the identity of another machine,
-or a wrong configuration. After any other fault it waits and retries. See docs/daemon.md, "Commands" and
-docs/architecture.md, "Layers".
+or a wrong configuration. After any other fault it waits and retries. See docs/install/daemon.md, "Commands" and
+docs/internals/architecture.md, "Layers".
 
 The systemd unit is active once journal and identity are open. SIGTERM ends programs first, then the session, then the
 journal.

@@ -2,8 +2,8 @@
 
 The event loop's own pool has few threads, and the session's writes need them. A few hung calls to a GPU driver would
 block the session and the daemon's shutdown. Here each call has a thread of its own, and the daemon ends without waiting
-for it. The number of threads is limited, so that hung calls become an error instead of piling up. See docs/delivery.md,
-"On the node".
+for it. The number of threads is limited, so that hung calls become an error instead of piling up. See
+docs/internals/delivery.md, "On the node".
 """
 
 from __future__ import annotations

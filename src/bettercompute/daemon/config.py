@@ -1,7 +1,7 @@
 """The configuration file of bcd: its keys, their defaults and limits, and the messages about wrong values.
 
 `docs/examples/bcd.toml` shows all of it, commented; a test keeps the two equal. This module uses no validation library,
-because that would double the memory of an idle bcd. See docs/daemon.md, "Commands".
+because that would double the memory of an idle bcd. See docs/install/daemon.md, "Commands".
 """
 
 from __future__ import annotations

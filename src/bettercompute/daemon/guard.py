@@ -2,7 +2,7 @@
 
 systemd does not restart `bcd` after exit codes 0 and 2, and no upgrade replaces a host's unit or its installed
 launcher. So the version that unpacks a release puts a copy of this file in front of it, and the Python of the installed
-`bcd` runs that copy. It needs only the standard library. See docs/daemon.md, "The way back".
+`bcd` runs that copy. It needs only the standard library. See docs/install/daemon.md, "The way back".
 
 A start has failed if the daemon ends by itself, soon, and without a session. A daemon that cannot reach its control
 plane keeps dialing, so an outage fails no start.

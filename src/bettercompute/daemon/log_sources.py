@@ -1,8 +1,8 @@
 """The log files that `logs.collect` may read: only below configured folders, without symlinks, up to a size limit.
 
 Each part of a path is opened relative to the folder before it, and a link is never followed. Otherwise a user who may
-write below an allowed folder could direct the daemon, which may run as root, to any other file. See docs/commands.md,
-"Kinds".
+write below an allowed folder could direct the daemon, which may run as root, to any other file. See
+docs/fleet/commands.md, "Kinds".
 """
 
 from __future__ import annotations

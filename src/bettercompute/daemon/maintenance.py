@@ -1,7 +1,7 @@
 """The commands of `bcd` other than `node` and `status`: join, rejoin, check the journal, reset the clock.
 
 Each takes the lock of the state folder, so that it never changes the files of a running daemon. Only a re-join is
-passed to the running daemon. See docs/daemon.md, "Commands" and docs/joining.md, "Renewal and return".
+passed to the running daemon. See docs/install/daemon.md, "Commands" and docs/install/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The order of `start` matters. First it ends the programs that an earlier process left running. Then the session recovers
 the commands of that process, and only then is a gateway dialed. `close` ends programs before the stream, and the caller
-closes the journal last. See docs/architecture.md, "Layers".
+closes the journal last. See docs/internals/architecture.md, "Layers".
 
 `units/` and the optional parts (drivers, the metadata service, instances, devices and the site agent) are imported only
 on nodes that use them.

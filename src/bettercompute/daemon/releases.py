@@ -1,7 +1,7 @@
 """The releases in the state folder: unpack and check a new one, switch to it, and keep it or roll it back.
 
 `daemon.launcher` executes what `switch.json` names. Any other release folder is unused and is removed.
-See docs/daemon.md, "Upgrades".
+See docs/install/daemon.md, "Upgrades".
 """
 
 from __future__ import annotations

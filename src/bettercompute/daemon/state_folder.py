@@ -1,6 +1,6 @@
 """The state folder: making it private, refusing a file system without reliable locks, and locking it.
 
-See docs/daemon.md, "The state folder".
+See docs/install/daemon.md, "The state folder".
 
 Beside identity and journal it holds `facts.bin`, a cache of the inventory section `facts`; `lock`, for one daemon per
 folder; and `bcd.sock` and `control.sock`, the sockets of `bcd status` and `bcd rejoin`.

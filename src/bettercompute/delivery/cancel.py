@@ -2,7 +2,7 @@
 
 The control plane stores a cancel before it sends one. Cancel frames are not signed, because a gateway that can hold
 frames back can stop a command anyway. A cancel stops a command between two actions and never undoes one. See
-docs/delivery.md, "Commands".
+docs/internals/delivery.md, "Commands".
 """
 
 from __future__ import annotations

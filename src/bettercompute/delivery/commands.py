@@ -2,7 +2,7 @@
 
 `MOVES` has the moves of the control plane: dispatch, put-back (requeue after BUSY), expiry, cancel, and the resume
 rules, which settle in-flight commands at Hello. Any other move is a bug and raises. `FACT_MERGE` has every pair of a
-stored state and one that a daemon reports. A report never raises. See docs/delivery.md, "Commands".
+stored state and one that a daemon reports. A report never raises. See docs/internals/delivery.md, "Commands".
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A generation is a whole NodeSpec, stored and signed as bytes. A patch replaces one section of a base generation.
 The gateway relays the stored bytes and never re-encodes them. Generations only rise. Outside its journal, the daemon
 records the highest one that it has applied, so a restored disk or a lying gateway cannot bring back an older spec. See
-docs/delivery.md, "Inventory and desired state".
+docs/internals/delivery.md, "Inventory and desired state".
 """
 
 from __future__ import annotations

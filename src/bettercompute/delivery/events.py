@@ -2,7 +2,7 @@
 
 An event is journaled before it is sent, and deleted after its ack. The sequence numbers of a journal have no gaps,
 so the gateway remembers only the next one. A gap inside a session is a fault of the daemon. A gap at Hello comes from a
-journal that had to drop events: it is stored and shown. See docs/delivery.md, "Events".
+journal that had to drop events: it is stored and shown. See docs/internals/delivery.md, "Events".
 
 Events after a gap in a session are not stored: the missing ones follow with the next Hello and would come out of order.
 """

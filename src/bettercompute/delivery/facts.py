@@ -2,7 +2,7 @@
 
 A fact is stored even if its session has been replaced. The gateway writes facts of many nodes in one batch,
 and one daemon must not make it fail. So `protocol.validation` refuses values that the database cannot store before a
-frame becomes a fact: NUL in text, numbers past bigint, sizes past their bound. See docs/delivery.md, "Facts".
+frame becomes a fact: NUL in text, numbers past bigint, sizes past their bound. See docs/internals/delivery.md, "Facts".
 """
 
 from __future__ import annotations

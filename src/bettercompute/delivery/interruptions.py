@@ -1,4 +1,4 @@
-"""Whether work that outlives its request may take its next step. See docs/interruptions.md."""
+"""Whether work that outlives its request may take its next step. See docs/operate/interruptions.md."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Hello and some heartbeats carry one hash per section. The gateway requests sections that are missing or have
 changed. The inventory is current once every stored section has the reported hash. Labels do not wait for that, because
-each comes from one section. See docs/delivery.md, "Inventory and desired state".
+each comes from one section. See docs/internals/delivery.md, "Inventory and desired state".
 """
 
 from __future__ import annotations

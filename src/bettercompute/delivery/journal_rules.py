@@ -4,7 +4,7 @@ An id that is deleted too early would let a command run twice. So the journal ke
 day has passed, and no delivery of it can still be valid. Age is measured by the time mark: the daemon's stored lower
 bound of server time, which no single gateway can move far ahead.
 
-A full journal answers BUSY and deletes nothing. See docs/delivery.md, "On the node".
+A full journal answers BUSY and deletes nothing. See docs/internals/delivery.md, "On the node".
 """
 
 from __future__ import annotations

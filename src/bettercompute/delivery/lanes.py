@@ -3,7 +3,7 @@
 A command holds its credit from the moment it is sent until the daemon *sends* the terminal update. Both ends count on
 their own. A heartbeat carries the free credits of each lane and the number of commands received on this stream. Frames
 are ordered, so the gateway knows exactly how many commands are still on their way, and corrects its count. See
-docs/delivery.md, "Commands".
+docs/internals/delivery.md, "Commands".
 
 free = min(credits, free as reported) - (sent on this stream - received as reported)
 

@@ -1,4 +1,4 @@
-"""Which commands a pause of dispatch holds back, and the sentence that says so. See docs/kill-switch.md."""
+"""Which commands a pause of dispatch holds back, and the sentence that says so. See docs/operate/kill-switch.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Explain why a command is waiting: list each unmet dispatch condition and how to resolve it.
 
 The facts are a snapshot, and the command may have moved on when a user reads the answer. See
-docs/commands.md, "Follow, cancel, ask why".
+docs/fleet/commands.md, "Follow, cancel, ask why".
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ class NodeField:
     """Every stored value is in lower case, so a selector may write it in any case."""
 
 
-# To add a field, see docs/extending.md, "A filter".
+# To add a field, see docs/internals/extending.md, "A filter".
 NODE_FIELDS: Final[Mapping[str, NodeField]] = {
     "site": NodeField(sql="n.site", check=lambda text: check_site(text.lower()), is_lower_case=True),
     "role": NodeField(sql="n.role", check=lambda text: check_role(text.lower()), is_lower_case=True),

@@ -1,7 +1,7 @@
 """The allowed values of a spec.
 
 The control plane checks a new spec, and the daemon checks it again, because it may come from a newer control plane. See
-docs/desired-state.md, "Sections".
+docs/fleet/desired-state.md, "Sections".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Admit or refuse calls: sessions, joins and renewals share one token bucket that limits the handshake rate.
 
 The rules are in `session.gateway.admission`. The bucket belongs to the process: it outlives a lease. See
-docs/sessions.md, "Admission".
+docs/internals/sessions.md, "Admission".
 """
 
 from __future__ import annotations

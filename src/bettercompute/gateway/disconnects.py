@@ -1,7 +1,7 @@
 """Write the ends of sessions to the database, in batches: a gateway that stops closes thousands of sessions at once.
 
 A failed write is retried while the lease lasts, and then dropped. The Liveness controller later cleans up the stale
-session row. See docs/sessions.md, "The end".
+session row. See docs/internals/sessions.md, "The end".
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A node's commands are dispatched when a notification names the node or its session asks. Polls cover lost notifications.
 Commands refused as BUSY are requeued first. Cancels, scheduled commands and newer specs have other notifications.
 A separate loop reads those for many nodes at once, so dispatching a plain command takes only one statement. See
-docs/delivery.md, "Commands"; docs/gateway.md, "Batches".
+docs/internals/delivery.md, "Commands"; docs/internals/gateway.md, "Batches".
 """
 
 from __future__ import annotations

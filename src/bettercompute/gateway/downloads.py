@@ -1,7 +1,7 @@
 """Serve what a machine needs before it has `bcd`: the install script, and a release by its SHA-256.
 
 Anybody may ask, so nothing is listed, and the script has no choices in it. The machine checks both files by hashes that
-came with its join token. See docs/adding-a-machine.md.
+came with its join token. See docs/install/adding-a-machine.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The functions are pure. The highest state of a command wins, so acked, running and succeeded in one batch cost one row
 write. The last status of a node wins. Events are ordered by seq and acked up to the first gap. See
-docs/gateway.md, "Batches".
+docs/internals/gateway.md, "Batches".
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ locked in the same order.
 
 During a database outage a batch is retried for a bounded time, and sessions with a full queue are not read. Then the
 sessions close UNAVAILABLE, and the daemons send everything again. A batch that PostgreSQL refuses for its values is
-bisected until the faulty frame is isolated: only its session ends. See docs/gateway.md, "Batches".
+bisected until the faulty frame is isolated: only its session ends. See docs/internals/gateway.md, "Batches".
 """
 
 from __future__ import annotations

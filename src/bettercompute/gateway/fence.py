@@ -7,7 +7,7 @@ A **lease term** is an unbroken period of trust. Every session and every queued 
 began. When trust lapses, they are blocked for good, even if a later renewal succeeds, as after SIGSTOP and SIGCONT. The
 gateway drops them before it admits sessions in the new term.
 
-See docs/gateway.md, "Lease and fence".
+See docs/internals/gateway.md, "Lease and fence".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 `session.gateway.handover` decides how many, and how fast. Here they are chosen at random and asked one after another. A
 daemon that is asked closes its stream gracefully within seconds, and its disconnect is written, so the next gateway
-does not mistake it for a clone. See docs/operations.md, "Restart gateways without losing sessions".
+does not mistake it for a clone. See docs/operate/operations.md, "Restart gateways without losing sessions".
 """
 
 from __future__ import annotations

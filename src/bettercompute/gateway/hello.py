@@ -3,7 +3,7 @@
 One statement locks the node's session row and a later one reads everything else, so that the read sees every commit
 made during the wait for the lock. `session.gateway.hello.decide` makes the plan, and at most two more statements write
 it. Each statement checks the lease. The node's reports (facts) that wait in this gateway's queue are committed first.
-Any failure closes the stream, so that every open session has a row. See docs/sessions.md, "Hello".
+Any failure closes the stream, so that every open session has a row. See docs/internals/sessions.md, "Hello".
 
 If the outcome of the commit is unknown, the gateway writes a disconnect for exactly that session.
 """

@@ -2,7 +2,7 @@
 
 Such a proxy does not forward the client certificate, so the node proves possession of it in a header, or in the request
 to renew. Then the router serves the call like one over gRPC. A Session gets only signed commands and specs, because the
-proxy could alter unsigned ones. See docs/protocol.md, "WebSocket".
+proxy could alter unsigned ones. See docs/internals/protocol.md, "WebSocket".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Relay Join and Renew to the join service, one request and one response each.
 
-The gateway can neither read nor forge them. See docs/protocol.md, "Transport".
+The gateway can neither read nor forge them. See docs/internals/protocol.md, "Transport".
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Each lease has a new gateway id, which is never reused. The keeper renews the ro
 connection that nothing else uses, and pauses while the main loop is blocked: a gateway that hangs must lose its lease.
 A renewal that matches no row means that the id was retired: `LeaseFence` blocks all further sends and writes, and the
 process starts over under a new id. `LeaseThread` runs the keeper in a thread with a loop of its own; the simulator runs
-it as a task. See docs/gateway.md, "Lease and fence".
+it as a task. See docs/internals/gateway.md, "Lease and fence".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The lease's row in the database, over a connection of its own. All of it runs on the lease's thread.
 
 Each renewal also reports the health of the gateway: its clock, the age of its revocation list, and how long its serving
-certificate is valid. See docs/gateway.md, "Lease and fence".
+certificate is valid. See docs/internals/gateway.md, "Lease and fence".
 """
 
 from __future__ import annotations

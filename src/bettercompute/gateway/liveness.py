@@ -1,8 +1,8 @@
 """Close silent and expired sessions, and store when each node was last heard.
 
 A heartbeat writes nothing. Every 15 s last-seen times are flushed, 500 nodes per transaction. If the flush matches no
-row for a session, its node has connected to another gateway: its stream here ends ABORTED. See docs/sessions.md,
-"Liveness"; docs/gateway.md, "Batches".
+row for a session, its node has connected to another gateway: its stream here ends ABORTED. See
+docs/internals/sessions.md, "Liveness"; docs/internals/gateway.md, "Batches".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Send notifications after commits, batched into one transaction.
 
-See docs/gateway.md, "Batches".
+See docs/internals/gateway.md, "Batches".
 """
 
 from __future__ import annotations

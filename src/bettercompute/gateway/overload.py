@@ -1,4 +1,7 @@
-"""Show operators, in metrics and in the log, that nodes queue at a gateway. See docs/overload.md, "What you see"."""
+"""Show operators, in metrics and in the log, that nodes queue at a gateway.
+
+See docs/operate/overload.md, "What you see".
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Limit the streams that each node may have without a session, and serialize their Hellos.
 
 Without a bound a single certificate could hold every stream of a gateway, and every slot in the admission queue, while
-its Hellos are served at one a second. See docs/sessions.md, "Admission".
+its Hellos are served at one a second. See docs/internals/sessions.md, "Admission".
 """
 
 from __future__ import annotations

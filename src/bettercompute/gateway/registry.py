@@ -1,6 +1,6 @@
 """The live sessions of a gateway, by node: at most one each, the newest.
 
-See docs/sessions.md, "Hello".
+See docs/internals/sessions.md, "Hello".
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 It holds the revoked serials, and the nodes that an operator has locked or revoked. Every gateway sees a change within
 5 s. A change carries the start time of its transaction, so it can appear after newer ones. Each poll therefore reads
-the last 60 s again, and a full reload once a minute catches even slower commits. See docs/gateway.md, "Batches".
+the last 60 s again, and a full reload once a minute catches even slower commits. See docs/internals/gateway.md,
+"Batches".
 """
 
 from __future__ import annotations

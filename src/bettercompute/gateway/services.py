@@ -1,7 +1,8 @@
 """The services behind a gateway.
 
 The gateway relays joins and renewals that it can neither read nor forge, and knows only this interface. Behind it is
-JoinService itself if that runs in the same process, otherwise a client of it. See docs/protocol.md, "Transport".
+JoinService itself if that runs in the same process, otherwise a client of it. See docs/internals/protocol.md,
+"Transport".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Open sessions: certificate, admission, first frame, Hello transaction, Welcome.
 
-See docs/sessions.md, "Admission"; docs/gateway.md, "A call".
+See docs/internals/sessions.md, "Admission"; docs/internals/gateway.md, "A call".
 """
 
 from __future__ import annotations

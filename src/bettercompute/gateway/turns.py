@@ -1,7 +1,7 @@
 """Spread work on many sessions over many turns of the event loop.
 
 Whatever else the gateway has to do, such as a handshake, a cancel or a health check, waits for the current turn. So a
-turn must not grow with the number of sessions. See docs/gateway.md, "Turns".
+turn must not grow with the number of sessions. See docs/internals/gateway.md, "Turns".
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Forward the log records of libraries to our own log, so that all lines have the same format.
 
-This includes asyncio's reports of failed tasks that nothing awaited. See docs/operations.md, "Is everything well?".
+This includes asyncio's reports of failed tasks that nothing awaited. See docs/operate/operations.md, "Is everything
+well?".
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 The disk may be full, the reader of a pipe may have ended or stopped reading, a terminal may be paused, or standard
 error may be closed. Without this module, each of these would raise an error or block wherever the program logs.
-structlog, `logging`, warnings and tracebacks all use this stream. See docs/operations.md, "Is everything well?".
+structlog, `logging`, warnings and tracebacks all use this stream. See docs/operate/operations.md, "Is everything
+well?".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the steps of a workflow ask of a machine's BMC. As pure as `steps`, which calls it. See docs/bmc.md."""
+"""What the steps of a workflow ask of a machine's BMC. As pure as `steps`, which calls it. See docs/metal/bmc.md."""
 
 from __future__ import annotations
 

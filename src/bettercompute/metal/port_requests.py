@@ -1,4 +1,4 @@
-"""The HTTP requests that move a machine's switch port, and how its values are filled in. See docs/switches.md."""
+"""The HTTP requests that move a machine's switch port, and how its values are filled in. See docs/metal/switches.md."""
 
 from __future__ import annotations
 

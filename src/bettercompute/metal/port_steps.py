@@ -1,4 +1,4 @@
-"""How a workflow moves a machine's switch port. As pure as `steps`, which calls it. See docs/switches.md.
+"""How a workflow moves a machine's switch port. As pure as `steps`, which calls it. See docs/metal/switches.md.
 
 A move is a row of commands for the site agent, each with a name. A tenant's system is switched off before its port
 enters the boot network, and is switched on only after the port has left it.

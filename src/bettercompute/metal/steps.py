@@ -1,4 +1,4 @@
-"""The steps of inspecting, deploying and wiping one machine. See docs/metal.md.
+"""The steps of inspecting, deploying and wiping one machine. See docs/metal/metal.md.
 
 `next_step` is a pure function of the order, of the progress that was stored, and of what is seen now. Its caller
 stores the new progress in the transaction that carries out the effects, so a crash leaves no step half done.

@@ -1,4 +1,4 @@
-"""API tokens. See docs/access.md."""
+"""API tokens. See docs/operate/access.md."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ class ApiTokenRequest(Body):
     labels: Annotated[dict[Text, Text], Field(max_length=LABELS_MAX, default_factory=dict)]
     """The token is valid only for nodes with all of these labels. Empty: every node."""
     login: Annotated[Literal["none", "user", "root"] | None, AnyCase] = None
-    """The account on a node that the token may run programs as. Null: the role's default, see docs/access.md."""
+    """The account on a node that it may run programs as. Null: the role's default, see docs/operate/access.md."""
     owner: Text | None = None
-    """The token is valid only for the instances of this customer, see docs/customers.md."""
+    """The token is valid only for the instances of this customer, see docs/vms/customers.md."""
 
 
 class ApiTokenShape(Model):

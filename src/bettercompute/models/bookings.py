@@ -1,4 +1,4 @@
-"""Bookings of GPUs. See docs/bookings.md."""
+"""Bookings of GPUs. See docs/gpus/bookings.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Images and backups. See docs/instances.md, "Images"."""
+"""Images and backups. See docs/vms/instances.md, "Images"."""
 
 from __future__ import annotations
 

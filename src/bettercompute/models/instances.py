@@ -1,4 +1,4 @@
-"""Instances, their backups and their usage. See docs/instances.md."""
+"""Instances, their backups and their usage. See docs/vms/instances.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Physical machines, their BMCs, and their inspections, deployments and wipes. See docs/metal.md."""
+"""Physical machines, their BMCs, and their inspections, deployments and wipes. See docs/metal/metal.md."""
 
 from __future__ import annotations
 

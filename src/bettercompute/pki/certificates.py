@@ -5,8 +5,8 @@
 * The *command root* signs the certificates of worker keys, which sign commands and specs.
 
 All keys are ECDSA on P-256 with SHA-256. The caller passes times and random serial numbers, so the same inputs always
-describe the same certificate. X.509 has a resolution of seconds, so milliseconds are cut off. See docs/security.md,
-"Keys".
+describe the same certificate. X.509 has a resolution of seconds, so milliseconds are cut off. See
+docs/operate/security.md, "Keys".
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 `gcp` signs an identity token for an audience that the instance chooses, so the token is valid for only one
 certificate request. `aws` gives every process of an instance the same signed document, which is valid for any request.
 Documents are encrypted (sealed) for JoinService, so that the gateway cannot join in the instance's place.
-See docs/joining.md, "Instances in a cloud".
+See docs/install/joining.md, "Instances in a cloud".
 """
 
 from __future__ import annotations

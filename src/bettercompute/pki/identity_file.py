@@ -1,8 +1,8 @@
 """Read and write identity.json, the node's identity file. `nodes provision` creates it and `bcd` maintains it.
 
 It names the current certificate and the gateways. It also stores values that must never decrease, even if the journal
-is lost. Unknown fields of later releases are ignored, and missing fields are refused. See docs/daemon.md, "The state
-folder".
+is lost. Unknown fields of later releases are ignored, and missing fields are refused. See docs/install/daemon.md, "The
+state folder".
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 A challenge contains its expiry and a MAC over the attestor and the certificate request. So issuing a challenge stores
 nothing. The MAC key is derived from the join-encryption key, so any instance of JoinService can verify a challenge,
-even after a restart. The database ensures that each challenge is used only once. See docs/joining.md, "Other proofs
-than a token".
+even after a restart. The database ensures that each challenge is used only once. See docs/install/joining.md, "Other
+proofs than a token".
 """
 
 from __future__ import annotations

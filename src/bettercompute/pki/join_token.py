@@ -6,7 +6,7 @@ truncated token can be distinguished from an unknown one.
 
 The node sends the secret only as a JWE, encrypted to the join-encryption key. The JWE also contains the SHA-256 of the
 certificate request, and the role. So the gateway that forwards it can neither read the secret nor use it for another
-request. See docs/joining.md.
+request. See docs/install/joining.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Each purpose has its own `typ` and limits. The library joserfc does the cryptography, but accepts more than is safe
 here: any `typ`, an empty `crit`, `zip`, `jku`, `apu`, and JSON with repeated names. So this module first checks the
 header's names, the key type and curve, canonical base64url, and sizes. The content is a JSON object of strings and
-whole numbers, and always includes its issue time and its expiry. See docs/protocol.md, "Signatures".
+whole numbers, and always includes its issue time and its expiry. See docs/internals/protocol.md, "Signatures".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Three things use it: renewals, the re-join of an expired node, and assertions of site agents. They differ in the signed
 content and in the time at which the chain must be valid. The caller must check in the database that the certificate is
-not revoked or replaced. See docs/joining.md, "Renewal and return".
+not revoked or replaced. See docs/install/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations

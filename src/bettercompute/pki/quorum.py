@@ -2,7 +2,7 @@
 
 Approvers are operators with keys of their own. A daemon accepts a new approver set only if the current set has signed
 it. It runs a destructive command only if enough approvers signed the command's batch, or within an hourly allowance.
-Neither a gateway nor the control plane can bypass this. See docs/approvals.md.
+Neither a gateway nor the control plane can bypass this. See docs/operate/approvals.md.
 """
 
 from __future__ import annotations

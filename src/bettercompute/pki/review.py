@@ -2,7 +2,7 @@
 
 Approvers need not trust the control plane. This module computes the batch's Merkle root from the commands and parses
 each command as a node does. If the batch is inconsistent, or if this release cannot read all of it, it is refused
-instead of being shown in part. See docs/approvals.md.
+instead of being shown in part. See docs/operate/approvals.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Nodes learn a new key before anything depends on it, and forget an old key only when nothing depends on it any more. So
 no node is locked out, even if a rotation is interrupted at any step. The database decides which key is in use, not the
-name of a file: a process with the files of two keys uses the current one. See docs/rotation.md.
+name of a file: a process with the files of two keys uses the current one. See docs/operate/rotation.md.
 """
 
 from __future__ import annotations

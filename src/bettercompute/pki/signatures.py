@@ -3,7 +3,7 @@
 A signature has 64 raw bytes, r || s, over the exact bytes from `protocol.envelopes`. Verifying it needs no re-encoding.
 It includes a `kid`, the SHA-256 of the signer's public key. If the verifier pins a root instead of the key, it also
 includes a certificate chain. Each ECDSA signature has a second valid form (r, n - s), so never use signature bytes to
-detect a replay. See docs/protocol.md, "Signatures".
+detect a replay. See docs/internals/protocol.md, "Signatures".
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 A ticket is an ES256 JWT. The gateway verifies it before it asks the node, and the node verifies it again with the keys
 in the `access` section of its signed spec. The worker key also signs commands, but a ticket
-cannot pass for one: the signing input of a command begins with `bettercompute.v1/`. See docs/security.md, "Tunnels".
+cannot pass for one: the signing input of a command begins with `bettercompute.v1/`. See docs/operate/security.md,
+"Tunnels".
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ A TPM has an *endorsement key* that never changes; its manufacturer certifies it
 structures that the TPM itself has made. With it, the TPM certifies each new node key for one certificate request. The
 credential connects the two: the TPM decrypts it only if it holds both the endorsement key and the attestation key.
 
-The structures are those of the TPM 2.0 Library Specification, part 2, in big-endian byte order. See docs/joining.md,
-"Other proofs than a token".
+The structures are those of the TPM 2.0 Library Specification, part 2, in big-endian byte order. See
+docs/install/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations

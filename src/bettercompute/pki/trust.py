@@ -3,7 +3,7 @@
 A bundle lists the keys, CAs and approvers that nodes trust. A daemon accepts one only if a pinned join-signing key
 signed it, its trust domain matches, and its version is higher than the current one. The control plane raises the
 version exactly when the content changes, so each change reaches all nodes. The whole content is checked before
-publishing and again on the node. See docs/protocol.md, "Signatures".
+publishing and again on the node. See docs/internals/protocol.md, "Signatures".
 
 Before a daemon stores a bundle, it compares it with the one on disk, so that a delayed response cannot restore an older
 one.

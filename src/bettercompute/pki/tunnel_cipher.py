@@ -2,7 +2,7 @@
 
 The node generates an AES-256-GCM key, encrypts it to the API's one-use public key in the tunnel's ticket, and signs it
 with the node key. A frame's direction and sequence number form its nonce: an altered, repeated, reordered or missing
-frame cannot be decrypted. See docs/security.md, "Tunnels".
+frame cannot be decrypted. See docs/operate/security.md, "Tunnels".
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def accept_key(
         raise refuse(
             Reason.BAD_PROOF,
             "the node opened the tunnel without a signed key, and tunnels are always encrypted: its daemon must set "
-            "`key` and `node_sig` in `opened` (docs/protocol-tunnels.md)",
+            "`key` and `node_sig` in `opened` (docs/internals/protocol-tunnels.md)",
         )
     signed = tunnel_key_input(tunnel_id=tunnel_id, ticket=compact_ticket, key=opened.key)
     signatures.verify_pinned(opened.node_sig, node_keys, signed)

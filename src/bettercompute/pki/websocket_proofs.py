@@ -3,7 +3,7 @@
 A proxy that terminates TLS does not forward the node's certificate. So each end signs a JWS over the node's random
 nonce, with its certificate chain in the header. The node's proof also names the gateway's host and the SHA-256 of the
 first message, and can be used only once. The proofs authenticate only the start of the session: the proxy can still
-read and alter later traffic. See docs/protocol.md, "WebSocket".
+read and alter later traffic. See docs/internals/protocol.md, "WebSocket".
 """
 
 from __future__ import annotations

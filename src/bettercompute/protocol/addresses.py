@@ -1,7 +1,7 @@
 """Check and convert host names and gateway URLs.
 
 An address stays in a configuration, token or identity for months. An invalid one is refused when it is written, so
-that no node keeps dialing it for ever. See docs/daemon.md, "When it is not connected".
+that no node keeps dialing it for ever. See docs/install/daemon.md, "When it is not connected".
 """
 
 from __future__ import annotations

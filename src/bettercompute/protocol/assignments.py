@@ -1,4 +1,4 @@
-"""The names that both sides derive from a device assignment. See docs/gpu-nodes.md."""
+"""The names that both sides derive from a device assignment. See docs/gpus/gpu-nodes.md."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Named abilities of a daemon or gateway that do not depend on the protocol version.
 
-Described in docs/protocol.md, "Versions and capabilities". A daemon lists its capabilities in each Hello. The control
-plane stores the valid names and shows each as a system label. It checks them before it places an instance or sends a
-command, so that an older daemon never gets a field that it would silently ignore.
+Described in docs/internals/protocol.md, "Versions and capabilities". A daemon lists its capabilities in each Hello. The
+control plane stores the valid names and shows each as a system label. It checks them before it places an instance or
+sends a command, so that an older daemon never gets a field that it would silently ignore.
 """
 
 from __future__ import annotations

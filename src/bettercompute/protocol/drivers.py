@@ -1,4 +1,4 @@
-"""Names and limits of the protocol between bcd and its drivers. See docs/drivers.md."""
+"""Names and limits of the protocol between bcd and its drivers. See docs/integrate/drivers.md."""
 
 from __future__ import annotations
 

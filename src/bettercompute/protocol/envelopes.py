@@ -1,4 +1,4 @@
-"""Build the exact bytes that signatures cover (docs/protocol.md, "Signatures").
+"""Build the exact bytes that signatures cover (docs/internals/protocol.md, "Signatures").
 
     input = "bettercompute.v1/" || purpose || 0x00 || part_1 || ... || part_n,    part = uint32_be(len(bytes)) || bytes
 

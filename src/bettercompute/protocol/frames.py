@@ -1,4 +1,4 @@
-"""Encode and decode messages within size limits (docs/protocol.md, "Limits").
+"""Encode and decode messages within size limits (docs/internals/protocol.md, "Limits").
 
 The size is checked before parsing and after serializing. Decoding keeps unknown fields, enum values and oneof cases,
 so a gateway that re-encodes a newer peer's message loses nothing.

@@ -1,4 +1,4 @@
-"""The reasons for which a GPU is off sale. See docs/gpu-health.md."""
+"""The reasons for which a GPU is off sale. See docs/gpus/gpu-health.md."""
 
 from __future__ import annotations
 

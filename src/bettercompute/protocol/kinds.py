@@ -1,4 +1,4 @@
-"""The table of command kinds for both sides (docs/commands.md, "Kinds").
+"""The table of command kinds for both sides (docs/fleet/commands.md, "Kinds").
 
 To add a kind, declare its payload and result in commands.proto, add a row here and in `powers`, and write its handler:
 a file in `daemon/handlers/` with the kind's name. Lanes, resume rules, approvals and placement need no change, because

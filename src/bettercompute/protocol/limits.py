@@ -1,4 +1,4 @@
-"""All limits of the protocol, with their reasons (docs/protocol.md, "Limits").
+"""All limits of the protocol, with their reasons (docs/internals/protocol.md, "Limits").
 
 Both sides check them before parsing. Bulk data do not travel in a session: logs are uploaded to a presigned URL, and
 images are downloaded from one. Assertions document how some limits depend on others.

@@ -1,7 +1,7 @@
 """References to secrets in payloads and specs: every text field whose name ends in `_ref`.
 
 A command or a spec never contains a secret. The node asks for the value when it needs it, and gets it only if a command
-or spec signed for this node contains the reference. See docs/secrets.md.
+or spec signed for this node contains the reference. See docs/fleet/secrets.md.
 """
 
 from __future__ import annotations

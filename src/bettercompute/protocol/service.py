@@ -1,4 +1,4 @@
-"""The HTTP/2 paths of the AgentGateway service (docs/protocol.md, "Transport")."""
+"""The HTTP/2 paths of the AgentGateway service (docs/internals/protocol.md, "Transport")."""
 
 from __future__ import annotations
 

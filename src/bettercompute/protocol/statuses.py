@@ -1,4 +1,4 @@
-"""Status codes, reason codes and trailers of refusals (docs/protocol.md, "Refusals").
+"""Status codes, reason codes and trailers of refusals (docs/internals/protocol.md, "Refusals").
 
 A refusal has a gRPC status that any client understands, and a short stable reason (`x-bc-reason`) for the exact cause.
 Some also say when to retry (`grpc-retry-pushback-ms`). Only this module decides which status belongs to which reason.

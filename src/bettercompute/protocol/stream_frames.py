@@ -1,4 +1,4 @@
-"""The frames of the streams that share one tunnel. See docs/protocol-tunnels.md, "Streams in a tunnel".
+"""The frames of the streams that share one tunnel. See docs/internals/protocol-tunnels.md, "Streams in a tunnel".
 
 Only the standard library is imported, because the command line imports this module at startup.
 """

@@ -1,4 +1,4 @@
-"""Check that the database can store a daemon's frame (docs/protocol.md, "Limits").
+"""Check that the database can store a daemon's frame (docs/internals/protocol.md, "Limits").
 
 One statement stores facts from many sessions. So one value that PostgreSQL rejects would fail the batch for all of
 them: a NUL in a text, a number above its column's range, a time after the year 9999, or invalid JSON. Such a frame ends

@@ -1,4 +1,4 @@
-"""Negotiate the protocol version (docs/protocol.md, "Versions and capabilities").
+"""Negotiate the protocol version (docs/internals/protocol.md, "Versions and capabilities").
 
 Both sides use the highest version that both support. If there is none, the daemon gets `upgrade_required` and only
 `daemon.upgrade` commands. So a fleet can be upgraded over any number of releases without manual work on the machines.

@@ -1,7 +1,7 @@
 """The protocol over HTTP/1.1, for nodes behind a TLS-terminating proxy: paths, headers, statuses and close codes.
 
 Before the upgrade a refusal is an HTTP answer with gRPC's status and trailers as headers. After it the same values are
-in the close frame, whose reason has room for 123 bytes. See docs/protocol.md, "WebSocket".
+in the close frame, whose reason has room for 123 bytes. See docs/internals/protocol.md, "WebSocket".
 """
 
 from __future__ import annotations

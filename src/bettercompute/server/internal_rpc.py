@@ -2,7 +2,8 @@
 
 Bodies are serialized protobuf messages. Headers contain what only the gateway knows: the address of a joining node, and
 its verified certificates in the form of RFC 9440. A refusal is a JSON body with status, reason, retry delay (pushback)
-and message. Any other answer is an internal error, and nodes do not see its details. See docs/protocol.md, "Transport".
+and message. Any other answer is an internal error, and nodes do not see its details. See docs/internals/protocol.md,
+"Transport".
 """
 
 from __future__ import annotations

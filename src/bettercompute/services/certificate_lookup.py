@@ -3,7 +3,7 @@
 A restored database lacks the certificates issued since the backup, but their nodes must not be locked out. Such a
 certificate is recorded when its node proves possession of the key, and is then treated like any other. This does not
 apply if it is older than the node's identity, or than a certificate that the node has used: then it was replaced, not
-lost. See docs/joining.md, "Renewal and return".
+lost. See docs/install/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations

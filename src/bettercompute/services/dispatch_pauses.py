@@ -1,4 +1,4 @@
-"""Pause and resume the dispatch of commands. See docs/kill-switch.md.
+"""Pause and resume the dispatch of commands. See docs/operate/kill-switch.md.
 
 The statement that dispatches reads the pauses itself, so a pause holds from its commit and needs no notification.
 """

@@ -1,7 +1,8 @@
 """Compose what makes a machine a node: the install script with its choices, and the one line that fetches it.
 
 A machine runs the release as root. So a release that was added through the API counts only if one of the release keys
-that the machine will pin has signed it: an API token alone must not choose that program. See docs/adding-a-machine.md.
+that the machine will pin has signed it: an API token alone must not choose that program. See
+docs/install/adding-a-machine.md.
 """
 
 from __future__ import annotations

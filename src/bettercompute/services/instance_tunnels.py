@@ -1,6 +1,6 @@
 """The rules of tunnels into instances: who may have one, and what a customer learns of its end.
 
-See docs/customers.md.
+See docs/vms/customers.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The same certificate request of the same node gets the same certificate, so that a lost answer can be requested again.
 Certificates are dated by the database's clock, because several processes issue them. Only the `pki` commands use their
-host's clock. See docs/joining.md, "Renewal and return".
+host's clock. See docs/install/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations

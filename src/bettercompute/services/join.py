@@ -2,7 +2,7 @@
 
 A gateway relays the request, but can neither read the token nor alter the answer. The machine's evidence (a join token
 or another proof) is examined first. Then one transaction consumes it atomically, and records the node, its session row,
-its certificate, the outbox event and the audit entry. Any refusal rolls all of it back. See docs/joining.md.
+its certificate, the outbox event and the audit entry. Any refusal rolls all of it back. See docs/install/joining.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lock, unlock, revoke, forget and label nodes. See docs/operations.md, "Lock, revoke or forget a node"."""
+"""Lock, unlock, revoke, forget and label nodes. See docs/operate/operations.md, "Lock, revoke or forget a node"."""
 
 from __future__ import annotations
 

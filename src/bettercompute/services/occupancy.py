@@ -1,4 +1,4 @@
-"""The one answer to who depends on nodes, on machines, and on the targets of a batch. See docs/in-use.md."""
+"""The one answer to who depends on nodes, on machines, and on the targets of a batch. See docs/fleet/in-use.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """`nodes provision`: issue a node identity at an administrator's request, for images and tests.
 
-See docs/joining.md.
+See docs/install/joining.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""What a person must decide after a restore of the database, and what is not sold until then. See docs/recovery.md."""
+"""What a person must decide after a restore of the database, and what is not sold until then.
+
+See docs/operate/recovery.md.
+"""
 
 from __future__ import annotations
 

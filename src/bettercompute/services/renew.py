@@ -4,7 +4,7 @@ The node proves that it holds the key of its current certificate. The proof is a
 time. Renewal is idempotent per certificate request. The old and the new certificate are both valid until the new one is
 first used. A node may have two unused certificates. A further request drops the oldest instead of failing, so that a
 node that lost their keys is not locked out. A node whose certificate was lost in a database restore can renew, too. See
-docs/joining.md, "Renewal and return".
+docs/install/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations

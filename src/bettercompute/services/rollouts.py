@@ -1,6 +1,6 @@
 """Begin, pause, resume and cancel rollouts. The controller `rollouts` drives them.
 
-See docs/rollouts.md.
+See docs/fleet/rollouts.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The steps of a key rotation. Each checks the fleet, writes an audit entry and publishes a bundle atomically.
 
 `pki.rotation` decides what a step may do. This module reads its inputs and stores its outcome. Steps are idempotent, so
-they can be repeated after a crash or a lost response. See docs/rotation.md.
+they can be repeated after a crash or a lost response. See docs/operate/rotation.md.
 """
 
 from __future__ import annotations

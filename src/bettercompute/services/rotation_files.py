@@ -2,7 +2,7 @@
 
 Every step consists of renames and whole-file writes, each durable before the next, and may be repeated from the start.
 Processes identify keys by content, not by file name (`services.keys`), so a crash between two renames does no harm. See
-docs/rotation.md.
+docs/operate/rotation.md.
 """
 
 from __future__ import annotations

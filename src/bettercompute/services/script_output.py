@@ -1,8 +1,8 @@
 """Read the whole output of a script. What its result does not hold comes from the node, piece by piece.
 
 Each piece is the result of a `script.output` command, so it is signed for, delivered and repeated like any command,
-over every transport. The command is deleted once it is read: the database stores no bulk data. See docs/scripts.md,
-"The whole output".
+over every transport. The command is deleted once it is read: the database stores no bulk data. See
+docs/fleet/scripts.md, "The whole output".
 """
 
 from __future__ import annotations

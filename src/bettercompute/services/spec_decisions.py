@@ -1,7 +1,7 @@
 """An operator sets parts of one node's spec: older rollouts yield, and approvers are asked where they must be.
 
 The node itself refuses values that lack approval, so this module only saves the operator a second step. See
-docs/approvals.md, "Specs".
+docs/operate/approvals.md, "Specs".
 """
 
 from __future__ import annotations

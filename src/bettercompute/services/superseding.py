@@ -1,4 +1,4 @@
-"""Let a newer decision end what older rollouts still plan for the same nodes. See docs/rollouts.md."""
+"""Let a newer decision end what older rollouts still plan for the same nodes. See docs/fleet/rollouts.md."""
 
 from __future__ import annotations
 

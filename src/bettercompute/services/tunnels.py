@@ -2,7 +2,7 @@
 
 From the client to the API, only TLS protects the frames. From the API to the node they are encrypted end to end, so a
 gateway can interrupt a tunnel but cannot read or alter it. Little is queued: if one side stops reading, the other
-blocks. See docs/tunnels.md.
+blocks. See docs/fleet/tunnels.md.
 
 Clients connect to the API, not to gateways, because they know its address. Open tunnels continue during a database
 outage, because people may be using them to repair it.

@@ -2,7 +2,7 @@
 
 BUSY does not end a command, and the journal does not keep it. It is rare, because the gateway counts credits: the
 daemon's free slots for commands. It happens when the credit counts of gateway and daemon differ for a moment, or when
-the journal is full. See docs/sessions.md, "BUSY".
+the journal is full. See docs/internals/sessions.md, "BUSY".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Writes of routing and liveness are fenced: they name epoch, session and gateway, and match no row after the node has
 connected elsewhere. Facts are not fenced: results, events and status are true whichever session carried them. The
-daemon only records the epoch, for its next Hello. See docs/sessions.md.
+daemon only records the epoch, for its next Hello. See docs/internals/sessions.md.
 """
 
 from __future__ import annotations

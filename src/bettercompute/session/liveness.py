@@ -2,7 +2,7 @@
 
 A heartbeat writes nothing. A gateway keeps last-seen times in memory, flushes them as ages, and ends a session after
 three silent intervals. No gateway can report its own death, so the Liveness controller finds lost sessions in the
-database. It changes only connectivity: commands in flight stay in flight. See docs/sessions.md, "Liveness".
+database. It changes only connectivity: commands in flight stay in flight. See docs/internals/sessions.md, "Liveness".
 """
 
 from __future__ import annotations

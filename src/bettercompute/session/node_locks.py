@@ -1,7 +1,8 @@
 """Locks and revocations of nodes by operators, and the refusals that their daemons get.
 
 A locked node has no session. Its certificates stay valid and are renewed, so it reconnects when the lock ends. A
-revocation is final: only a join with a new token helps. See docs/operations.md, "Lock, revoke or forget a node".
+revocation is final: only a join with a new token helps. See docs/operate/operations.md, "Lock, revoke or forget a
+node".
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The gateway applies its rules inside the Hello transaction, to each command that is dispatched, acked or running. The
 first rule that matches wins. A reported result comes first. A command that may have run and is not safe to run twice
 fails with a reason. The daemon has two sets of rules: one for commands that an earlier process left unfinished, and one
-for a delivery that may be a duplicate. See docs/sessions.md, "Resume rules".
+for a delivery that may be a duplicate. See docs/internals/sessions.md, "Resume rules".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Notices of a revoked certificate: the gateway sends them, and both ends format them as one sentence.
 
-See docs/sessions.md, "Duplicate identities".
+See docs/internals/sessions.md, "Duplicate identities".
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The one question that rollouts, machines, backups, moves and drains ask before a step. See docs/interruptions.md."""
+"""The one question that rollouts, machines, backups, moves and drains ask before a step.
+
+See docs/operate/interruptions.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Lock, revoke and forget nodes, and end their commands. See docs/operations.md, "Lock, revoke or forget a node".
+"""Lock, revoke and forget nodes, and end their commands.
+
+See docs/operate/operations.md, "Lock, revoke or forget a node".
 
 A lock ends the node's session and blocks new ones until it is removed or expires. A revocation ends the identity: it
 revokes all certificates, even expired ones, because the node could still re-join with those. Of a forgotten node, only

@@ -6,7 +6,7 @@ from collections import Counter
 
 from bettercompute.capacity.room import Host, Terms
 from bettercompute.protocol import messages
-from bettercompute.store.database import Queries
+from bettercompute.store.database import Database, Queries
 from bettercompute.store.slices import paced_slices
 
 __all__ = ["counts", "free", "sold"]
@@ -26,9 +26,9 @@ async def sold(queries: Queries) -> dict[str, int]:
     return dict(row)
 
 
-async def free(queries: Queries) -> tuple[int, Counter[str]]:
+async def free(database: Database) -> tuple[int, Counter[str]]:
     """Return how many hosts are enabled and connected, and what nobody holds on them now."""
-    rows, found = await queries.fetch("overview.hosts"), Counter[str]()
+    rows, found = await database.fetch("overview.hosts"), Counter[str]()
     async for some in paced_slices(rows, _HOSTS_PER_SLICE):
         for row in some:
             terms = Terms(*(row[name] for name in Terms._fields))

@@ -1,7 +1,7 @@
 """One gRPC call without I/O: parses messages, encodes status and metadata as headers, and tracks the lifecycle.
 
-Described in docs/protocol.md, "Transport". The table `LIFECYCLE` serves both ends, and the tests try every pair of
-state and input.
+Described in docs/internals/protocol.md, "Transport". The table `LIFECYCLE` serves both ends, and the tests try every
+pair of state and input.
 """
 
 from __future__ import annotations

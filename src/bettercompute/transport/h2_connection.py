@@ -1,8 +1,8 @@
 """One HTTP/2 connection with gRPC calls, without I/O: takes bytes and commands, and returns bytes and events.
 
-It implements docs/protocol.md, "Transport", with the library h2: complete and bounded messages, trailers, the stream
-limit, and flow control that opens the window after the application has consumed the data. `H2Core` is common to both
-ends. `h2_server` and `h2_client` add the parts that differ. `h2_bounds` adds limits that h2 lacks.
+It implements docs/internals/protocol.md, "Transport", with the library h2: complete and bounded messages, trailers, the
+stream limit, and flow control that opens the window after the application has consumed the data. `H2Core` is common to
+both ends. `h2_server` and `h2_client` add the parts that differ. `h2_bounds` adds limits that h2 lacks.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The tunnel is always read, so a stalled socket delays no other: a stream may send only as much as the other end has
 promised to buffer, its *window*. Sockets are read in turns, and only when the tunnel can take a message, so nothing is
-buffered for sending. See docs/protocol-tunnels.md, "Streams in a tunnel".
+buffered for sending. See docs/internals/protocol-tunnels.md, "Streams in a tunnel".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The listener: accepts connections, queues their TLS handshakes, and runs a handler for each call.
 
 Handlers decide which client may do what. The listener only limits what anonymous clients can consume: see `limits`.
-Described in docs/protocol.md, "Transport".
+Described in docs/internals/protocol.md, "Transport".
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """TLS contexts: version 1.3 only, ALPN h2, and a serving CA that clients pin by its key.
 
-Described in docs/protocol.md, "Transport". A client does not check the dates of the gateway's certificate during the
-handshake. Its caller checks them with the server's time, so that a host without a correct clock can connect. A server
-asks for a client certificate and verifies it with its dates. Some calls, such as Join, work without one.
+Described in docs/internals/protocol.md, "Transport". A client does not check the dates of the gateway's certificate
+during the handshake. Its caller checks them with the server's time, so that a host without a correct clock can connect.
+A server asks for a client certificate and verifies it with its dates. Some calls, such as Join, work without one.
 """
 
 from __future__ import annotations

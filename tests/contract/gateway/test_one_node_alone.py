@@ -1,6 +1,6 @@
 """What one node may take of a gateway: many streams of one certificate cost the others nothing, nor itself for long.
 
-See docs/sessions.md, "Admission".
+See docs/internals/sessions.md, "Admission".
 """
 
 from __future__ import annotations

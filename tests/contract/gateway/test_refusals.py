@@ -1,6 +1,6 @@
 """Every refusal: status, reason and a sentence that says what to do.
 
-See docs/sessions.md, "Admission"; docs/protocol.md, "Refusals".
+See docs/internals/sessions.md, "Admission"; docs/internals/protocol.md, "Refusals".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A session from Hello to its end, on a real database. See docs/gateway.md, "Batches"."""
+"""A session from Hello to its end, on a real database. See docs/internals/gateway.md, "Batches"."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """What operators say of a node, at the gateways: locks and revocations end sessions everywhere and let none begin.
 
-See docs/gateway.md, "Batches".
+See docs/internals/gateway.md, "Batches".
 """
 
 from __future__ import annotations

@@ -6,7 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGES = {path.name: path for path in (ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/*.md")))}
+_MANUAL = sorted(path for path in ROOT.glob("docs/*/*.md") if path.parent.name != "reference")
+PAGES = {path.name: path for path in (ROOT / "README.md", ROOT / "CONTRIBUTING.md", *_MANUAL)}
+assert len(PAGES) == 2 + len(_MANUAL), "two pages have the same name"
 HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^\2```$", re.MULTILINE | re.DOTALL)
 
 # test_packages.py, test_install_page.py and test_build_release.py run these sections of install.md, as root on machines
@@ -62,6 +64,7 @@ EXCEPTIONS = {
     ("CONTRIBUTING.md", "make test"): "runs the tests themselves",
     ("CONTRIBUTING.md", "make check"): "runs the tests themselves",
     ("CONTRIBUTING.md", "make setup"): "changes the environment that the tests run in",
+    ("access.md", "api-tokens recover"): "runs on the server; test_server_upkeep.py has one",
     ("api.md", "openapi-python-client"): "test_generated_clients.py runs it from its lock",
     ("api.md", "openapi-typescript"): "test_generated_clients.py runs it from its lock",
     ("commands.md", "--follow --grep"): "needs a running systemd journal",
@@ -73,8 +76,6 @@ EXCEPTIONS = {
     ("integrations.md", "ansible-playbook"): "needs an SSH server; test_integrations.py has one",
     ("integrations.md", "--follow"): "does not end; test_integrations.py runs it",
     ("joining.md", "bcd join # on the machine"): "needs Debian 13; `make test-tpm` joins with a TPM",
-    ("performance.md", "make bench"): "needs an idle machine",
-    ("performance.md", "compare.py"): "needs two runs of `make bench`",
     ("scripts.md", "apt-get"): "changes the host",
     ("switches.md", "site.httpProxy"): "needs a switch",
     ("testing.md", "SEED=1..200"): "tests/sim/test_seeds.py runs as many seeds",

@@ -64,12 +64,50 @@ def test_quickstart(page):
     page.run("events", retry=True)
 
 
-@plays("README.md", commands=5)
+@plays("README.md", commands=6)
 def test_readme(page):
     exported = page.begin("make demo").expect(r"export (BETTER_COMPUTE_API=.*)\n")[1]
     page.environment.update(word.split("=", 1) for word in exported.split())
-    page.run("export PATH")
-    page.run("nodes list", retry=True)
+
+
+def log_in(page):
+    page.play(before="instances console")
+    console = page.begin("instances console")
+    console.expect("pretend")
+    console.type("\x1d")
+    assert console.wait() == 0
+
+
+@plays("sell-a-vm.md", commands=5, long=False)
+def test_sell_a_vm(page):
+    page.start_stack("--showcase")
+    log_in(page)
+
+
+@plays("sell-gpus.md", commands=7, long=False)
+def test_sell_gpus(page):
+    page.start_stack("--showcase")
+    page.instead["BOOKING"] = re.search(ID, page.run("bookings create"))[0]
+    log_in(page)
+    page.run("bookings end")
+    assert "initech" in page.run("bookings usage")
+
+
+@plays("sell-a-server.md", commands=4, long=False)
+def test_sell_a_server(page):
+    require_programs()
+    stack = page.start_stack("--showcase")
+    until(lambda: stack.client.get("/v1/rollouts")["items"][0]["state"] == "succeeded", what="the inspections")
+    assert page.run("machines list").count("inspected") == 2
+    page.write("acme.pub", KEY)
+    page.run("machines deploy", answer=(HOW_MANY_MACHINES, "1"))
+    page.run("machines wipe", answer=(HOW_MANY_MACHINES, "1"))
+    assert "acme" in page.run("machines erasures")
+
+
+@plays("billing.md", commands=4)
+def test_billing(page):
+    page.start_stack()
 
 
 @plays("CONTRIBUTING.md", commands=1)
@@ -122,9 +160,10 @@ def test_webhooks(page):
     page.run("webhooks test", retry=True)
 
 
-@plays("instances.md", commands=12)
+@plays("instances.md", commands=10)
 def test_instances(page):
-    page.start_stack("--nodes", "3", "--runtime", "files", "--instances", "2")
+    stack = page.start_stack("--nodes", "3", "--runtime", "files", "--instances", "2")
+    stack.run("instances", "create", "web-1", "--image", "demo", "--wait")
     page.play()
 
 
@@ -241,7 +280,7 @@ def test_networks(page):
     page.play()
 
 
-@plays("customers.md", commands=10)
+@plays("customers.md", commands=11)
 def test_customers(page):
     page.start_stack("--runtime", "files")
     local, vnc = free_port(), free_port()
@@ -261,6 +300,7 @@ def test_customers(page):
     console.expect("pretend")
     console.type("\x1d")
     assert console.wait() == 0
+    assert "/console/screen?instance=" in page.run("instances screen")
     page.begin("vnc").expect(str(vnc))
 
 

@@ -1,6 +1,6 @@
 """API tokens: made once, listed without their secret, useless once revoked; and what a label scope lets through.
 
-See docs/access.md.
+See docs/operate/access.md.
 """
 
 from __future__ import annotations

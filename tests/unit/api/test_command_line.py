@@ -1,6 +1,6 @@
 """The command line against the API over a socket: rolling runs, live output, and an API that restarts meanwhile.
 
-See docs/commands.md, "A few nodes at a time".
+See docs/fleet/commands.md, "A few nodes at a time".
 """
 
 from __future__ import annotations

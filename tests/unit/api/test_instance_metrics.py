@@ -9,9 +9,11 @@ from bettercompute.capacity.samples import FINEST_MS
 from bettercompute.daemon.instances.usage import Meter
 from bettercompute.protocol import messages
 from bettercompute.store import instance_samples
-from tests.unit.api.test_instance_views import connection, scoped, seed  # noqa: F401 - a fixture
+from tests.unit.api import test_instance_views
+from tests.unit.api.test_instance_views import scoped, seed
 
 DAY_STEPS = 288
+connection = test_instance_views.connection
 
 
 async def report(database, at_ms, *, running_ms, instance_ids=("a",)):
@@ -29,7 +31,7 @@ def now_ms():
     return time.time_ns() // 1_000_000 // FINEST_MS * FINEST_MS
 
 
-async def test_an_old_instance_has_three_graphs_in_less_than_50_kb(clients, connection, database, now_ms):  # noqa: F811 - the fixture
+async def test_an_old_instance_has_three_graphs_in_less_than_50_kb(clients, connection, database, now_ms):
     ids = [f"00000000-0000-7000-8000-{number:012}" for number in range(20)]
     for instance_id in ids:
         await seed(connection, instance_id, owner="acme")
@@ -51,7 +53,7 @@ async def test_an_old_instance_has_three_graphs_in_less_than_50_kb(clients, conn
     assert (await stranger.get(f"/v1/instances/{ids[0]}/metrics")).status_code == 404
 
 
-async def test_only_the_first_report_of_a_step_writes_and_a_move_leaves_a_gap(clients, connection, database, now_ms):  # noqa: F811 - the fixture
+async def test_only_the_first_report_of_a_step_writes_and_a_move_leaves_a_gap(clients, connection, database, now_ms):
     await seed(connection, "a")
     for ago, running_ms in ((4, 1_000), (3, 3_000), (2, 10), (1, 50)):
         await report(database, now_ms - ago * FINEST_MS, running_ms=running_ms)
@@ -72,7 +74,7 @@ def test_disk_counters_add_up_over_restarts_and_looks_without_them():
 @pytest.mark.usefixtures("two_nodes")
 async def test_the_overview_counts_what_is_sold_anywhere_and_what_is_free_on_hosts_that_can_take_it(
     clients, connection
-):  # noqa: F811 - the fixture
+):
     devices = [messages.HostDevice(device_id=f"0000:0{number}:00.0") for number in range(4)]
     devices[0].fault.reason = "remap-failed"
     processors = [messages.NumaProcessors(cpus="0-3")]

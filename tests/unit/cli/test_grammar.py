@@ -1,4 +1,4 @@
-"""Every command follows docs/command-line.md."""
+"""Every command follows docs/start/command-line.md."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""A handler as docs/extending.md of the first release shows it, which also uses the rest of its context."""
+"""A handler as docs/internals/extending.md of the first release shows it, which also uses the rest of its context."""
 
 from __future__ import annotations
 

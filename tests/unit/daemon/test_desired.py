@@ -1,6 +1,6 @@
 """The desired state a node holds: what is taken, kept, refused, and how its sections stand.
 
-See docs/extending.md, "A spec section".
+See docs/internals/extending.md, "A spec section".
 """
 
 from __future__ import annotations

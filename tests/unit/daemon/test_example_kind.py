@@ -1,4 +1,4 @@
-"""The example of docs/extending.md, "A command kind", runs under the real executor."""
+"""The example of docs/internals/extending.md, "A command kind", runs under the real executor."""
 
 from __future__ import annotations
 

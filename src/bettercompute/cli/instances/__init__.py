@@ -1,3 +1,3 @@
-"""The commands `instances`, `images`, `networks` and `capacity`. See docs/instances.md."""
+"""The commands `instances`, `images`, `networks` and `capacity`. See docs/vms/instances.md."""
 
 __all__: list[str] = []

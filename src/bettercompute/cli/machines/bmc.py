@@ -1,4 +1,4 @@
-"""`better-compute machines power`, `rotate` and `console`: what a machine's BMC does. See docs/bmc.md."""
+"""`better-compute machines power`, `rotate` and `console`: what a machine's BMC does. See docs/metal/bmc.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`better-compute machines`: physical machines, from the supplier's list to a connected node. See docs/metal.md."""
+"""`better-compute machines`: physical machines, from the supplier's list to a connected node.
+
+See docs/metal/metal.md.
+"""
 
 from __future__ import annotations
 

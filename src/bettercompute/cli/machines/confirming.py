@@ -1,4 +1,4 @@
-"""`better-compute machines confirm`: say whose data machines hold after a restore. See docs/tenants.md."""
+"""`better-compute machines confirm`: say whose data machines hold after a restore. See docs/metal/tenants.md."""
 
 from __future__ import annotations
 

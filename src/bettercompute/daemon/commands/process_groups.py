@@ -6,7 +6,7 @@ have their own process groups. Only a process that calls `setsid` leaves it, as 
 /proc is read once to list the members of a session, and their pidfds report when they end, so no polling is needed.
 Then /proc is read again, for processes that they may have started meanwhile. A group is signalled only when one of its
 members was just seen alive, because the kernel may give its id to another group afterwards.
-See docs/delivery.md, "On the node".
+See docs/internals/delivery.md, "On the node".
 """
 
 from __future__ import annotations

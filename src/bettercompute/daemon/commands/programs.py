@@ -2,7 +2,7 @@
 
 A program waits behind the *gate* (`gate.py`) until its process id and start time are durable in the journal. If the
 daemon dies before that, the gate ends. If it dies later, the next daemon finds the program by that record
-(`ProcessMark`) and ends it before it runs any command. See docs/delivery.md, "On the node".
+(`ProcessMark`) and ends it before it runs any command. See docs/internals/delivery.md, "On the node".
 
 A handler calls `context.run_program`. A tunnel starts its program itself:
 

@@ -1,4 +1,7 @@
-"""Clean GPUs: end their processes, reset, put the settings back, and read back. See docs/gpu-nodes.md, "Cleaning"."""
+"""Clean GPUs: end their processes, reset, put the settings back, and read back.
+
+See docs/gpus/gpu-nodes.md, "Cleaning".
+"""
 
 from __future__ import annotations
 

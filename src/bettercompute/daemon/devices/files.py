@@ -1,4 +1,4 @@
-"""Pretended GPUs and slices, as tiny files below one folder. See docs/gpu-nodes.md, "Pretended GPUs"."""
+"""Pretended GPUs and slices, as tiny files below one folder. See docs/gpus/gpu-nodes.md, "Pretended GPUs"."""
 
 from __future__ import annotations
 

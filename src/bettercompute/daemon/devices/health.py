@@ -1,4 +1,4 @@
-"""Which GPUs of a node have a fault. See docs/gpu-health.md.
+"""Which GPUs of a node have a fault. See docs/gpus/gpu-health.md.
 
 A lasting fault belongs to the card, by its UUID. So it follows the card into another slot, and spares a new one.
 """

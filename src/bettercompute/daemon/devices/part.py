@@ -1,6 +1,6 @@
 """GPUs as a part of the daemon: it takes the entries of the section `devices`, and reports devices and assignments.
 
-It touches the host only through its ports, so it also runs on virtual time. See docs/gpu-nodes.md.
+It touches the host only through its ports, so it also runs on virtual time. See docs/gpus/gpu-nodes.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The module of `node.reboot` is `node_reboot`, that of `boot.prepareRamdisk` is `boot_prepare_ramdisk`. It exports
 `HANDLER`, or `create_handler` for a handler that needs more of the daemon than its context offers. The executor owns
 everything that must survive a crash: the journal, the command queues, deadlines and process groups. A handler acts,
-reports, and checks `cancelled` between two actions. See docs/extending.md, "A command kind".
+reports, and checks `cancelled` between two actions. See docs/internals/extending.md, "A command kind".
 """
 
 from __future__ import annotations

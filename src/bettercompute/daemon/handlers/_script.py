@@ -1,6 +1,6 @@
 """Runs an operator's program or script as the host's ordinary user, as a listed account, or as root.
 
-See docs/scripts.md.
+See docs/fleet/scripts.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The control plane names the address. Without checks, anyone who can send commands could make a node connect to
 addresses that only the node can reach (SSRF). So the upload uses https, and refuses addresses of the host itself,
 link-local addresses and metadata services of clouds; the configuration can allow them. It connects to the address that
-was checked, follows no redirect, uses no proxy and reports only the status of the answer. See docs/commands.md,
+was checked, follows no redirect, uses no proxy and reports only the status of the answer. See docs/fleet/commands.md,
 "Kinds". Downloads of images follow the same rules.
 """
 

@@ -2,7 +2,7 @@
 
 A refused release leaves the running `bcd` and the disk as they were. This process does not finish the command: the new
 version finishes it after staying connected for `trial_s`, or the previous version reports the rollback. See
-docs/daemon.md, "Upgrades".
+docs/install/daemon.md, "Upgrades".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`spec.allow`: let the node apply values of its spec that need approvers. See docs/approvals.md, "Specs".
+"""`spec.allow`: let the node apply values of its spec that need approvers. See docs/operate/approvals.md, "Specs".
 
 The session has verified the approvers' signatures before the command starts, as for every destructive kind.
 """

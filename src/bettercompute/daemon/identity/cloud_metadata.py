@@ -1,7 +1,7 @@
 """Ask the metadata service of this instance's cloud for its signed identity document.
 
 AWS and Google Cloud use the same address, and Google's service identifies itself in a header. So the same configuration
-serves both. See docs/joining.md, "Instances in a cloud".
+serves both. See docs/install/joining.md, "Instances in a cloud".
 """
 
 from __future__ import annotations

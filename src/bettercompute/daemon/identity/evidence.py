@@ -1,8 +1,8 @@
 """The evidence in a join request: one class for each attestor (a way to prove a machine's identity).
 
 Each fills in its part of the request, and answers the challenge if its attestor sends one. Secrets are sealed:
-encrypted for the control plane's JoinService and bound to this one certificate request. See docs/joining.md, "Other
-proofs than a token".
+encrypted for the control plane's JoinService and bound to this one certificate request. See docs/install/joining.md,
+"Other proofs than a token".
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The key and its certificate request are on disk before anything is sent. After a lost answer, a crash or a deferral the
 daemon sends the same request again and gets the same certificate. The token is encrypted for the control plane's
 JoinService. The token names a signing key, and the answer is accepted only if that key has signed it for this request.
-Then the identity is stored in one step. See docs/joining.md.
+Then the identity is stored in one step. See docs/install/joining.md.
 """
 
 from __future__ import annotations

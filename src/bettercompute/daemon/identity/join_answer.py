@@ -1,6 +1,6 @@
 """Verifying the answer to a Join or Renew: a certificate, a deferral or a challenge.
 
-It is accepted only if a pinned join-signing key has signed it for this request. See docs/joining.md.
+It is accepted only if a pinned join-signing key has signed it for this request. See docs/install/joining.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Every attempt sends the same certificate request. If a deferral or a refusal says when to ask again, the wait is exactly
 that; after other temporary errors it is an exponential backoff with full jitter. `give_up_after_ms` limits the total
-time. See docs/joining.md.
+time. See docs/install/joining.md.
 """
 
 from __future__ import annotations

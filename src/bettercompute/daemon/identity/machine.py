@@ -1,6 +1,6 @@
 """The machine's own ids, by which the daemon notices a copied disk and a reboot.
 
-See docs/daemon.md, "The state folder".
+See docs/install/daemon.md, "The state folder".
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ STATE_DIR/identity.d/pending-rejoin/   the same for a re-join with an expired ce
 
 identity.json names the folder that holds the identity's other files. One rename of identity.json changes the identity,
 so a crash leaves either the old identity or the new one. A request and its key are on disk before the request is sent,
-so that after a lost answer the same request can be sent again. See docs/daemon.md, "The state folder".
+so that after a lost answer the same request can be sent again. See docs/install/daemon.md, "The state folder".
 """
 
 from __future__ import annotations

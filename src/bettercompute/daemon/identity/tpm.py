@@ -6,7 +6,7 @@ headers of tpm2-tss to install it.
 
 The parent of each stored key is the storage key of the owner hierarchy. Storage key, endorsement key and attestation
 key are primary keys: the TPM derives them from its seeds when they are needed, so they are never stored on disk. See
-docs/joining.md, "Machines with a TPM".
+docs/install/joining.md, "Machines with a TPM".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Python's `ssl` takes a key only as a file. The provider tpm2-openssl lets OpenSSL read the file of a TPM's key, and has
 the TPM sign each handshake. OpenSSL 3.0 (Debian 12) cannot use such a key for TLS, so `check` tries one handshake in
-memory before a join token is spent. See docs/joining.md, "Machines with a TPM".
+memory before a join token is spent. See docs/install/joining.md, "Machines with a TPM".
 """
 
 from __future__ import annotations

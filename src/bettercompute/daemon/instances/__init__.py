@@ -1,1 +1,1 @@
-"""Virtual machines at their host. See docs/hosts.md."""
+"""Virtual machines at their host. See docs/vms/hosts.md."""

@@ -1,4 +1,4 @@
-"""A runtime that a driver serves. See docs/drivers.md, "A runtime"."""
+"""A runtime that a driver serves. See docs/integrate/drivers.md, "A runtime"."""
 
 from __future__ import annotations
 

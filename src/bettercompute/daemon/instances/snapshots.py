@@ -1,4 +1,4 @@
-"""Copy a disk of an instance and upload the copy. See docs/backups.md.
+"""Copy a disk of an instance and upload the copy. See docs/vms/backups.md.
 
 A copy has a name only while it is being written. So a killed daemon leaves nothing of an upload behind, and a copy that
 still has a name shows where a runtime may still be copying.

@@ -1,4 +1,4 @@
-"""The canonical encoding of an inventory section, from which its hash is computed (docs/inventory.md).
+"""The canonical encoding of an inventory section, from which its hash is computed (docs/fleet/inventory.md).
 
 Every list of every section is sorted, so that two collections of one machine give the same bytes whatever the kernel's
 order is. The section is then serialized deterministically and hashed with SHA-256.

@@ -1,4 +1,4 @@
-"""The capabilities that the node announces, from its inventory (docs/protocol.md, "Versions and capabilities")."""
+"""What the node announces, from its inventory (docs/internals/protocol.md, "Versions and capabilities")."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The `facts` section: facts from the operator's own files and programs (docs/inventory.md, "Your own facts").
+"""The `facts` section: facts from the operator's own files and programs (docs/fleet/inventory.md, "Your own facts").
 
 Fact programs run as the daemon's user. A file or a folder that another user can write is therefore refused. Static
 files are read here; `inventory.refresh` runs the programs through the executor. There are limits on run time and on the

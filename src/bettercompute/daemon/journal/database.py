@@ -3,7 +3,7 @@
 It is synchronous and belongs to one thread (`journal.Journal`). When `apply` has returned, the writes survive a power
 cut. `open` checks the CRC of every row, the row counts, and the commit number against the *seal*, a separate file that
 counts commits. After any mismatch the journal is set aside (renamed) and a new one starts under a new id, because an
-older state that looks valid would run commands twice. See docs/delivery.md, "On the node".
+older state that looks valid would run commands twice. See docs/internals/delivery.md, "On the node".
 """
 
 from __future__ import annotations

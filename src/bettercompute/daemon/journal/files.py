@@ -3,7 +3,7 @@
 One flipped bit in the write-ahead log can cut off the last commits. To SQLite that looks like a crash before those
 commits: both lead to an older, valid state. The *seal* shows the difference. It is a counter of commits, fsynced after
 each commit and before the caller is answered. A database with fewer commits than its seal has lost some.
-See docs/delivery.md, "On the node"; docs/daemon.md, "The state folder".
+See docs/internals/delivery.md, "On the node"; docs/install/daemon.md, "The state folder".
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ All writes that arrive during a commit share the next one (490 entries/s with on
 disk or at the size limit, new commands and events are refused. The ballast, a file that reserves space, is freed for
 writes that must succeed. If that is not enough, they wait. A small script is still accepted, with a slice of the
 ballast. The journal checks for room every second. The WAL is preallocated, so that acks and results can be written when
-other programs have filled the disk. See docs/delivery.md, "On the node".
+other programs have filled the disk. See docs/internals/delivery.md, "On the node".
 """
 
 from __future__ import annotations

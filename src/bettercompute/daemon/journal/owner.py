@@ -1,6 +1,6 @@
 """The node name that a journal belongs to. If the node is renamed, the journal gets a new id.
 
-See docs/daemon.md, "After a crash".
+See docs/install/daemon.md, "After a crash".
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The records of the journal and the writes that change them, as plain values.
 
 Every write is idempotent: after a commit with an unknown outcome it is applied again. `row_crc` covers every column of
-a row and its table's name, because SQLite itself notices few flipped bits. See docs/delivery.md, "On the node".
+a row and its table's name, because SQLite itself notices few flipped bits. See docs/internals/delivery.md, "On the
+node".
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The new key and its request are on disk before they are sent. After a crash or a
 request again and gets the same certificate. Each attempt makes a new proof. Its timestamp is the server's time, as
 learned from a refusal or the session. The host's clock serves if it is ahead of the last stored server time. Pinned
 keys and gateway
-URLs come from the expired identity. See docs/joining.md, "Renewal and return".
+URLs come from the expired identity. See docs/install/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ The certificate is renewed at two thirds of its life, with jitter, by the server
 and is signed with the current one. The new key is on disk before the request is sent. After a lost answer the same
 request is sent again. The session is then dialed again under the new certificate, because the gateway ends it when the
 old one expires. If the certificate has expired, by the server's time or by a gateway's refusal, the node joins again
-with it (`renewal.rejoin`). An operator must act only if JoinService refuses that. See docs/joining.md, "Renewal and
-return".
+with it (`renewal.rejoin`). An operator must act only if JoinService refuses that. See docs/install/joining.md, "Renewal
+and return".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The identity of a running node. A renewal, a re-join after expiry or an operator's token replaces it.
 
 After each replacement the session is dialed again under the new identity, and commands keep running. See
-docs/joining.md, "Renewal and return".
+docs/install/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations

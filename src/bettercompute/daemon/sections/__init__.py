@@ -1,7 +1,7 @@
 """The reconcilers of the spec's sections, one per file. A section without one is reported as unsupported.
 
-To add one, write a class with `converge`, and construct it in `daemon/spec/node_spec.py`. See docs/extending.md, "A
-spec section".
+To add one, write a class with `converge`, and construct it in `daemon/spec/node_spec.py`. See
+docs/internals/extending.md, "A spec section".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The `access` section: who may open tunnels to this node.
 
-See docs/desired-state.md, "Sections".
+See docs/fleet/desired-state.md, "Sections".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The `daemon` section: log level, intervals of inventory and status, and the pinned version of this daemon.
 
-See docs/desired-state.md, "Sections".
+See docs/fleet/desired-state.md, "Sections".
 """
 
 from __future__ import annotations

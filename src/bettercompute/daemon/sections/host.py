@@ -1,7 +1,7 @@
 """The `host` section: huge pages, written to the kernel and read back. Its other fields are in `daemon/units/`.
 
 The kernel reserves only free, contiguous memory, so it often reserves fewer pages than requested. That is reported, and
-each reconciliation tries again. See docs/desired-state.md, "Sections".
+each reconciliation tries again. See docs/fleet/desired-state.md, "Sections".
 """
 
 from __future__ import annotations

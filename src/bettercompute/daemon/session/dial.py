@@ -3,7 +3,7 @@
 `session.node.backoff` decides when to dial and whether to use the present connection. The identity is read from disk at
 each dial, so that the next dial uses a renewed certificate. URLs are tried in random order, each once before any is
 tried twice. One dial goes through all of them, so the back-off applies only if none answers.
-See docs/daemon.md, "When it is not connected".
+See docs/install/daemon.md, "When it is not connected".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What the end of a stream means for this node's identity, and how the log and `bcd status` describe it.
 
-See docs/daemon.md, "When it is not connected".
+See docs/install/daemon.md, "When it is not connected".
 """
 
 from __future__ import annotations

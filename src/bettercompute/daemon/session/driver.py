@@ -2,7 +2,7 @@
 
 `session.node.state_machine` decides. The journal writes of a step are durable before its other effects are run, so that
 nothing is sent or started that a crash could undo. Only bookkeeping is not awaited for long, so that a node with a
-read-only disk stays connected and opens shells. See docs/architecture.md, "Layers".
+read-only disk stays connected and opens shells. See docs/internals/architecture.md, "Layers".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The Session stream of this daemon: when it is dialed, what it reads and sends, and how it ends.
 
 There is one stream at a time, and each reports its end exactly once. If the node cannot connect, the log and
-`bcd status` show who refused what, why, and when the next attempt follows. See docs/daemon.md,
+`bcd status` show who refused what, why, and when the next attempt follows. See docs/install/daemon.md,
 "When it is not connected".
 """
 

@@ -1,4 +1,4 @@
-"""The values of the spec that this node may apply, where they need approvers. See docs/approvals.md, "Specs".
+"""The values of the spec that this node may apply, where they need approvers. See docs/operate/approvals.md, "Specs".
 
 A value is allowed once an approved `spec.allow` has named it, or if it arrived while no approvers were in force.
 """

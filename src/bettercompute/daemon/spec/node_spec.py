@@ -1,6 +1,6 @@
 """The desired state of this node, the reconcilers of its sections, and the periodic tasks whose intervals it sets.
 
-See docs/desired-state.md, "Sections".
+See docs/fleet/desired-state.md, "Sections".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Unless the spec sets an interval, no report is sent on a timer, so that an idle fleet does not write to the database of
 its control plane. The report also contains the host's pressure (PSI and CPU steal), and a large change in that triggers
-one. See docs/daemon.md, "Conditions".
+one. See docs/install/daemon.md, "Conditions".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The control socket: `bcd rejoin` passes a new join token to the running daemon, without a restart.
 
 The request and the answer are one JSON line each. The client waits as long as the join takes. If it disconnects, the
-join is cancelled and can be repeated with the same token. See docs/joining.md, "Renewal and return".
+join is cancelled and can be repeated with the same token. See docs/install/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations

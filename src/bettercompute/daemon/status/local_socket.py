@@ -1,7 +1,7 @@
 """Unix sockets in the state folder, through which `bcd` commands reach the running daemon. Only bcd's user has access.
 
 The addresses go through /proc/self/fd, because the path of a state folder may be longer than a socket address
-allows (108 bytes). See docs/daemon.md, "The state folder".
+allows (108 bytes). See docs/install/daemon.md, "The state folder".
 """
 
 from __future__ import annotations

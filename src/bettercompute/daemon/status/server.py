@@ -1,7 +1,7 @@
 """The status socket: the running daemon answers `bcd status` itself.
 
-A status file would still say "connected" after a kill -9 or while the process hangs. See docs/daemon.md, "When it is
-not connected".
+A status file would still say "connected" after a kill -9 or while the process hangs. See docs/install/daemon.md, "When
+it is not connected".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Notifies systemd (`Type=notify`) of the daemon's start, reload, stop and status, and serves its watchdog.
 
 Each notification is a datagram to the socket in NOTIFY_SOCKET. Without this variable nothing is sent. See sd_notify(3);
-docs/daemon.md, "Commands".
+docs/install/daemon.md, "Commands".
 """
 
 from __future__ import annotations

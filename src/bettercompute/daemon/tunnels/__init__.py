@@ -1,4 +1,4 @@
 """The node's end of tunnels: programs, terminals and connections that an operator opens through the API.
 
-See docs/tunnels.md, "How a tunnel runs".
+See docs/fleet/tunnels.md, "How a tunnel runs".
 """

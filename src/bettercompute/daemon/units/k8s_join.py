@@ -1,4 +1,6 @@
-"""`host.k8s_join`: join a Kubernetes cluster with kubeadm, and never leave one. See docs/desired-state.md, "Sections".
+"""`host.k8s_join`: join a Kubernetes cluster with kubeadm, and never leave one.
+
+See docs/fleet/desired-state.md, "Sections".
 
 The token reaches kubeadm through a pipe, so it never appears on a command line or in bcd's files.
 """

@@ -1,4 +1,4 @@
-"""`host.telemetry`: send heartbeat and status metrics by OTLP. See docs/desired-state.md, "Sections".
+"""`host.telemetry`: send heartbeat and status metrics by OTLP. See docs/fleet/desired-state.md, "Sections".
 
 Nothing is queued: metrics that the receiver does not accept are dropped.
 """

@@ -238,7 +238,7 @@ COMMENTS = {
     'bettercompute.agent.v1.Fact.name': 'For example `rack.position`.',
     'bettercompute.agent.v1.Fact.value': 'Its value as text; what was not a text in a JSON file is JSON.',
     'bettercompute.agent.v1.Fact.source': 'The name of the file that states it.',
-    'bettercompute.common.v1.Signature': 'An ES256 signature over a signing input that is separated by purpose (docs/protocol.md, "Signatures").',
+    'bettercompute.common.v1.Signature': 'An ES256 signature over a signing input that is separated by purpose (docs/internals/protocol.md, "Signatures").',
     'bettercompute.common.v1.Signature.value': 'The raw form r || s, exactly 64 bytes.',
     'bettercompute.common.v1.Signature.kid': 'Which key signed: the hexadecimal SHA-256 of its SubjectPublicKeyInfo.',
     'bettercompute.common.v1.Signature.certificate_chain': "The signer's certificates in DER, leaf first; empty when the verifier knows the key by its kid.",

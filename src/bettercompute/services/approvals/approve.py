@@ -1,6 +1,6 @@
 """Approve or refuse a run that waits for approvers. The last approval that is needed releases its commands.
 
-Nodes verify every approval themselves (`pki.quorum`). See docs/approvals.md.
+Nodes verify every approval themselves (`pki.quorum`). See docs/operate/approvals.md.
 """
 
 from __future__ import annotations

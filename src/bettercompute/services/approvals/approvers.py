@@ -1,7 +1,7 @@
 """Change the set of approvers: propose a set, sign it, put it in force.
 
 While there are no approvers, a set is in force as soon as it is proposed. Otherwise the current approvers must sign it,
-as many as their threshold. See docs/approvals.md.
+as many as their threshold. See docs/operate/approvals.md.
 """
 
 from __future__ import annotations

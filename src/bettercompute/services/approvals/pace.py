@@ -1,4 +1,4 @@
-"""Hold a rollout to the pace that its approvers were shown. See docs/approvals.md, "The pace".
+"""Hold a rollout to the pace that its approvers were shown. See docs/operate/approvals.md, "The pace".
 
 Signatures cover the commands, and nodes know nothing of each other, so only the control plane can enforce a pace.
 """

@@ -2,7 +2,7 @@
 
 Approvers sign a Merkle root over all commands of a run, so each command carries its proof. Nodes verify approvals
 themselves (`pki.quorum`): a check that is missing here only means that the node refuses the command later. See
-docs/approvals.md.
+docs/operate/approvals.md.
 """
 
 from __future__ import annotations

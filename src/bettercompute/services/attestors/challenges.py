@@ -3,7 +3,7 @@
 The first request gets a challenge. The second carries the secret, encrypted (sealed) together with that challenge. So a
 recorded request cannot be replayed, and the machine needs no correct clock. Issuing a challenge stores nothing. The
 Join's transaction records the challenge, so each is accepted only once, across processes and restarts. See
-docs/joining.md, "Other proofs than a token".
+docs/install/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Attestor `cloud-iid`: a document signed by the cloud proves that the machine is in a registered account.
 
 The join token is looked up by cloud account, so the machine needs no secret. The node is named after the instance. Any
-process of an instance can get its document, so an instance joins once and never replaces a node. See docs/joining.md,
-"Instances in a cloud".
+process of an instance can get its document, so an instance joins once and never replaces a node. See
+docs/install/joining.md, "Instances in a cloud".
 """
 
 from __future__ import annotations

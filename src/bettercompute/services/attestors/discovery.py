@@ -4,7 +4,7 @@ The site agent signs an assertion with its node key. It contains the machine's h
 secret, and is valid for a few minutes. The agent needs a currently valid certificate, and can vouch only for its own
 site. The machine presents the assertion, answers a challenge with the secret, and becomes a ramdisk node. Its id is
 derived from site and hardware address, so it is the same at each boot. An assertion admits one machine, once. See
-docs/joining.md, "Other proofs than a token".
+docs/install/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations

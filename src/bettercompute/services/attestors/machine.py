@@ -1,7 +1,7 @@
 """Check by its hardware claims whether a joining machine is the expected one.
 
 Claims prove nothing by themselves: they keep a credential from working on a machine that it was not made for, such as
-one with a copied image or a swapped board. See docs/joining.md, "Other proofs than a token".
+one with a copied image or a swapped board. See docs/install/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations

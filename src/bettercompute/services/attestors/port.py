@@ -2,7 +2,7 @@
 
 Redeeming ends in a `Grant`, a refusal or a `Deferral`. After a deferral the caller repeats the same certificate
 request, later or with the answer to a challenge. A deferral writes nothing, so unknown callers cannot create rows. See
-docs/joining.md, "Other proofs than a token".
+docs/install/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 The credential is a token for one node and one machine: the machine that an operator named, or else the one on which the
 node joined before. The machine first answers a challenge. The join is deferred while the node has a live session, which
-may belong to the OS installer or to a machine that must not be replaced. See docs/joining.md, "Other proofs than a
-token".
+may belong to the OS installer or to a machine that must not be replaced. See docs/install/joining.md, "Other proofs
+than a token".
 """
 
 from __future__ import annotations

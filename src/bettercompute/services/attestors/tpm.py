@@ -3,7 +3,7 @@
 The token is found by the SHA-256 of the TPM's endorsement key, so the machine needs no secret. The challenge is a
 credential that only this TPM can decrypt. The MAC in it covers the TPM's endorsement key and attestation key, so that a
 machine cannot answer for another TPM. The certificate then names the attestation key, and that key must certify each
-later node key. See docs/joining.md, "Other proofs than a token".
+later node key. See docs/install/joining.md, "Other proofs than a token".
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ It may be at most 72 h past its expiry, because an older key may have changed ha
 is refused and must be renewed instead, so that a gateway cannot force one re-join after another.
 
 A repeated request gets the same certificate, or a new one for the same key if the first expired unused. So a node that
-crashed before it stored the answer is not locked out. See docs/joining.md, "Renewal and return".
+crashed before it stored the answer is not locked out. See docs/install/joining.md, "Renewal and return".
 """
 
 from __future__ import annotations

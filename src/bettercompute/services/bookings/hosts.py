@@ -1,6 +1,6 @@
 """Bring one node and its bookings into agreement: take its signed report, do what is due, and compose its section.
 
-It compares first, so it may be repeated at any time. See docs/bookings.md.
+It compares first, so it may be repeated at any time. See docs/gpus/bookings.md.
 """
 
 from __future__ import annotations

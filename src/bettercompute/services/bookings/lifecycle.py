@@ -1,4 +1,4 @@
-"""What people ask of bookings: create, find, extend, end and repair. See docs/bookings.md."""
+"""What people ask of bookings: create, find, extend, end and repair. See docs/gpus/bookings.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Add up what was booked and what was delivered, by day, owner and model. See docs/gpu-usage.md."""
+"""Add up what was booked and what was delivered, by day, owner and model. See docs/gpus/gpu-usage.md."""
 
 from __future__ import annotations
 

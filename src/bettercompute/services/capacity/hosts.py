@@ -1,4 +1,4 @@
-"""Enable and disable hosts, and change how they are sold. See docs/capacity.md."""
+"""Enable and disable hosts, and change how they are sold. See docs/vms/capacity.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Take single GPUs off sale, and put them back. See docs/gpu-health.md."""
+"""Take single GPUs off sale, and put them back. See docs/gpus/gpu-health.md."""
 
 from __future__ import annotations
 

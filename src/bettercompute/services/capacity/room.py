@@ -1,4 +1,4 @@
-"""Take and free room on hosts, under the one lock: a node's row in `capacity`. See docs/capacity.md.
+"""Take and free room on hosts, under the one lock: a node's row in `capacity`. See docs/vms/capacity.md.
 
 Every function runs in the caller's transaction, which keeps the lock until it ends. The lock comes before all others:
 take it before an instance's row is changed, a spec is published or an address is leased.

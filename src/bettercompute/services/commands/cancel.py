@@ -1,6 +1,6 @@
 """End commands early: ask the node to stop, or give up on a node that does not answer.
 
-See docs/delivery.md, "Commands".
+See docs/internals/delivery.md, "Commands".
 """
 
 from __future__ import annotations

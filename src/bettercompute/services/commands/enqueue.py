@@ -1,7 +1,7 @@
 """Create a *run*: a batch of commands with one kind and payload, one signed command per node, in one transaction.
 
 The API, controllers, the simulator and the benches all call it; `planned` builds on it for batches of several kinds.
-See docs/extending.md, "Commands from code".
+See docs/internals/extending.md, "Commands from code".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 All commands exist from the beginning, because approvers sign the whole run; a run that needs no approval works the same
 way. The caller controls the pace, and approvers are told that it has no limits; only a rollout has any. See
-docs/extending.md, "Commands from code".
+docs/internals/extending.md, "Commands from code".
 """
 
 from __future__ import annotations

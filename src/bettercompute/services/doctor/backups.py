@@ -1,4 +1,4 @@
-"""Checks of backups, moves and repairs. See docs/backups.md and docs/moves.md."""
+"""Checks of backups, moves and repairs. See docs/vms/backups.md and docs/vms/moves.md."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def check_backups(context: DoctorContext) -> Finding:
         return ok("no instance's last backup has failed")
     return warning(
         f"{count_of(hosts)} with instances whose last backup has failed",
-        cure="fix what the reason names (see docs/backups.md), and run `instances backup NAME --wait 1h` again",
+        cure="fix what the reason names (see docs/vms/backups.md), and run `instances backup NAME --wait 1h` again",
         nodes=hosts,
     )
 
@@ -87,7 +87,9 @@ async def check_stored(context: DoctorContext) -> Finding:
     )
     for answer in answers:
         if isinstance(answer, BetterComputeError):
-            return failed(printable(answer.message), cure="backups, restores and moves need it: see docs/backups.md")
+            return failed(
+                printable(answer.message), cure="backups, restores and moves need it: see docs/vms/backups.md"
+            )
         if isinstance(answer, BaseException):
             raise answer
     if damaged := [str(answer) for answer in answers if answer]:

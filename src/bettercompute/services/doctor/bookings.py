@@ -1,4 +1,4 @@
-"""Checks of GPUs and their bookings. See docs/bookings.md."""
+"""Checks of GPUs and their bookings. See docs/gpus/bookings.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks of instances and their hosts. See docs/instance-states.md."""
+"""Checks of instances and their hosts. See docs/vms/instance-states.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The check of the kill switch. See docs/kill-switch.md."""
+"""The check of the kill switch. See docs/operate/kill-switch.md."""
 
 from __future__ import annotations
 

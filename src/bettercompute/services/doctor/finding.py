@@ -1,6 +1,6 @@
 """The result of a check: severity, message, remedy and affected nodes.
 
-See docs/operations.md, "Is everything well?".
+See docs/operate/operations.md, "Is everything well?".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checks of physical machines and their site agents. See docs/metal.md."""
+"""Checks of physical machines and their site agents. See docs/metal/metal.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`doctor`: run the checks in order, each with its own timeout.
 
-A check that cannot run is itself a finding: the part that it queries is down. See docs/operations.md, "Is everything
-well?".
+A check that cannot run is itself a finding: the part that it queries is down. See docs/operate/operations.md, "Is
+everything well?".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The check of webhooks. See docs/webhooks.md."""
+"""The check of webhooks. See docs/integrate/webhooks.md."""
 
 from __future__ import annotations
 

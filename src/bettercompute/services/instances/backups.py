@@ -1,4 +1,4 @@
-"""Back an instance up: copy its disks into the store, and make an image of them. See docs/backups.md."""
+"""Back an instance up: copy its disks into the store, and make an image of them. See docs/vms/backups.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Instances inside bookings. They have the booking's GPUs for as long as the node signs that those are the customer's.
 
-See docs/booked-instances.md.
+See docs/gpus/booked-instances.md.
 """
 
 from __future__ import annotations

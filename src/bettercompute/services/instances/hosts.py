@@ -1,6 +1,6 @@
 """Bring one host and its rows into agreement: take its signed report, then publish its sections.
 
-Both compare first, so they may be repeated at any time. See docs/instance-states.md.
+Both compare first, so they may be repeated at any time. See docs/vms/instance-states.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Create, change and delete instances. A request only writes the entry; the controller takes it to the host.
 
-Every function runs in the caller's transaction and may be repeated in another. See docs/instance-states.md.
+Every function runs in the caller's transaction and may be repeated in another. See docs/vms/instance-states.md.
 """
 
 from __future__ import annotations

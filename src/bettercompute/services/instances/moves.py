@@ -1,4 +1,4 @@
-"""Begin and cancel the move of an instance, and carry out the steps of `workflows.move`. See docs/moves.md."""
+"""Begin and cancel the move of an instance, and carry out the steps of `workflows.move`. See docs/vms/moves.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Add, change and remove networks, and lease their addresses to instances. See docs/networks.md."""
+"""Add, change and remove networks, and lease their addresses to instances. See docs/vms/networks.md."""
 
 from __future__ import annotations
 

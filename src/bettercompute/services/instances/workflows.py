@@ -1,7 +1,7 @@
 """Begin, cancel and end the workflows of instances, and take their steps under the locks of their hosts.
 
 A step stores its state together with its commands and entries, so the controller may stop between any two.
-See docs/backups.md, "While a backup or a move runs".
+See docs/vms/backups.md, "While a backup or a move runs".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Derive the passwords of BMCs, and find one again whose rotation a restored database has lost. See docs/bmc.md.
+"""Derive the passwords of BMCs, and find one again whose rotation a restored database has lost. See docs/metal/bmc.md.
 
 A password follows from a key of `secrets.key`, the machine's name and a number that only grows. After a restore, each
 command offers the BMC the stored password and one candidate. Its result is not signed, so it deletes no password that

@@ -1,4 +1,4 @@
-"""How a command reaches a machine's BMC, and what the machine's row learns from its result. See docs/bmc.md."""
+"""How a command reaches a machine's BMC, and what the machine's row learns from its result. See docs/metal/bmc.md."""
 
 from __future__ import annotations
 

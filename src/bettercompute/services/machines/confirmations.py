@@ -1,4 +1,4 @@
-"""Let an admin say whose data a machine holds, when a restored database cannot know. See docs/tenants.md.
+"""Let an admin say whose data a machine holds, when a restored database cannot know. See docs/metal/tenants.md.
 
 No approver signs a confirmation. So it can add to what must be erased, and never takes from it.
 """
@@ -98,7 +98,7 @@ async def _check_taken(queries: Queries, taken: Sequence[MachineSummary], *, ten
             if one.tenant and not (tenant and one.unconfirmed)
         },
         cure="leave it as it is listed, and wipe it only when nobody uses it; to correct a wrong confirmation, see "
-        'docs/tenants.md, "After a restore"',
+        'docs/metal/tenants.md, "After a restore"',
     )
     names = [one.name for one in taken]
     # Open work was planned, and perhaps signed, for the former party.

@@ -1,4 +1,4 @@
-"""Keep port profiles, and fill them in for the machines of a plan. See docs/switches.md."""
+"""Keep port profiles, and fill them in for the machines of a plan. See docs/metal/switches.md."""
 
 from __future__ import annotations
 

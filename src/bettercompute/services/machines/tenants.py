@@ -1,4 +1,4 @@
-"""The rules that keep one party's data from reaching the next on a rented machine. See docs/tenants.md."""
+"""The rules that keep one party's data from reaching the next on a rented machine. See docs/metal/tenants.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Account for every disk that a tenant has had: it is erased, or an admin writes it off. See docs/tenants.md.
+"""Account for every disk that a tenant has had: it is erased, or an admin writes it off. See docs/metal/tenants.md.
 
 The disks of a rented machine are those of its last inspection, and those that `remember` has kept of earlier ones.
 """

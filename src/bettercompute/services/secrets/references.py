@@ -1,6 +1,6 @@
 """The three kinds of references: to a secret of our own store, to one in HashiCorp Vault, and to the API's environment.
 
-See docs/secrets.md, "References".
+See docs/fleet/secrets.md, "References".
 """
 
 from __future__ import annotations

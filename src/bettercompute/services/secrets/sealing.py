@@ -1,7 +1,7 @@
 """The keys that encrypt (seal) stored secrets: `secrets.key` in the key folder, one key a line.
 
 The first key encrypts, and any key can decrypt. To replace a key, add a new first line, run `secrets reseal`, and
-remove the old line once no row needs it. Fernet is AES-128-CBC with HMAC-SHA256. See docs/secrets.md, "Keys".
+remove the old line once no row needs it. Fernet is AES-128-CBC with HMAC-SHA256. See docs/fleet/secrets.md, "Keys".
 """
 
 from __future__ import annotations

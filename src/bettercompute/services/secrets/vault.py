@@ -1,7 +1,7 @@
 """Read secrets from HashiCorp Vault's key-value store, version 2.
 
 Logins are scarce: each may use up the secret id, and five refused ones lock the role. So the client keeps a token until
-Vault says that it is over, and does not repeat a refused login. See docs/secrets.md, "Vault".
+Vault says that it is over, and does not repeat a refused login. See docs/fleet/secrets.md, "Vault".
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Webhooks: who receives events, and how each request is built, signed and posted. See docs/webhooks.md."""
+"""Webhooks: who receives events, and how each request is built, signed and posted. See docs/integrate/webhooks.md."""

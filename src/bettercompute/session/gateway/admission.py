@@ -4,7 +4,7 @@ Cheap checks come first, and a refusal uses no token: the gateway's own state, t
 and only then the token bucket for handshakes. The bucket refuses with an *appointment*, a reserved retry time: the k-th
 refused daemon returns after k/rate, so a storm of daemons passes at the bucket's rate and none of them polls. A daemon
 that was refused twice despite its appointments is *held*: its stream stays open and waits in a queue. The bucket's size
-does not depend on the fleet. See docs/sessions.md, "Admission".
+does not depend on the fleet. See docs/internals/sessions.md, "Admission".
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session.revocation_notices import notice_text
 
 RATE_PER_S = 200
-"""Handshakes per second that one gateway core can do while serving its sessions (docs/performance.md)."""
+"""Handshakes per second that one gateway core can do while serving its sessions (bench/README.md)."""
 STREAMS_MAX = 5_000
 PENDING_HELLOS_MAX = 64
 """The limit on concurrent Hello transactions. More would delay lease renewal until the gateway loses its lease."""

@@ -2,7 +2,7 @@
 
 Each cause has the status that the daemon gets, the reason in node.disconnected, and whether the end is written to the
 node's session row. Nothing is written if a newer session owns the row (superseded) or the gateway has lost its lease
-(fenced). Commands in flight keep their state for the next session's replay. See docs/sessions.md, "The end".
+(fenced). Commands in flight keep their state for the next session's replay. See docs/internals/sessions.md, "The end".
 """
 
 from __future__ import annotations

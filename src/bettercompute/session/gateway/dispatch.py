@@ -3,7 +3,7 @@
 The dispatcher first marks commands as dispatched in the database, and sends them after the commit. It asks each session
 what it can take: commands held back in this epoch first, then pending ones, both in seq order within a lane. Credits
 may shrink before the commit; a marked command without a credit is then held back until one is free. See
-docs/delivery.md, "Commands".
+docs/internals/delivery.md, "Commands".
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ back. Or the chain of nonces breaks: each Hello repeats the nonce of the one bef
 shows that the identity has *forked*. This also detects a clone of a running VM, which has the same boot and journal
 ids. A takeover of a live session with either sign is an *alternation*. After too many, the certificate is quarantined
 only with proof of two machines: a boot id that came back, or a fork. A machine in a crash loop has a new boot id each
-time and proves nothing. See docs/sessions.md, "Duplicate identities".
+time and proves nothing. See docs/internals/sessions.md, "Duplicate identities".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Handle a daemon's frames at the gateway: store its reports (facts), free credits and requeue refused commands.
 
 A frame that breaks the protocol raises, and `state_machine` ends the session. A valid frame never raises, whatever
-state it reports. See docs/sessions.md.
+state it reports. See docs/internals/sessions.md.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ Both send Drain frames, spread over time. Each gateway decides about its own reb
 the lease rows. Only a gateway above its share sheds sessions, and never more than the excess, so that two gateways
 cannot send sessions back and forth. A rebalance begins after two checks beyond the tolerance and ends well inside it.
 If sessions come straight back, the `gateway_url` of their nodes leads to no other gateway. Then the rebalance
-pauses, longer each time. See docs/sessions.md, "The end"; docs/operations.md, "Restart gateways without losing
-sessions".
+pauses, longer each time. See docs/internals/sessions.md, "The end"; docs/operate/operations.md, "Restart gateways
+without losing sessions".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decide on a Hello: turn the facts read under the lock on the node's session row into a plan or a refusal.
 
-The plan holds every write of the transaction and everything that the session begins with. See docs/sessions.md,
-"Hello".
+The plan holds every write of the transaction and everything that the session begins with. See
+docs/internals/sessions.md, "Hello".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The events and conditions of a Hello, and the quarantine of a duplicate identity.
 
-See docs/sessions.md, "Hello" and "Duplicate identities".
+See docs/internals/sessions.md, "Hello" and "Duplicate identities".
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 `gateway/hello.py` locks the node's session row with one statement, reads `HelloFacts` with later ones, calls
 `hello.decide`, and writes the `HelloPlan` in the same transaction. After the commit `state_machine.open_session` begins
-the session. The `writes` of a `HelloRefusal` commit before the refusal is sent. See docs/sessions.md, "Hello".
+the session. The `writes` of a `HelloRefusal` commit before the refusal is sent. See docs/internals/sessions.md,
+"Hello".
 """
 
 from __future__ import annotations

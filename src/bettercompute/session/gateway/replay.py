@@ -3,7 +3,7 @@
 The resume rules settle each command. Then the session's limits decide what is sent now, in seq order. A command is held
 back if its lane has no free credit, if it is unsigned on a WebSocket session, if an upgrade-only session cannot take
 it, or if dispatch is paused. It stays in flight, uses no credit, and is sent before any pending command. See
-docs/sessions.md, "Resume rules".
+docs/internals/sessions.md, "Resume rules".
 """
 
 from __future__ import annotations

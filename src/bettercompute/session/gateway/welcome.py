@@ -1,7 +1,7 @@
 """Build the frames that answer a committed Hello, in wire order, and the later frames that carry work.
 
 The order is: Welcome, an Ack for the results that came with Hello, the full desired state when one is due, commands in
-seq order, cancels. See docs/sessions.md, "Welcome".
+seq order, cancels. See docs/internals/sessions.md, "Welcome".
 """
 
 from __future__ import annotations

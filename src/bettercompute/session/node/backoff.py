@@ -2,7 +2,7 @@
 
 Attempt n waits a random time between 0 and min(60 s, 1 s x 2^n) ("full jitter"), so that many daemons spread over the
 window. If the gateway names a delay (a pushback), the daemon waits exactly that long, and the doubling starts over. A
-Welcome resets everything. See docs/sessions.md, "The end".
+Welcome resets everything. See docs/internals/sessions.md, "The end".
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ ahead of confirmed time; a Welcome further ahead counts for its session only. So
 out honest gateways, and one in the past cannot revive an expired command.
 
 Long gaps between two readings of the clock do not count as elapsed time. A jump of the clock would move the mark and
-lock out every honest gateway, and the host cannot tell a jump from a suspend. See docs/sessions.md, "Clocks".
+lock out every honest gateway, and the host cannot tell a jump from a suspend. See docs/internals/sessions.md, "Clocks".
 """
 
 from __future__ import annotations

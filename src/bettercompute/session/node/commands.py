@@ -2,7 +2,7 @@
 
 A command is journaled before it starts, and a result before it is sent, so journal writes come first in each
 function. Any delivery may be a repeated one (`resume.at_delivery`). Only BUSY leaves nothing in the journal. See
-docs/delivery.md, "On the node".
+docs/internals/delivery.md, "On the node".
 """
 
 from __future__ import annotations

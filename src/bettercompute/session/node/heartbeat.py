@@ -1,6 +1,6 @@
 """What a daemon does as time passes: it sends heartbeats, events and its status, and it ends silent or drained streams.
 
-Ticks may come early or late: no rule depends on their timing. See docs/sessions.md, "Liveness".
+Ticks may come early or late: no rule depends on their timing. See docs/internals/sessions.md, "Liveness".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Build a daemon's Hello from its journal and its state. See docs/sessions.md, "Hello"."""
+"""Build a daemon's Hello from its journal and its state. See docs/internals/sessions.md, "Hello"."""
 
 from __future__ import annotations
 

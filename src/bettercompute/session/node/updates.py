@@ -1,7 +1,7 @@
 """Command updates: how a daemon reports states and results, and keeps results until the gateway has acked them.
 
 A result is in the journal before it is sent. After the ack, the journal keeps the command id for as long as a late
-delivery could run the command again. See docs/delivery.md, "On the node".
+delivery could run the command again. See docs/internals/delivery.md, "On the node".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 It is a barrier: the daemon handles no other frame of a session before it has accepted Welcome.
 
-The main check is that of `server_time`, which is not signed. See docs/sessions.md, "Welcome".
+The main check is that of `server_time`, which is not signed. See docs/internals/sessions.md, "Welcome".
 """
 
 from __future__ import annotations

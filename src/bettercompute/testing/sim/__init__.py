@@ -1,4 +1,4 @@
 """The simulator: the production gateway, controllers and daemon on virtual time, with seeded faults.
 
-See docs/testing.md, "Simulator".
+See docs/internals/testing.md, "Simulator".
 """

@@ -2,7 +2,7 @@
 
 Settling alone proves little: if a broken gateway sends nothing, all commands still end by expiry. So every node must
 stay connected while idle, and then handle commands, a cancel, a spec and an event. Afterwards gateways are drained and
-paused, and nodes are locked, revoked and paused. See docs/testing.md, "Simulator".
+paused, and nodes are locked, revoked and paused. See docs/internals/testing.md, "Simulator".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Causes are a power-on, a lost gateway, restarts, and a database outage. Each run ends when every node has a session
 again. The shortest possible time is N / rate: nodes over total handshakes per second.
-See docs/testing.md, "Simulator".
+See docs/internals/testing.md, "Simulator".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Rules for every transaction, checked against the rows that it changed.
 
 The checks use only the rows, the process that wrote them, and the time; never the state of production code. The first
-violation ends the run. See docs/testing.md, "Simulator".
+violation ends the run. See docs/internals/testing.md, "Simulator".
 """
 
 from __future__ import annotations

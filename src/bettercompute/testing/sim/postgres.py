@@ -3,7 +3,7 @@
 The production `Database` runs unmodified on these connections. All of them share one real connection. A transaction
 takes no virtual time, so transactions run one after another, in the order of their latencies, and never wait for locks.
 Latency is added before BEGIN and after COMMIT. A fault can close a connection before or after the COMMIT: then the
-client does not know the outcome. `compute_now()` returns the virtual time. See docs/testing.md, "Simulator".
+client does not know the outcome. `compute_now()` returns the virtual time. See docs/internals/testing.md, "Simulator".
 """
 
 from __future__ import annotations

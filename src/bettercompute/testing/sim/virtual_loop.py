@@ -3,7 +3,7 @@
 Nothing else moves the clock. Real work, such as a statement of PostgreSQL or an fsync of SQLite, takes no virtual time.
 So a run depends only on its seed. The order of callbacks is fixed, too. Work meant for threads runs in this loop. Tasks
 hash by their number, because `asyncio.wait` and task groups keep them in sets. Every callback belongs to the
-simulated process that scheduled it (see `process`). See docs/testing.md, "Simulator".
+simulated process that scheduled it (see `process`). See docs/internals/testing.md, "Simulator".
 """
 
 from __future__ import annotations

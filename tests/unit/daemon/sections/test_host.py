@@ -1,6 +1,6 @@
 """Huge pages: written to the kernel's files and read back, and every way in which that fails in words.
 
-See docs/extending.md, "A spec section".
+See docs/internals/extending.md, "A spec section".
 """
 
 from __future__ import annotations

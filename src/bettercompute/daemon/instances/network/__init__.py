@@ -1,4 +1,4 @@
-"""The network of a host's guests: a tap for each, and the host routes. See docs/networks.md."""
+"""The network of a host's guests: a tap for each, and the host routes. See docs/vms/networks.md."""
 
 from bettercompute.daemon.instances.network.cards import tap_name
 from bettercompute.daemon.instances.network.host import HostNetwork, try_forwarding

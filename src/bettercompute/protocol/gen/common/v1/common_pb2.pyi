@@ -208,7 +208,7 @@ Global___DestructiveTier: _TypeAlias = DestructiveTier  # noqa: Y015
 
 @_typing.final
 class Signature(_message.Message):
-    """An ES256 signature over a signing input that is separated by purpose (docs/protocol.md, "Signatures")."""
+    """An ES256 signature over a signing input that is separated by purpose (docs/internals/protocol.md, "Signatures")."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
