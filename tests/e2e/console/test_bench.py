@@ -15,8 +15,9 @@ from tests.e2e.installing import BOUND_S, ROOT
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="needs chromium on the PATH")
 def test_it_measures_server_and_page() -> None:
     printed = subprocess.check_output([sys.executable, ROOT / "bench/console.py", "--quick"], timeout=BOUND_S)
-    server, page, acts = map(json.loads, printed.splitlines())
+    server, page, acts, front = map(json.loads, printed.splitlines())
     assert acts.keys() >= {"label_s", "lock_s", "unlock_s"}
+    assert 0 < front["sales_ms"] <= front["findings_ms"]
     assert server.keys() >= {"cpu_percent", "shared_rss_mb", "rss_mb_per_page"}
     assert min(page["first_nodes_ms"], page["filter_ms"]) > 0
 

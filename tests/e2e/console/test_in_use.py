@@ -12,7 +12,7 @@ from tests.e2e.console.test_instances import running
 
 pytestmark = pytest.mark.foreign
 
-TABLES = {"fleet_page.js": "", "machines_page.js": "machines", "instances_page.js": "instances"}
+TABLES = {"fleet_page.js": "nodes", "machines_page.js": "machines", "instances_page.js": "instances"}
 
 
 @pytest.fixture(scope="module")

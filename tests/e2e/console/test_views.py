@@ -264,7 +264,7 @@ def test_output_looks_as_on_a_terminal_and_its_nodes_open_in_the_fleet(stack, si
     button(page.locator(".same"), "Select in Fleet").click()
     expect(page.get_by_text("2 selected")).to_be_visible()
     show(page, "audit?target=NODE-2")
-    page.get_by_role("row").filter(has_text="seq 20000").get_by_role("link", name="batch/").click()
+    page.get_by_role("row").filter(has_text="seq 20000").get_by_role("link", name="run", exact=True).click()
     expect(headline(page)).to_contain_text("seq 20000")
 
 
@@ -333,6 +333,7 @@ def test_over_plain_http_it_warns_and_copies_a_command_that_does_the_same(stack,
     page.goto(stack.ready["console"].replace("127.0.0.1", PLAIN_HOST))
     type_token(page, stack.ready["operator_token"])
     expect(page.get_by_text("not encrypted")).to_be_visible()
+    link(page, "Fleet").click()
     open_run(page, "spare-5", what)
     for label, text in fields.items():
         page.get_by_role("textbox", name=label, exact=True).fill(text)

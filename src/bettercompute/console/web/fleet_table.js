@@ -94,7 +94,7 @@ export function fleetTable(text, found) {
       picked.size > 0 && acts(found),
     ),
     ["node", "state", "since", ...names].map((name) => table.head(name)),
-    h("th", null),
+    h("th", null, h("span", { class: "unseen" }, "actions")),
   ];
   return table.view(heads, (node) => cells(node, names), ({ id }) => picked.has(id) ? "picked" : null);
 }

@@ -24,7 +24,7 @@ const SUCCEEDED = 5;
 
 /** A sentence without the ids of runs and bookings, which its details have. @param {string} text */
 const withoutIds = (text) =>
-  text.replace(new RegExp(`\\b(rollout|booking|batch|token|tunnel) ${ID}`, "g"), "a $1").replace(
+  text.replace(new RegExp(`\\b(rollout|booking|batch|token|tunnel|session) ${ID}`, "g"), "a $1").replace(
     new RegExp(`: ${ID}$`),
     "",
   );
@@ -111,6 +111,9 @@ function targetLink({ target, details }) {
   );
 }
 
+/** A step has its request's own entry beside it, and a ramdisk joins on the way. @param {any} entry */
+const isRequest = ({ details, target }) => !details?.purpose && !RAMDISK.test(target.replace("node/", ""));
+
 export function auditPage() {
   const filters = Object.fromEntries(["actor", "action", "target"].map((name) => [name, asked(name).trim()]));
   if (/^[^/]+$/.test(filters.target)) filters.target = `node/${filters.target.toLowerCase()}`;
@@ -129,7 +132,7 @@ export function auditPage() {
       query("/v1/audit", filters),
       "No entry matches. A filter takes the whole name, as node.lock or web-7.",
       (entries) =>
-        table(asked("steps") || filters.target ? entries : entries.filter(({ details }) => !details?.step), "id", {
+        table(asked("steps") || filters.target ? entries : entries.filter(isRequest), "id", {
           time: ({ at }) => time(at, { seconds: true }),
           what: ({ id, outcome, text, details }) =>
             h(

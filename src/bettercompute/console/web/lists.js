@@ -64,9 +64,13 @@ const MARKS = {
   expired: "amber",
   paused: "amber",
   warning: "amber",
-  ...Object.fromEntries(["active", "connected", "live", "ok", "running", "succeeded"].map((state) => [state, "green"])),
+  ...Object.fromEntries(
+    ["active", "connected", "deployed", "live", "ok", "running", "succeeded"].map((state) => [state, "green"]),
+  ),
   ...Object.fromEntries(["deleting", "ending", "starting", "stopping", "waiting"].map((state) => [state, "blue"])),
-  ...Object.fromEntries(["cancelled", "deleted", "joined", "off", "stopped"].map((state) => [state, "hollow"])),
+  ...Object.fromEntries(
+    ["cancelled", "deleted", "inspected", "joined", "new", "off", "stopped", "wiped"].map((state) => [state, "hollow"]),
+  ),
 };
 
 /** The mark of a state. Its shape tells as much as its colour. @param {string} state */

@@ -13,10 +13,8 @@ import { are, counted, number, size } from "./words.js";
 
 // The doctor reads the whole fleet, for one caller at a time.
 const DOCTOR_EVERY_MS = 60_000, EVENTS_MAX = 8;
-/** Where a person looks into a finding, by its check or the area of that. @type {Record<string, string>} */
+/** Where a person looks into a finding, by its check. All others lead to Health. @type {Record<string, string>} */
 const PLACES = {
-  "instances.failed": query("instances", { find: "state=failed" }),
-  "instances.lost": query("instances", { find: "state=lost" }),
   "rollouts.halted": "runs",
   "machines.failed": "machines",
   "bookings.at-risk": "gpus",
@@ -48,16 +46,22 @@ export function overviewPage() {
 }
 
 /** @param {any} counts */
-function attention({ nodes, nodes_away }) {
+function attention({ nodes, nodes_away, instances }) {
   const doctor = read("/v1/doctor", DOCTOR_EVERY_MS), approvals = read("/v1/approvals").value?.length ?? 0;
   /** @type {any[]} */ const checks = doctor.value?.checks ?? [];
-  const { failed = [], warning = [] } = Object.groupBy(checks, ({ level }) => String(level));
+  // The counts are fresher than the doctor's word on these.
+  const others = checks.filter(({ name }) => !["instances.failed", "instances.lost", "nodes.connected"].includes(name));
+  const { failed = [], warning = [] } = Object.groupBy(others, ({ level }) => String(level));
   /** @param {string} state @param {string} view @param {any} words */
   const line = (state, view, words) => h("li", null, mark(state), h("a", { href: `/console/${view}` }, words));
   const finding = (/** @type {any} */ { name, level, sentence }) =>
     line(level, PLACES[name] ?? "health", withCode(sentence));
   const lines = [
     ...failed.map(finding),
+    ...["lost", "failed"].map((state) =>
+      instances[state] > 0 &&
+      line(state, query("instances", { find: `state=${state}` }), `${counted(instances[state], "instance")} ${state}`)
+    ),
     approvals > 0 && line("warning", "approvals", `${are(approvals, "run")} waiting for approval`),
     nodes_away > 0 && line(
       "disconnected",
