@@ -42,7 +42,11 @@ def test_a_configuration_is_checked_beside_the_running_server(server, tmp_path):
     for more, says in (
         ("[api]\nprot = 1", "did you mean port"),
         ('[api]\ncertificate = "/none.pem"\nkey = "/none.key"', "/none.pem: No such file"),
-        ('[webhooks]\nca_file = "/none.pem"', "webhooks.ca_file: /none.pem cannot be read"),
+        ('[secrets.vault]\nca_file = "/none.pem"', "secrets.vault.ca_file: /none.pem cannot be read"),
+        ('[install]\nrelease_keys = ["/none.pub"]', "install.release_keys"),
+        ('[tpm]\nroots = "/none.pem"', "tpm.roots"),
+        ("[api]\nport = 8443", "[api] and [gateway] both have the port 8443"),
+        ('[gateway]\nadvertise_url = "localhost"', "gateway.advertise_url"),
     ):
         (wrong := tmp_path / "wrong.toml").write_text(config.read_text() + more)
         done = run("serve", "--check", "--config", wrong)

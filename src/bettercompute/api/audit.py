@@ -178,7 +178,8 @@ def sentence_for(entry: Entry, caller: Principal) -> str:
         said = f"asked to run {kind}{_account(payload, root=kind == 'script.root')}{_program(payload)} on {nodes}"
     elif entry.action == "rollout.begin":
         what, count = details.get("kind") or details.get("type", "work"), details.get("nodes", 0)
-        said = f"began a rollout of {what} on {count:,} node{'' if count == 1 else 's'}"
+        nodes = ", ".join(details.get("names", ())) or f"{count:,} node{'' if count == 1 else 's'}"
+        said = f"began a rollout of {what} on {nodes}"
     elif entry.action == "node.label":
         changes = [f"{key}={value}" for key, value in details.get("set", {}).items()]
         said = f"labelled node {name}: {' '.join([*changes, *(f'{key}-' for key in details.get('removed', ()))])}"
@@ -200,6 +201,8 @@ def sentence_for(entry: Entry, caller: Principal) -> str:
         said = f"{_PAST_TENSES[verb]} {noun} {name}"
     else:
         said = f"did {entry.action} on {entry.target}"
+    if noun == "booking" and details.get("owner"):
+        said += f" of {details['owner']}"
     outcome = "" if entry.outcome == "done" else f", refused: {entry.outcome}"
     return f"{entry.actor} {said}{f' ({entry.why})' if entry.why else ''}{outcome}"
 

@@ -14,8 +14,17 @@ from typer.core import TyperCommand
 __all__ = ["SAME_VERBS", "Command", "placeholder", "shown_names"]
 
 # Whoever guesses the other verb of a pair is understood.
-SAME_VERBS: Final = {"add": "create", "create": "add", "remove": "delete", "delete": "remove", "get": "show"}
+SAME_VERBS: Final = {
+    "add": "create",
+    "create": "add",
+    "remove": "delete",
+    "delete": "remove",
+    "get": "show",
+    "cancel": "end",
+}
 
+# They are lists themselves, so they need no verb.
+_LISTS: Final = ("events", "audit")
 _WAIT, _DETACH = "--wait", "--detach"
 # Longer than any backup or move, and a script still ends.
 _LONGEST_WAIT: Final = "24h"
@@ -63,6 +72,8 @@ class Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words. A command that has `--wait` or `--detach` takes both, and `--wait` needs no value."""
+        if self.name in _LISTS and args[:1] == ["list"]:
+            args = args[1:]
         options: dict[str, Any] = {name: one for one in self.params for name in one.opts}
         if _WAIT not in options and _DETACH not in options:
             return super().parse_args(ctx, args)

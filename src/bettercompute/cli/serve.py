@@ -41,7 +41,6 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str,
     from bettercompute.server.app import ALL_ROLES, needs_service_keys
     from bettercompute.server.app import ServerRole as Role
     from bettercompute.server.config import load
-    from bettercompute.server.config_check import check_files
     from bettercompute.server.gateway_port import with_gateway_port
     from bettercompute.server.keys import check_installation
     from bettercompute.server.logs import configure
@@ -64,7 +63,9 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str,
             KeyFolder(config.pki_path), with_gateway=needs_certificate, options=key_folder_options(config_path)
         )
     if check:
-        check_files(config, roles=roles)
+        from bettercompute.server.config_check import check_start
+
+        check_start(config, roles=roles)
         output.console.print(f"{config_path or 'the default configuration'} is valid", markup=False)
         return
     structlog.get_logger("bettercompute.server").info("configuration", file=str(config_path or "none: using defaults"))

@@ -128,6 +128,12 @@ def start_api(
     return server.url
 
 
+def read_named_files(config: ServerConfig) -> None:
+    """Read what `start_api` would read of [install] and [webhooks]. Raises `Refused` as it does."""
+    _install_settings(config.install)
+    _webhook_egress(config.webhooks)
+
+
 def _webhook_egress(section: WebhooksSection) -> Egress:
     authorities = read_certificates(section.ca_file, key="webhooks.ca_file", skip_damaged=False)
     return Egress(

@@ -49,6 +49,7 @@ CANARIES_MAX: Final = 20_000
 
 _NO_CANARY: Final = frozenset({"", "0", "0%"})
 _COUNT_OR_PERCENT = re.compile(r"(\d{1,6})\s*(%?)", re.ASCII)
+_NAMED_IN_AUDIT_MAX: Final = 3
 
 
 async def begin(context: ServiceContext, request: RolloutRequest) -> str:
@@ -370,6 +371,8 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     if rollout.held:
         await approved_pace.start_approval_wait(transaction, await find(transaction, rollout_id))
     details = {"type": request.type.value, "kind": plan.kind, "sections": list(rollout.sections), "nodes": total}
+    if total <= _NAMED_IN_AUDIT_MAX:
+        details["names"] = [workflow.subject for workflow in first_page]
     if request.version:
         details["version"] = request.version
     if request.follow:

@@ -111,6 +111,8 @@ def parse_toml(text: str) -> dict[str, Any]:
             where = f"line {number}, character {place[2]}"
         line = lines[number - 1] if 0 < number <= len(lines) else ""
         cause = _typographic(line) or _toml_cause(line) or _TOML_PLACE.sub("", message)
+        if message.startswith("Cannot mutate immutable"):
+            cause = "an earlier line sets this key with `=`, as in `roles = []`: remove that line"
         raise ValueError(f"it is not valid TOML: {where}: {cause}") from None
     except ValueError as error:  # also for a number with more digits than Python accepts
         raise ValueError(f"it is not valid TOML: {error}") from None

@@ -21,7 +21,7 @@ from playwright.sync_api import expect
 
 from tests.e2e.conftest import BETTER_COMPUTE, dev_stack, until
 from tests.e2e.console.conftest import PLAIN_HOST, assert_accessible, sign_in
-from tests.e2e.console.steps import BAR, button, enter, headline, link, run_as_command, show, submit, type_token
+from tests.e2e.console.steps import BAR, button, enter, headline, link, more, run_as_command, show, submit, type_token
 from tests.e2e.releases import make_release
 from tests.ports import free_port
 
@@ -120,6 +120,16 @@ def test_the_link_of_dev_opens_the_front_page_and_leaves_no_token(stack, page):
     expect(headline(page)).to_contain_text("spare-42 joined")
     page.go_back()
     expect(page.get_by_role("grid").get_by_role("link")).to_have_text(["spare-42"])
+
+
+def test_the_first_steps_say_why_a_host_takes_no_instance(stack, page):
+    sign_in(page, stack, view="")
+    button(page, "Enable a host…").click()
+    submit(page, "Enable", {"Nodes": "node-2"})
+    expect(page.get_by_role("alert")).to_contain_text("node-2 takes no instance yet: bcd finds no libvirt")
+    show(page, "nodes/node-2")
+    more(page, "Disable…")
+    submit(page, "Disable")
 
 
 def test_every_view_is_accessible_and_shows_markup_as_text(stack, views, signed_in):

@@ -107,6 +107,8 @@ def test_a_wait_that_cannot_be_meant_is_refused(line, says):
     ("former", "today"),
     [
         ("token create --uses 2", "join-tokens add --uses 2"),
+        ("events --type x", "events list --event x"),
+        ("bookings cancel b", "bookings end b"),
         ("spec get a", "specs show a"),
         ("gateway drain a --undo --timeout 1m --force", "gateways drain a --cancel --wait 1m --yes"),
         ("nodes lock a --ttl 1h --reason x", "nodes lock a --ttl 1h --why x"),

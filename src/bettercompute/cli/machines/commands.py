@@ -46,9 +46,12 @@ def list_machines(
     json: Json = False,
     wide: Wide = False,
     csv: Csv = False,
+    owner: Annotated[str | None, typer.Option(help="Only those that this customer rents.")] = None,
 ) -> None:
     """List machines with their state, their step, and what they fetched last from the site agent."""
     output.check_one_format(json=json, csv=csv)
+    if owner is not None:
+        selector = ",".join(filter(None, (selector, f"tenant={owner}")))
     if unknown and (selector, state) != (None, None):
         raise typer.BadParameter("unknown machines have no labels and no state: leave --selector and --state out")
     client = ApiClient.from_environment(api)

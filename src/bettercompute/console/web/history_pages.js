@@ -102,6 +102,7 @@ function targetLink({ target, details }) {
   const id = target.startsWith("instance/") && details?.instance_id;
   if (id) return h("a", { class: "link wraps", href: `/console/instances/${encodeURIComponent(id)}` }, target);
   const [noun, name] = target.split("/");
+  if (noun === "booking") return h("a", { class: "link", href: query("/console/gpus", { booking: name }) }, noun);
   const page = ["node", "machine"].includes(noun) ? `${noun}s` : ["batch", "rollout"].includes(noun) && "runs";
   const href = page ? `/console/${page}/${encodeURIComponent(name)}` : address({ target, after: "" });
   return h(
@@ -111,8 +112,10 @@ function targetLink({ target, details }) {
   );
 }
 
-/** A step has its request's own entry beside it, and a ramdisk joins on the way. @param {any} entry */
-const isRequest = ({ details, target }) => !details?.purpose && !RAMDISK.test(target.replace("node/", ""));
+/** A step has its request's own entry beside it, a ramdisk joins on the way, and the control plane keeps specs. @param {any} entry */
+const isRequest = ({ actor, action, details, target }) =>
+  !details?.purpose && !(actor === "better-compute" && action === "spec.set") &&
+  !RAMDISK.test(target.replace("node/", ""));
 
 export function auditPage() {
   const filters = Object.fromEntries(["actor", "action", "target"].map((name) => [name, asked(name).trim()]));

@@ -60,6 +60,7 @@ export function addImageDialog() {
       field("Name", values, "name", { placeholder: "e.g. ubuntu-24.04" }),
       field("URL", values, "url", { placeholder: "https://…", type: "url" }),
       field("SHA-256", values, "sha256", { placeholder: "from the file SHA256SUMS beside it" }),
+      values.sha256.trim() && !body().sha256 && h("p", { role: "alert" }, "A SHA-256 has 64 hexadecimal digits."),
       !body().sha256 &&
       quiet(
         withCode(

@@ -147,8 +147,6 @@ const links = (current) =>
 
 /** Instances and GPUs enter the bar once there is one, and machines with a site agent. @param {string} path */
 function isInUse(path) {
-  if (path === "images") return fleet.hasInstances || hasSiteAgent();
-  if (path === "networks") return fleet.hasInstances;
   if (path === "machines") return hasSiteAgent();
   if (path === "instances") return fleet.hasInstances || customer();
   if (path !== "gpus") return true;

@@ -9,7 +9,7 @@ import { addImageDialog } from "./images_page.js";
 import { openCreate, PROVIDER } from "./instance_create.js";
 import { mark, missing, query, quiet, section, top, withCode } from "./lists.js";
 import { addNetworkDialog } from "./networks_page.js";
-import { are, counted, number, size } from "./words.js";
+import { are, counted, listed, number, size } from "./words.js";
 
 // The doctor reads the whole fleet, for one caller at a time.
 const DOCTOR_EVERY_MS = 60_000, EVENTS_MAX = 8;
@@ -54,8 +54,11 @@ function attention({ nodes, nodes_away, instances }) {
   const { failed = [], warning = [] } = Object.groupBy(others, ({ level }) => String(level));
   /** @param {string} state @param {string} view @param {any} words */
   const line = (state, view, words) => h("li", null, mark(state), h("a", { href: `/console/${view}` }, words));
-  const finding = (/** @type {any} */ { name, level, sentence }) =>
-    line(level, PLACES[name] ?? "health", withCode(sentence));
+  const finding = (/** @type {any} */ { name, level, sentence, nodes }) =>
+    line(level, PLACES[name] ?? "health", [
+      withCode(sentence),
+      nodes.length > 0 && ` (${listed(nodes.map((/** @type {any} */ one) => one.node_id), 3)})`,
+    ]);
   const lines = [
     ...failed.map(finding),
     ...["lost", "failed"].map((state) =>
@@ -133,17 +136,28 @@ function metal({ machines, machines_rented, machines_free }) {
   );
 }
 
+/** Why a host that is enabled takes no instance. */
+function hindrance() {
+  const host = read("/v1/capacity?limit=20").value?.items.find((/** @type {any} */ one) => one.enabled && one.reason);
+  if (!host) return null;
+  const why = host.lacks[0]?.message ??
+    (host.reason === "runtime"
+      ? "bcd finds no libvirt there. On Debian, run `apt install libvirt-daemon-system qemu-system-x86 qemu-utils ovmf nftables`, and restart bcd."
+      : `${host.reason}; \`better-compute capacity show ${host.node_id}\` explains that.`);
+  return h("p", { role: "alert" }, `${host.node_id} takes no instance yet: `, withCode(why));
+}
+
 /** @param {any} counts */
 function firstSteps({ nodes, free, images }) {
   const hasHost = free.vcpus > 0;
   const networks = read("/v1/networks").value?.items ?? [];
   const create = () => [go("/console/instances"), openCreate()];
-  /** @param {boolean} isDone @param {string} text @param {any} button */
+  /** @param {boolean} isDone @param {any} text @param {any} button */
   const step = (isDone, text, button) =>
     h(
       "li",
       { class: "apart" },
-      h("span", null, mark(isDone ? "ok" : "stopped"), text, isDone && quietly(" (done)")),
+      h("div", null, mark(isDone ? "ok" : "stopped"), text, isDone && quietly(" (done)")),
       button,
     );
   const quietly = (/** @type {string} */ text) => h("span", { class: "quiet" }, text);
@@ -154,10 +168,14 @@ function firstSteps({ nodes, free, images }) {
       { class: "first-steps narrow" },
       step(
         nodes > 0,
-        "Install bcd on a server that has KVM and libvirt.",
+        "Install bcd on a server.",
         act("Add a node", { needs: "operator" }, () => go("/console/join")),
       ),
-      step(hasHost, "Put its room on sale.", nodes > 0 && act("Enable a host…", ADMIN, () => enableDialog())),
+      step(
+        hasHost,
+        ["Install libvirt there, and put its room on sale.", !hasHost && hindrance()],
+        nodes > 0 && act("Enable a host…", ADMIN, () => enableDialog()),
+      ),
       step(images > 0, "Name the cloud image that guests start from.", act("Add an image…", PROVIDER, addImageDialog)),
       step(
         networks.some((/** @type {any} */ one) => !one.nat),

@@ -35,7 +35,7 @@ async def find(queries: Queries, text: str, scope: Scope = EVERYTHING) -> Instan
     if not found:
         raise refuse(
             Reason.NOT_FOUND,
-            f"there is no instance {shown(text)}: `better-compute instances list` shows them, with --all the ids of "
+            f"there is no instance {shown(text)}: `better-compute instances list` shows them, with --past the ids of "
             "deleted ones too",
         )
     if len(found) > 1:
