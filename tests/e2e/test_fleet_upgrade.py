@@ -75,6 +75,8 @@ def test_three_nodes_go_to_another_version_and_back(fleet):
     journals, events, process_ids = fleet.sessions("journal_id"), fleet.events(), list(map(fleet.process_id, NODES))
     for version in ("9.0.0", __version__):
         fleet.add(version, script=PADDING)
+        assert "3 nodes" in fleet.run("rollouts", "upgrade", version, "--node", ",".join(NODES), "--dry-run").stderr
+        assert version not in fleet.sessions("daemon_version")
         assert "3 of 3 succeeded" in fleet.upgrade(version).stdout
         assert fleet.sessions("daemon_version") == 3 * [version]
     assert "3 skipped" in fleet.upgrade(__version__).stdout

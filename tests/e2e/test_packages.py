@@ -128,6 +128,8 @@ def test_five_commands_lead_from_two_empty_machines_to_a_script_as_root(network)
     server.run(APT + "apt install --reinstall ./better-compute_*.deb")
     assert main_process(server, "better-compute") != before
     server.run("systemctl start better-compute-backup")
+    server.run("printf '[api]\\nport = 443\\n' >> /etc/better-compute/config.toml; systemctl restart better-compute")
+    server.wait_for("bash -c ': </dev/tcp/127.0.0.1/443'")
     server.run(APT + "apt purge better-compute")
     assert leftovers(server, "better-compute") == []
     assert server.run("ls /var/backups/fleet")

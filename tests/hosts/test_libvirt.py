@@ -91,6 +91,13 @@ class TestContract(RuntimeContract):
     pass
 
 
+async def test_what_a_guest_reads_and_writes_is_counted(host, monkeypatch):
+    monkeypatch.setattr(libvirt_kvm, "_COUNT_DISKS_S", 0)
+    guest = await host.boot(await host.plan())
+    seen = (await LibvirtKvm(host.settings).look())[guest]
+    assert (seen.read_bytes, seen.written_bytes) == (512, 512)
+
+
 async def test_a_panic_is_a_crash_and_libvirt_starts_nothing_by_itself(host, machine):
     guest = await host.boot(await host.plan(name="</title><x a='\n\0&"))
     assert (await host.runtime.look())[guest].cpu_ms > 0

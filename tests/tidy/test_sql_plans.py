@@ -34,6 +34,7 @@ SMALL = {
     "secrets": "operators' secrets, up to 10,000",
     "bmc_commands": "commands for BMCs that have not ended",
     "networks": "operators' pools of addresses",
+    "port_profiles": "kinds of switches",
     "schema_migrations": "releases",
     "schema_migrations_lock": "nothing: no row",
 }
@@ -60,6 +61,12 @@ WHOLE = {
     "bmc_passwords.begin_searches": "the same",
     "machines.half_written": "an operator's check of all machines",
     "bmcs.addresses": "once for a list that changes the address of a BMC",
+    "port_profiles.users": "once, where an administrator deletes a profile",
+    "port_profiles.rented": "once for a plan that rents machines out",
+    "bookings.span": "once for a report of all that was ever delivered",
+    "overview.counts": "the console's front page; the API keeps the answer for a multiple of its cost",
+    "overview.hosts": "the same",
+    "overview.sold": "the same",
     "label_keys.of_machines": "only for a selector that names a column",
     "machines.claimants": "once for a plan",
     "machines.occupants": "once for a plan, and once for the machines that start together",
@@ -156,6 +163,7 @@ INSERT INTO instances (instance_id, allocation_id, entry, name, owner, state, cr
 INSERT INTO addresses (address, network, instance_id)
   SELECT '10.0.0.0'::inet + i, 'nat', 'i' || i FROM generate_series(1, {NODES}) i;
 INSERT INTO usage SELECT 'a' || i, current_date - i % 400, 'i' || i, 1, 1, 1, 1 FROM generate_series(1, {NODES}) i;
+INSERT INTO instance_samples SELECT compute_now(), 1, 1, 1, 1, 1, 1, 0, instance_id FROM instances;
 INSERT INTO images (name, owner, url, sha256, format, firmware, created_by, backup_of)
   SELECT 'm' || i, 'o' || i % 5000, 'u', sha256('x'), 'raw', 'bios', 'ops', 'i' || i FROM generate_series(1, {NODES}) i;
 INSERT INTO machines (name, site, mac_address, ramdisk_id, created_by)

@@ -10,7 +10,7 @@ from bettercompute.services import rollouts
 from bettercompute.services.machines import bmc_commands, planning, port_profiles, registry
 from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
 from bettercompute.services.workflow_types.machine_steps import cancel_machine
-from bettercompute.store import approvers
+from bettercompute.store import approvers, commands
 from bettercompute.store.port_profiles import PortProfile
 from tests.unit.controllers.made_up_rack import MadeUpRack
 
@@ -220,3 +220,12 @@ def test_a_value_stays_in_its_part_of_a_request():
     filled = request.filled({"switch": "x@y/z:8443", "port": "Ethernet1/1"})
     assert filled.url == "https://x%40y%2Fz:8443/if=Ethernet1%2F1?a=Ethernet1%2F1"
     assert filled.body == '{"port": "Ethernet1/1"}'
+
+
+async def test_the_list_of_runs_names_a_machines_steps_and_can_leave_them_out(rented):
+    runs = await commands.newest_batches(rented.database, page_size=100)
+    assert {(run.is_step, run.purpose) for run in runs} == {
+        (True, "deploy of machine m1"),
+        (True, "deploy of machines"),
+    }
+    assert await commands.newest_batches(rented.database, page_size=100, with_steps=False) == []
