@@ -192,7 +192,7 @@ def test_changes_take_a_key_and_wait(cloud):
     assert (rescued.state, rescued.rescue_image, bool(rescued.password)) == ("running", "demo", True)
     assert not cloud.instances.cancel_rescue("shop", wait="1m").rescue_image
     assert cloud.instances.backup("shop", name="nightly", wait="1m").state == "succeeded"
-    assert cloud.instances.update("shop", suspended=True, wait="1m").state == "stopped"
+    assert cloud.instances.update("shop", suspended=True, why="unpaid", wait="1m").state == "stopped"
     for _ in range(2):
         cloud.instances.update("shop", add_volumes=[1 << 30], idempotency_key="order-7")
     assert len(cloud.instances.get("shop").volumes) == 1
@@ -202,7 +202,7 @@ def test_changes_take_a_key_and_wait(cloud):
     assert cloud.networks.add("lab", ranges=["198.51.100.8-198.51.100.9"]).addresses_total == 2
     booking = cloud.bookings.create(gpus=1, duration="1h", wait="1m")
     assert (booking.state, cloud.bookings.end(booking.booking_id, wait="1m").state) == ("active", "ended")
-    cloud.instances.delete("shop", wait="1m")
+    cloud.instances.delete("shop", why="ended", wait="1m")
     cloud.images.remove("nightly")
     cloud.networks.remove("lab")
 

@@ -52,7 +52,7 @@ def test_an_instance_from_create_to_delete(stack, server, tmp_path):
     assert "better-compute instances ssh USER@web" in made.stderr
     assert KEY in stack.run("spec", "get", "node-1", "--json").stdout
 
-    changed(stack, "set", "web", "--allow", "tcp/80", "--bandwidth", "100Mbit", "--disk-rate", "50MiB")
+    changed(stack, "set", "web", "--allow", "tcp/80", "--bandwidth", "100Mbit", "--disk-rate", "50MiB", "--why", "a&b")
     [volume] = changed(stack, "stop", "web")["volumes"]
     changed(stack, "set", "web", "--memory", "2GiB", "--grow-volume", f"{volume['volume_id']}=3GiB")
     shown = stack.run("instances", "show", "web").stdout
@@ -75,7 +75,9 @@ def test_an_instance_from_create_to_delete(stack, server, tmp_path):
     stack.run("images", "remove", "tools")
     assert changed(stack, "rebuild", "web")["rebuilds"] > 0
 
-    instance_id = changed(stack, "delete", "web")["instance_id"]
+    instance_id = changed(stack, "delete", "web", "--why", "gekündigt")["instance_id"]
+    reasons = {entry["action"]: entry["why"] for entry in rows(stack, "audit") if entry["why"]}
+    assert (reasons["instance.set"], reasons["instance.delete"]) == ("a&b", "gekündigt")
     assert "web" not in stack.run("instances", "list").stdout
     assert instance_id in stack.run("instances", "list", "--all").stdout
     assert rows(stack, "instances", "show", instance_id)[0]["state"] == "deleted"

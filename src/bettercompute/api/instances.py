@@ -37,6 +37,7 @@ from bettercompute.models.instances import (
     VolumeShape,
     WorkflowShape,
 )
+from bettercompute.models.nodes import Why
 from bettercompute.models.times import rfc3339
 from bettercompute.pki.passwords import new_password
 from bettercompute.protocol.statuses import Reason, refuse
@@ -97,6 +98,7 @@ _Viewer = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED)
 _Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]
 _Creator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))]
 _Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
+_Why = Annotated[Why, Query(description="The reason, for the audit log.")]
 
 
 @router.get("")
@@ -167,20 +169,23 @@ async def get_instance(caller: _Reader, instance: VisibleInstance, context: Cont
 
 @router.patch("/{instance_id}")
 async def update_instance(
-    request: SettingsRequest, context: Context, caller: _Operator, instance: VisibleInstance, once: Once
+    request: SettingsRequest, context: Context, caller: _Operator, instance: VisibleInstance, once: Once, why: _Why = ""
 ) -> InstanceShape:
     """Change sizes, volumes, rules, limits, protection or suspension."""
     check_provider(caller, "change an instance's settings")
     settings = Settings(**request.model_dump())
-    work = partial(lifecycle.update, _asker(context, caller), instance=instance, settings=settings)
+    work = partial(lifecycle.update, _asker(context, caller, why=why), instance=instance, settings=settings)
     return await once(InstanceShape, _shaped(work, caller))
 
 
 @router.delete("/{instance_id}")
-async def delete_instance(context: Context, caller: _Operator, instance: VisibleInstance) -> InstanceShape:
+async def delete_instance(
+    context: Context, caller: _Operator, instance: VisibleInstance, why: _Why = ""
+) -> InstanceShape:
     """Delete an instance with its disks. Its room and addresses are free when its host has signed that it is gone."""
     check_provider(caller, "delete instances")
-    return await context.database.retrying(_simply("delete", context, caller, instance))
+    work = partial(lifecycle.change, _asker(context, caller, why=why), instance=instance, verb="delete", force=False)
+    return await context.database.retrying(_shaped(work, caller))
 
 
 @router.post("/{instance_id}/start")
@@ -392,13 +397,14 @@ def narrowed(caller: Principal, owner: str | None) -> Scope | None:
     return Scope(owner=owner, labels=scope.labels) if scope.owner in {None, owner} else None
 
 
-def _asker(context: ApiContext, caller: Principal) -> Asker:
+def _asker(context: ApiContext, caller: Principal, *, why: str = "") -> Asker:
     return Asker(
         context=context,
         name=caller.name,
         is_customer=caller.owner is not None,
         secrets=context.secrets,
         labels=scope_of(caller).labels,
+        why=why,
     )
 
 

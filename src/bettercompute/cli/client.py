@@ -85,9 +85,9 @@ class ApiClient:
         """Return the JSON of `PUT path`, which replaces a resource."""
         return self._request("PUT", path, json=dict(body))
 
-    def patch(self, path: str, body: Mapping[str, Any]) -> Any:
+    def patch(self, path: str, body: Mapping[str, Any], **query: str) -> Any:
         """Return the JSON of `PATCH path`, which updates part of a resource."""
-        return self._request("PATCH", path, json=dict(body))
+        return self._request("PATCH", path, json=dict(body), params=query)
 
     def delete(self, path: str, **query: str) -> Any:
         """Return the JSON of `DELETE path`, or None."""

@@ -59,6 +59,7 @@ Unbatched = Annotated[
 SkipOccupied = Annotated[
     bool, typer.Option("--skip-occupied", help="Leave out nodes with instances, bookings or a tenant. Makes a rollout.")
 ]
+Why = Annotated[str | None, typer.Option("--why", help="The reason, for the audit log.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="List the nodes and run nothing.")]
 AllowedKinds = Annotated[
     list[str] | None,

@@ -85,6 +85,7 @@ class Instances(Area[Transport]):
         memory: Size | None = None,
         disk: Size | None = None,
         shutdown_timeout: Duration | None = None,
+        why: str | None = None,
         wait: Duration | None = None,
         idempotency_key: str | None = None,
         **fields: Any,
@@ -93,7 +94,7 @@ class Instances(Area[Transport]):
         wait_ms = in_ms(wait)
         body = fields | given(memory_bytes=in_bytes(memory), disk_bytes=in_bytes(disk))
         body |= given(shutdown_timeout_ms=in_ms(shutdown_timeout))
-        path = path_of("instances", instance)
+        path = target_of(path_of("instances", instance), {"why": why})
         changed = await self._session.once(InstanceShape, path, body, key=idempotency_key, method="PATCH")
         return await self._wait(changed, None, wait_ms)
 
@@ -261,12 +262,13 @@ class Instances(Area[Transport]):
 
     @call
     async def delete(
-        self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
+        self, instance: str, *, why: str | None = None, wait: Duration | None = None, idempotency_key: str | None = None
     ) -> InstanceShape:
         """Delete an instance with its disks."""
         wait_ms = in_ms(wait)
         # Without a key it goes by id, because a repetition by name could hit a new instance of that name.
         path = path_of("instances", instance if idempotency_key else (await self._get(instance)).instance_id)
+        path = target_of(path, {"why": why})
         deleting = parse(InstanceShape, await self._session.send("DELETE", path, key=idempotency_key, safe=True))
         return await self._wait(deleting, "deleted", wait_ms)
 

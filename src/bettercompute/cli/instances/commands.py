@@ -16,7 +16,7 @@ from bettercompute.cli.instances.changes import SETTLED, change, post
 from bettercompute.cli.instances.guest_files import read_ssh_keys, read_user_data
 from bettercompute.cli.instances.options import Instance, Instances, Wait, expand, given, split
 from bettercompute.cli.instances.usage import usage
-from bettercompute.cli.options import Api, Json, Selector, Wide
+from bettercompute.cli.options import Api, Json, Selector, Why, Wide
 from bettercompute.system import environment
 from bettercompute.text.quantities import format_size
 
@@ -301,6 +301,7 @@ def set_instance(
     cpu_limit: options.CpuLimit = None,
     connections: options.Connections = None,
     shutdown_timeout: options.ShutdownTimeout = None,
+    why: Why = None,
 ) -> None:
     """Change sizes and volumes of a stopped instance, or rules and limits of any.
 
@@ -338,7 +339,7 @@ def set_instance(
         names = _confirmed(client, names, f"This deletes volume {', '.join(remove_volume)} of", yes=yes)
 
     def send(name: str) -> Any:
-        changed = client.patch(path_of("instances", name), request)
+        changed = client.patch(path_of("instances", name), request, **given({"why": why}))
         if volumes or grow_volume or remove_volume:
             listed = ", ".join(f"{one['volume_id']} ({format_size(one['size_bytes'])})" for one in changed["volumes"])
             output.note(f"{changed['name']} has the volumes: {listed or 'none'}")
@@ -357,7 +358,9 @@ def _volume_size(text: str) -> tuple[str, int]:
 
 
 @app.command()
-def delete(instance: Instances, yes: Yes = False, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+def delete(
+    instance: Instances, yes: Yes = False, wait: Wait = None, api: Api = None, json: Json = False, why: Why = None
+) -> None:
     """Delete instances with their disks and volumes.
 
     Their room and addresses are free once their host has confirmed it.
@@ -371,7 +374,7 @@ def delete(instance: Instances, yes: Yes = False, wait: Wait = None, api: Api = 
     change(
         client,
         names,
-        lambda name: client.delete(path_of("instances", name)),
+        lambda name: client.delete(path_of("instances", name), **given({"why": why})),
         wanted=["deleted"],
         wait_ms=wait,
         json=json,

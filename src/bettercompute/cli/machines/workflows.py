@@ -14,7 +14,7 @@ from bettercompute.cli.batch_run import RESTART_S, retry_unavailable
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.instances import guest_files
 from bettercompute.cli.instances.options import SshKeys, UserData, given
-from bettercompute.cli.options import Api, Json
+from bettercompute.cli.options import Api, Json, Why
 from bettercompute.cli.rollout_watch import follow_own_rollout
 from bettercompute.system import system_world
 from bettercompute.text.quantities import format_size
@@ -38,7 +38,6 @@ _Failures = Annotated[
 _Canary = Annotated[
     str | None, typer.Option(metavar="N|P%|LABELS", help="These go first. If one fails, the others do not start.")
 ]
-_Why = Annotated[str | None, typer.Option(help="The reason, for the audit log.")]
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="List the machines and their disks, and change nothing.")]
 _Detach = Annotated[bool, typer.Option("--detach", help="Print the rollout's id and do not wait.")]
 
@@ -73,7 +72,7 @@ def inspect(
     max_concurrency: _AtOnce = None,
     max_failures: _Failures = None,
     canary: _Canary = None,
-    why: _Why = None,
+    why: Why = None,
     dry_run: _DryRun = False,
     detach: _Detach = False,
     yes: confirmation.Yes = False,
@@ -145,7 +144,7 @@ def deploy(
     max_concurrency: _AtOnce = None,
     max_failures: _Failures = None,
     canary: _Canary = None,
-    why: _Why = None,
+    why: Why = None,
     dry_run: _DryRun = False,
     detach: _Detach = False,
     yes: confirmation.Yes = False,
@@ -213,7 +212,7 @@ def wipe(
     max_concurrency: _AtOnce = None,
     max_failures: _Failures = None,
     canary: _Canary = None,
-    why: _Why = None,
+    why: Why = None,
     dry_run: _DryRun = False,
     detach: _Detach = False,
     yes: confirmation.Yes = False,

@@ -68,6 +68,8 @@ class Asker:
     secrets: SecretStore | None = None
     labels: Sequence[Requirement] = ()
     """The labels to which a token of the provider is limited."""
+    why: str = ""
+    """The reason, for the audit log."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -386,6 +388,7 @@ async def _record(
         actor=asker.name,
         action=f"instance.{verb}",
         target=f"instance/{entry.name}",
+        why=asker.why,
         details={"instance_id": entry.instance_id, "owner": entry.owner, **details},
         node_ids=[node_id],
     )
