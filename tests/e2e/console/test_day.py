@@ -19,6 +19,10 @@ HAS_TEXT = """() => {
   const canvas = document.querySelector("canvas");
   return canvas.getContext("2d").getImageData(0, 0, canvas.width, 64).data.some((value, at) => at % 4 < 3 && value);
 }"""
+NOTE_ENDING = """() => {
+  const look = () => window.hasEnded ||= document.querySelector("[role=status]").textContent === "ended";
+  new MutationObserver(look).observe(document.body, { subtree: true, childList: true, characterData: true });
+}"""
 
 
 class Newcomer(Provider):
@@ -89,6 +93,7 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
         expect(other.get_by_role("alert")).to_contain_text([says] if says else [])
         other.close()
 
+    screen.evaluate(NOTE_ENDING)
     show(page, "nodes/host-2")
     more(page, "Enable…")
     enable(page, {})
@@ -98,6 +103,7 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
     submit(page, "Drain", {"Type host-1 to confirm": "host-1"})
     until(lambda: stack.client.get("/v1/instances/shop")["node_id"] == "host-2", what="the move")
     until(lambda: stack.client.get("/v1/instances/shop")["state"] == "running" and has_shown("boot 2"), what="the boot")
+    screen.wait_for_function("() => window.hasEnded")
     expect(screen.get_by_role("status")).to_have_text("live")
     screen.keyboard.type("again")
     until(lambda: has_shown("again"), what="the keys on the new host")

@@ -39,7 +39,7 @@ def test_it_writes_the_same_bytes() -> None:
 
 def test_it_reads_every_frame() -> None:
     dice = random.Random(2)
-    cases = [([], {}), (wire(input_end={}), {}), (wire(opened={"tunnel_id": "t"}), {"opened": True})]
+    cases = [([], {}), (wire(input_end={}), {"input_end": True}), (wire(opened={"tunnel_id": "t"}), {"opened": True})]
     for length in (0, *LENGTHS):
         piece = dice.randbytes(length)
         cases.append((wire(data={"data": piece, "channel": dice.randrange(2)}), {"data": list(piece)}))

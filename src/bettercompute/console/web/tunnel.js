@@ -64,7 +64,12 @@ export class Tunnel {
     } catch {
       return this.#end("The control plane sent a frame that this page cannot read. Reload the page.");
     }
-    const { data, closed } = frame;
+    const { data, closed, input_end } = frame;
+    // The node would wait for this side to end too, and a screen would stay as it was when its guest stopped.
+    if (input_end) {
+      this.reason = "";
+      return this.#end("The other side has closed the connection.");
+    }
     if (closed) {
       this.reason = closed.reason;
       if (closed.reason) return this.#end(closed.message || closed.reason);

@@ -2,13 +2,13 @@
 /** Encode and decode the protobuf message `TunnelFrame`. The tests compare this with the generated code. */
 
 /** @typedef {{exit_code: number, reason: string, message: string}} Closed */
-/** @typedef {{opened?: true, data?: Uint8Array, closed?: Closed}} Frame */
+/** @typedef {{opened?: true, data?: Uint8Array, input_end?: true, closed?: Closed}} Frame */
 
 /** An empty frame: the client is there. */
 export const ALIVE = new Uint8Array();
 export const DATA_BYTES_MAX = 65_536;
 
-const OPENED = 1, DATA = 2, RESIZE = 3, CLOSED = 4;
+const OPENED = 1, DATA = 2, RESIZE = 3, CLOSED = 4, INPUT_END = 5;
 const VARINT = 0, BYTES = 2;
 
 /** @param {Uint8Array} data */
@@ -23,6 +23,7 @@ export function decodeFrame(message) {
   const frame = fields(message).bytes;
   if (frame[OPENED]) return { opened: true };
   if (frame[DATA]) return { data: fields(frame[DATA]).bytes[2] ?? new Uint8Array() };
+  if (frame[INPUT_END]) return { input_end: true };
   if (!frame[CLOSED]) return {};
   const { numbers, bytes } = fields(frame[CLOSED]), text = new TextDecoder();
   return { closed: { exit_code: numbers[1] ?? 0, reason: text.decode(bytes[2]), message: text.decode(bytes[3]) } };
