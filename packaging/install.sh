@@ -170,7 +170,7 @@ install_bcd() {
     if [ -n "$token" ]; then
         said=$(printf %s "$token" | "$bcd" join 2>&1) && joined=0 || joined=$?
         # Its advice to start the service is left out, because that comes next.
-        printf '%s\n' "$said" | sed 's/; run `.*` if it is not up$//' >&2
+        printf '%s\n' "$said" | sed 's/; run .* if it is not up$//' >&2
         [ "$joined" = 0 ] || exit "$joined"
     fi
     if [ "$(settings)" != "$before" ]; then

@@ -71,7 +71,7 @@ def test_after_the_end_of_a_booking_the_next_customer_has_its_gpus(stack):
         ("create --gpus 1 --until 1h --node nowhere", "nowhere"),
         ("create --gpus 1 --until 1h --owner a=b", "owner"),
         ("create --gpus 1 --until friday", "write a date"),
-        ("end 0123", "bookings list --all"),
+        ("end 0123", "bookings list --past"),
     ],
     ids=itertools.count(),
 )

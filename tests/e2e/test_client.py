@@ -186,10 +186,12 @@ def test_the_other_areas_reach_their_routes(cloud):
 
 
 def test_changes_take_a_key_and_wait(cloud):
+    until(lambda: not cloud.capacity.get(NODE).reason, what="the host, which an earlier test has locked")
     cloud.instances.create("shop", image="demo", wait="1m")
     assert cloud.instances.set_password("shop", wait="1m").password
-    rescued = cloud.instances.rescue("shop", image="demo", wait="1m")
-    assert (rescued.state, rescued.rescue_image, bool(rescued.password)) == ("running", "demo", True)
+    cloud.images.add("tools", url="https://images.example/tools.qcow2", sha256=64 * "a", format="qcow2")
+    rescued = cloud.instances.rescue("shop", image="tools", wait="1m")
+    assert (rescued.state, rescued.rescue_image, bool(rescued.password)) == ("running", "tools", True)
     assert not cloud.instances.cancel_rescue("shop", wait="1m").rescue_image
     assert cloud.instances.backup("shop", name="nightly", wait="1m").state == "succeeded"
     assert cloud.instances.update("shop", suspended=True, why="unpaid", wait="1m").state == "stopped"
@@ -204,6 +206,7 @@ def test_changes_take_a_key_and_wait(cloud):
     assert (booking.state, cloud.bookings.end(booking.booking_id, wait="1m").state) == ("active", "ended")
     cloud.instances.delete("shop", why="ended", wait="1m")
     cloud.images.remove("nightly")
+    cloud.images.remove("tools")
     cloud.networks.remove("lab")
 
 

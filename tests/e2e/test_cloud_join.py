@@ -28,7 +28,7 @@ def test_instances_join_by_one_string(tmp_path, dsn, capsys):
                 for name, code, words in (
                     (cloud, 0, f"joined as {INSTANCES[cloud]}"),
                     (cloud, 0, "the token was not used"),
-                    (f"{cloud}-reinstalled", 2, f"token create --node-id {INSTANCES[cloud]}"),
+                    (f"{cloud}-reinstalled", 2, f"join-tokens create --node-id {INSTANCES[cloud]}"),
                 ):
                     config = site.node_config(name, f'[cloud]\nmetadata_url = "{url}"\n')
                     assert bcd.run(["join", "--config", config, "--token", made[0]["token"]]) == code

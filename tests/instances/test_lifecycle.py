@@ -84,7 +84,7 @@ async def test_an_instance_from_create_to_delete(only_notifications, hosting):
     assert not await hosting.database.query("SELECT FROM addresses WHERE instance_id IS NOT NULL")
     assert (await hosting.ask("GET", "instances"))["items"] == []
     assert len((await hosting.ask("GET", "instances", all=True))["items"]) == 1
-    assert "--all" in await hosting.refused("GET", "instances/web")
+    assert "--past" in await hosting.refused("GET", "instances/web")
     assert (await hosting.ask("DELETE", f"instances/{web['instance_id']}"))["state"] == "deleted"
 
     actions = [entry["action"] for entry in (await hosting.ask("GET", "audit", target="instance/web"))["items"]]

@@ -63,7 +63,8 @@ def _member_breaks(released: Members, present: Members) -> Iterator[str]:
     for name, now in present.items():
         parent = name.rpartition(".")[0].removesuffix("[]")
         is_reached = not parent or parent in released  # a new, optional object may require what it likes
-        if now.get("required") and is_reached and not released.get(name, {}).get("required"):
+        was_required = any(released.get(one, {}).get("required") for one in (name, *now.get("aliases", ())))
+        if now.get("required") and is_reached and not was_required:
             yield f"{name} is required and needs a default"
 
 
@@ -86,6 +87,7 @@ def _typer(command: Any, path: str) -> Iterator[tuple[str, Members]]:
         )
         names = [f"argument {arguments.index(one) + 1}"] if one in arguments else [*one.opts, *one.secondary_opts]
         members |= {name: {"takes": takes, "required": one.required and name == names[0]} for name in names}
+        members[names[0]]["aliases"] = names[1:]
         if one.envvar:
             members[f"${one.envvar}"] = {}
     yield path, members

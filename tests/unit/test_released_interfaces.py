@@ -57,6 +57,7 @@ def test_what_programs_built_on_in_the_first_release_takes_the_arguments_that_it
         ({"a": {"takes": ["null", "string"]}}, {"a": {"takes": ["string"]}}, ["a does not take null"]),
         ({"a": {"gives": ["string"]}}, {"a": {"gives": ["null", "string"]}}, ["a may be null"]),
         ({"body": {}}, {"body": {}, "body.a": {"required": True}}, ["body.a is required and needs a default"]),
+        ({"-a": {"required": True}}, {"-a": {}, "-b": {"required": True, "aliases": ["-a"]}}, []),
         ({"body": {}}, {"body": {}, "body.a": {}, "body.a.b": {"required": True}}, []),
     ],
 )

@@ -42,7 +42,7 @@ class SwitchHeader(Body):
     """The reference of the secret that is its value, such as `secret://switch-login`."""
 
 
-class SwitchRequest(Body):
+class PortRequestBody(Body):
     """A request to a switch. `${KEY}` is a machine's variable, or its `name`, `mac` or `tenant`."""
 
     method: Text = "GET"
@@ -57,7 +57,7 @@ class SwitchRequest(Body):
     """The request has failed unless the body of its answer has this text."""
 
 
-_Requests = Annotated[list[SwitchRequest], Field(min_length=1, max_length=REQUESTS_MAX)]
+_Requests = Annotated[list[PortRequestBody], Field(min_length=1, max_length=REQUESTS_MAX)]
 
 
 class PortProfileRequest(Body):

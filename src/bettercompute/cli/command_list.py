@@ -135,7 +135,7 @@ def help_text() -> str:
     lines = [
         "Usage: better-compute [OPTIONS] COMMAND [ARGS]...",
         "",
-        *textwrap.wrap(ABOUT, columns - 2, initial_indent="  ", subsequent_indent="  "),
+        *textwrap.wrap(ABOUT, columns, initial_indent="  ", subsequent_indent="  "),
         "",
         "Options:",
         *_definitions(_OPTIONS.items(), columns),

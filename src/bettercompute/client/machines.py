@@ -121,6 +121,6 @@ class Machines(Area[Transport]):
         return self._session.pages(ErasureShape, path_of("machines", name, "erasures"))
 
     @call
-    async def remove(self, /, name: str, **query: Any) -> None:
-        """Forget a machine, if there is one of this name. `query` may have `write_off` and `forget_password`."""
-        await self._session.remove(path_of("machines", name), **query)
+    async def remove(self, name: str, *, write_off: Sequence[str] = (), forget_password: bool | None = None) -> None:
+        """Forget a machine, if there is one of this name. A rented one needs the serial of each disk in `write_off`."""
+        await self._session.remove(path_of("machines", name), write_off=write_off, forget_password=forget_password)

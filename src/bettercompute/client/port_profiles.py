@@ -25,7 +25,7 @@ class PortProfiles(Area[Transport]):
         replace: bool = False,
         idempotency_key: str | None = None,
     ) -> PortProfileShape:
-        """Add a profile. Each request has the fields of `SwitchRequest`."""
+        """Add a profile. Each request has the fields of `PortRequestBody`."""
         body = given(name=name, to_boot=to_boot, to_tenant=to_tenant, replace=replace)
         return await self._session.once(PortProfileShape, "/v1/port-profiles", body, key=idempotency_key)
 

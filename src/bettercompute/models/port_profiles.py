@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from bettercompute.models.model import Model
 
-__all__ = ["PortProfileShape", "SwitchRequestShape"]
+__all__ = ["PortProfileShape", "PortRequestShape"]
 
 
-class SwitchRequestShape(Model):
+class PortRequestShape(Model):
     """A request to a switch, as it was added."""
 
     method: str
@@ -27,9 +27,9 @@ class PortProfileShape(Model):
 
     name: str
     """What machines name as their `port_profile`."""
-    to_boot: list[SwitchRequestShape]
+    to_boot: list[PortRequestShape]
     """These put the port into the boot network."""
-    to_tenant: list[SwitchRequestShape]
+    to_tenant: list[PortRequestShape]
     """These put it into the tenant's network."""
     variables: list[str]
     """Those that its requests need."""

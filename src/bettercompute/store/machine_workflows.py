@@ -108,7 +108,7 @@ class RunningMachine:
     """Only that of a site agent."""
     removed: bool
     """No machine has its name and hardware address any more."""
-    rented: bool
+    rented: bool = False
     system_id: str | None
     """Its ramdisk or its node, whichever has connected last. The session of the other may not have timed out yet."""
     system_connected: bool | None

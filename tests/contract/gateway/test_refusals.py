@@ -151,7 +151,7 @@ async def test_a_node_that_has_not_joined(rig):
     daemon.say_hello()
     status, reason, message = await refused(daemon)
     assert (status, reason) == (Status.PERMISSION_DENIED, "not-joined")
-    assert "token create" in message
+    assert "join-tokens create" in message
 
 
 async def test_a_certificate_of_an_older_generation(rig):

@@ -75,7 +75,7 @@ async def test_the_login_of_a_token_decides_what_it_may_run(clients, two_nodes, 
                 continue
             assert (answer.status_code, answer.json()["reason"]) == (403, "login-denied")
             needed = "root" if request is ROOT else "user"
-            assert f"api-token create NAME --role operator --login {needed}" in answer.json()["detail"]
+            assert f"api-tokens create NAME --role operator --login {needed}" in answer.json()["detail"]
 
 
 async def test_only_who_may_run_a_script_sees_its_text_and_output(clients, database, two_nodes, token) -> None:

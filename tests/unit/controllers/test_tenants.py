@@ -202,7 +202,7 @@ async def test_a_tenant_needs_a_name_and_a_bmc(rack):
     for asked, says in (
         ({"tenant": "a"}, "no-bmc: m1"),
         ({"tenant": "a b"}, "cannot name a tenant"),
-        ({"with_bcd": True}, "needs --tenant"),
+        ({"with_bcd": True}, "needs --owner"),
     ):
         with pytest.raises(Refused, match=says):
             await rack.begin("deploy", "m1", **asked)

@@ -18,7 +18,8 @@ pytestmark = pytest.mark.foreign
 LIBRARY = runpy.run_path(str(ROOT / "packaging/build-release"))["LIBRARY"]
 DEBIAN_FILES = (
     "boot/{vmlinuz-1,initrd.img-1,grub/{i386-pc,x86_64-efi}.img} usr/lib/grub/i386-pc/boot.img etc/login.defs "
-    "usr/lib/ipxe/{undionly.kpxe,snponly.efi} usr/lib/shim/{shimx64.efi,fbx64.efi,BOOTX64.CSV} "
+    "usr/lib/ipxe/{undionly.kpxe,snponly.efi} usr/lib/shim/{{shim,fb,mm}x64.efi{,.signed},BOOTX64.CSV} "
+    "{,boot/unpacked/}usr/lib/{shim/shimx64,grub/x86_64-efi-signed/grub{,net}x64}.efi.signed "
     "usr/lib/systemd/boot/efi/systemd-bootx64.efi usr/bin/busybox"
 )
 STAND_INS = {
@@ -32,6 +33,7 @@ STAND_INS = {
     "micromamba": f"""until [[ $1 = /* ]]; do shift; done
         mkdir -p "$1/bin" "$1/{LIBRARY}"; cp "${{0%/*}}/conda-python" "$1/bin/python3" """,
     "conda-python": f'[[ $* =~ "-m "(pip|compileall) ]] || exec "{sys.executable}" "$@"',
+    "make": 'mkdir -p "$3/build/html"; touch "$3/build/html/index.html"',
     "unshare": 'while [[ $1 = --* ]]; do shift; done; exec "$@"',
     # These work on the downloaded programs.
     **dict.fromkeys(("chroot", "ldd", "strip"), "true"),
@@ -111,4 +113,6 @@ def test_both_programs_are_packed(build):
     built = build("packaging/build-packages")
     assert [path.suffix for path in built] == [".gz", ".rpm", ".rpm", ".deb", ".deb"]
     for name, package in zip(("bcd", "better-compute"), built[-2:], strict=True):
-        assert f"./usr/lib/{name}/bin/{name}\n" in subprocess.check_output(["dpkg-deb", "-c", package], text=True)
+        listed = subprocess.check_output(["dpkg-deb", "-c", package], text=True)
+        assert f"./usr/lib/{name}/bin/{name}\n" in listed
+    assert "./usr/share/doc/better-compute/html/index.html\n" in listed
