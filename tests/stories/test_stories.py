@@ -32,7 +32,7 @@ def test_a_story_begins_with_what_it_shows_and_its_heading(path):
     named = list(references.pages(opening))
     assert named, "name the page and its heading: docs/internals/sessions.md, and the heading in quotes"
     for reference in named:
-        assert reference.page in ("sessions.md", "delivery.md")
+        assert reference.page in ("internals/sessions.md", "internals/delivery.md")
         assert reference.heading in headings((ROOT / "docs" / reference.page).read_text(encoding="utf-8"))
     assert all(len(line) <= WIDTH for line in text.splitlines())
 
