@@ -410,7 +410,7 @@ def test_joining(page):
         page.instead[command] = f"{command} --config {path}"
 
     def create_token():
-        return re.search(r"bcj1_\S+", page.run("token create"))[0]
+        return re.search(r"bcj1_\S+", page.run("join-tokens create"))[0]
 
     makers = page.write("makers.pem", swtpm.manufacturer().certificate.public_bytes(Encoding.PEM).decode())
     aws = page.write("aws.pem", clouds.signer()[0].public_bytes(Encoding.PEM).decode())
@@ -475,8 +475,8 @@ def test_rollouts(page):
     shutil.rmtree(page.folder / "tmp/fleet")
     page.start_stack("--nodes", "3")
     page.instead["packaging/build-release"] = f"{ROOT}/packaging/build-release --out dist"
-    page.play(before="upgrade 0.3.1")
-    page.run("upgrade 0.3.1", exits=(1,))
+    page.play(before="upgrade 0.9.1")
+    page.run("upgrade 0.9.1", exits=(1,))
 
 
 @plays("rotation.md", commands=14)
