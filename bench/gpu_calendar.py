@@ -121,7 +121,7 @@ async def _time_reading(running: BenchStack) -> Figures:
 async def _time_page(running: BenchStack, browser: Browser) -> Figures:
     async with asyncio.timeout(WAIT_S), await browser.new_page(viewport={"width": 1440, "height": 900}) as page:
         await page.add_init_script(TIMERS)
-        await page.goto(console_link(running).replace("#", "gpus#"))
+        await page.goto(console_link(running, "gpus"))
         return {
             "first_bars_ms": await page.evaluate("() => first_bars_ms"),
             "scroll_ms": await page.evaluate("() => timeScroll()"),

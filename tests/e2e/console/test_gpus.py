@@ -255,7 +255,7 @@ def test_a_customer_and_a_viewer_see_bookings_and_change_none(stack, page, new_p
 
     refused = []
     page.on("response", lambda answer: answer.status >= 400 and "/v1/" in answer.url and refused.append(answer.url))
-    sign_in(page, stack, token=token("acme", role="operator", owner="acme"))
+    sign_in(page, stack, token=token("acme", role="operator", owner="acme"), view="")
     link(page, "GPUs").click()
     expect(headline(page)).to_have_text("1 booking in this month; 8 GPUs are held now")
     page.locator(".agenda a").click()

@@ -105,7 +105,7 @@ def test_a_customer_and_a_viewer_see_only_what_they_may_use(stack, page, new_pag
 
     refused = []
     page.on("response", lambda answer: answer.status >= 400 and "/v1/" in answer.url and refused.append(answer.url))
-    sign_in(page, stack, token=token)
+    sign_in(page, stack, token=token, view="")
     expect(page.get_by_role("navigation", name="views")).to_have_text("Instances")
     expect(headline(page)).to_have_text("1 instance is running")
     running(stack, "mail", owner="acme", node_id="node-2")

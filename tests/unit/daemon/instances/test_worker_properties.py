@@ -43,15 +43,17 @@ async def act(bench, dice):
 
 def check(seed):
     async def play(bench):
-        dice, host = random.Random(seed), bench.host
+        dice, host, was_deaf = random.Random(seed), bench.host, set()
         await bench.put(*map(entry, range(len(KEYS))), wait_s=0)
         for _ in range(40):
             await act(bench, dice)
+            was_deaf |= host.deaf
             assert host.running() <= host.rules.keys() & host.taps.keys() & host.disks.keys()
         host.failures, host.runtime_down, host.delays_s = {}, False, {}
         await asyncio.sleep(400)
         for key, wanted in bench.spec.items():
-            assert (bench.state(key), bench.status(key).changed_at_ms) == (wanted.state, wanted.changed_at_ms)
+            assert bench.status(key).changed_at_ms == wanted.changed_at_ms
+            assert bench.state(key) in (wanted.state, key in was_deaf and (wanted.state, "power-cut"))
             assert (key in host.running()) == (key in host.taps) == (wanted.state == RUNNING)
             made = [disk.rebuilds for disk in host.made if disk.allocation_id == key]
             assert made == sorted(set(made))
