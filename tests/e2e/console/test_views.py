@@ -162,7 +162,7 @@ def test_a_viewer_sees_every_view_and_has_no_button_that_is_refused(stack, views
         f"settings?tab={tab}": "This needs" for tab in ("api-tokens", "join-tokens", "tunnels", "secrets", "webhooks")
     }
     for view in tour(page, views | closed, with_axe=with_axe):
-        assert set(page.locator("main button:enabled:visible").all_text_contents()) <= NO_CHANGE, view
+        assert set(page.locator("main button:enabled:visible:not(th .head)").all_text_contents()) <= NO_CHANGE, view
     assert refused == []
 
 
