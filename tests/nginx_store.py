@@ -1,9 +1,10 @@
-"""A backup store: the real nginx with WebDAV and a password."""
+"""A backup store: the real nginx with WebDAV, and a password or signed addresses."""
 
 import base64
 import contextlib
 import hashlib
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -18,6 +19,8 @@ from tests.ports import free_port
 PASSWORD = "the-store-s-own-password"
 CREDENTIALS = base64.b64encode(f"hosts:{PASSWORD}".encode()).decode()
 AUTHORIZATION = f"Basic {CREDENTIALS}"
+LINK_KEY = "made-up-key-of-the-links"
+PAGE = Path(__file__).resolve().parents[1] / "docs/vms/stores.md"
 
 # As one process it keeps the test's user. Every path is its own, so it touches nothing of the machine's nginx.
 CONFIGURATION = """
@@ -68,7 +71,7 @@ class NginxStore:
 
 
 @contextlib.contextmanager
-def nginx_store(folder, *, network=None, address="127.0.0.1", launcher=()):
+def nginx_store(folder, *, network=None, address="127.0.0.1", launcher=(), configuration=None):
     """Serve until the block ends. `network` is a namespace of tests/hosts, and `launcher` precedes the command."""
     nginx = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
     if nginx is None:
@@ -77,7 +80,9 @@ def nginx_store(folder, *, network=None, address="127.0.0.1", launcher=()):
     port = free_port()
     store = NginxStore(folder, f"http://{address}:{port}/backups/")
     store.set_password(PASSWORD)
-    (folder / "nginx.conf").write_text(CONFIGURATION.format(folder=folder, address=address, port=port))
+    (folder / "nginx.conf").write_text(
+        (configuration or CONFIGURATION).format(folder=folder, address=address, port=port)
+    )
     # It ends with a test that is killed.
     command = [*launcher, "setpriv", "--pdeathsig", "KILL", nginx, "-p", folder, "-e", "error.log", "-c", "nginx.conf"]
 
@@ -92,3 +97,13 @@ def nginx_store(folder, *, network=None, address="127.0.0.1", launcher=()):
             yield store
         finally:
             process.kill()
+
+
+def of_the_manual(folder, *, signed, edit=str, **options):
+    """Serve one of the manual's two configurations, after `edit` has changed its text."""
+    locations = edit(re.findall(r"(?s)```nginx\n.*?(    location .*?)}\n```", PAGE.read_text())[0 if signed else 1])
+    locations = locations.replace("{", "{{").replace("}", "}}").replace("/srv/store", "{folder}/data")
+    locations = locations.replace("/etc/nginx/store.passwords", "{folder}/passwords").replace("KEY", LINK_KEY)
+    (folder / "data/backups").mkdir(parents=True)
+    head = CONFIGURATION.partition("        root data;")[0]
+    return nginx_store(folder, configuration=head + locations + "}} }}", **options)

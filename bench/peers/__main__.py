@@ -1,4 +1,4 @@
-"""better-compute beside OpenSSH, Salt, ClusterShell, Ansible and NATS JetStream, in turns on loopback.
+"""better-compute beside OpenSSH, Salt, ClusterShell, Ansible, NATS JetStream and restic, in turns on loopback.
 
 Each part prints one row, which begins with its ratios: `cp_to_scp` is our figure divided by that of scp in the same
 turn, and the median of all turns.
@@ -11,10 +11,10 @@ import sys
 
 from bench.commands import FULL, QUICK
 from bench.measure import allow_many_files, options
-from bench.peers import command_rate, waits
+from bench.peers import backups, command_rate, waits
 from bench.peers.sandbox import Missing, isolate
 
-PARTS = ("cp", "one-node", "fleet", "commands")
+PARTS = ("cp", "one-node", "fleet", "commands", "backups", "large-backups")
 FLEET_PEERS = ("salt", "clustershell", "ansible")
 
 
@@ -24,7 +24,7 @@ def main() -> None:
     parser.add_argument("--only", action="append", choices=PARTS, help="measure this part; may be repeated")
     parser.add_argument("--peer", action="append", choices=FLEET_PEERS, help="of the fleet's peers, only this one")
     parser.add_argument("--nodes", type=int, help="the size of the fleet")
-    parser.add_argument("--mib", type=int, help="the size of the file that is copied")
+    parser.add_argument("--mib", type=int, help="the size of the file that is copied, or of the disk")
     wanted = parser.parse_args()
 
     def size(given: int | None, *, full: int, quick: int = 1) -> int:
@@ -43,6 +43,10 @@ def main() -> None:
             count=QUICK.commands if wanted.quick else FULL.commands,
             repeats=size(wanted.repeats, full=5),
         ),
+        "backups": lambda: backups.beside_restic(
+            mib=size(wanted.mib, full=2048, quick=64), repeats=size(wanted.repeats, full=3)
+        ),
+        "large-backups": lambda: backups.memory(mib=size(wanted.mib, full=20_480, quick=64)),
     }
     isolate()
     allow_many_files()

@@ -79,7 +79,7 @@ groups:
         # The checks that are left out have alerts of their own.
         expr: |
           max by (job, check) (
-            max_over_time(better_compute_doctor_level{check!~"nodes.connected|rollouts.halted|dispatch.paused|hosts.space"}[3m])
+            max_over_time(better_compute_doctor_level{check!~"nodes.connected|rollouts.halted|dispatch.paused|hosts.space|backups.overdue"}[3m])
           ) == 1
         for: 1h
         labels:
@@ -110,6 +110,15 @@ groups:
         annotations:
           summary: A host is running out of space for the disks of its instances.
           description: Find it with `better-compute doctor hosts.space`. Remove other files, grow the file system, or move instances away. On a full one, guests are paused.
+
+      - alert: BetterComputeBackupOverdue
+        expr: max by (job) (max_over_time(better_compute_doctor_level{check="backups.overdue"}[3m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A planned backup is more than six hours late.
+          description: Find the instance and the reason with `better-compute doctor backups.overdue`. The plan removes nothing meanwhile, and tries again within an hour.
 
       - alert: BetterComputeGpuFault
         expr: max by (job) (max_over_time(better_compute_gpus{state="fault"}[3m])) > 0

@@ -17,6 +17,8 @@ RATIOS = {
     "one-node": {"exec_to_ssh", "script_to_ssh"},
     "fleet": {"script_to_salt", "script_to_clustershell", "script_to_ansible"},
     "commands": {"commands_to_jetstream"},
+    "backups": {"first_to_restic", "runs_to_restic", "scattered_to_restic", "restore_to_restic"},
+    "large-backups": {"memory_mb"},
 }
 
 

@@ -26,6 +26,7 @@ from bettercompute.protocol.kinds import (
     OUTPUT_KIND,
     PREPARE_KIND,
     SNAPSHOT_KIND,
+    VERIFY_KIND,
     WIPE_KIND,
 )
 from bettercompute.protocol.powers import HOST_INSTANCES, POWERS, Consent, Token, Way
@@ -123,7 +124,10 @@ class Thief:
         made = await self.call("POST", "/v1/commands", {"kind": kind, "payload": payload, "nodes": nodes})
         if name == SNAPSHOT_KIND:
             assert made is None, "only a backup or a move sends it"
-            made = await self.snapshot_of_a_backup()
+            made = await self.sent_for("/v1/instances/guest/backup", name)
+        elif name == VERIFY_KIND:
+            assert made is None, "only a verification sends it"
+            made = await self.sent_for("/v1/images/saved/verify", name)
         elif name == OUTPUT_KIND:
             assert made is None, "only a download sends it"
             script = {"kind": "script.run", "payload": {"argv": ["true"]}, "nodes": nodes}
@@ -151,10 +155,10 @@ class Thief:
 
         return (await eventually(ended))["reason"] not in REFUSALS
 
-    async def snapshot_of_a_backup(self):
-        if (await self.fleet.call("POST", "/v1/instances/guest/backup", {}, token=self.token)).status_code == 403:
+    async def sent_for(self, path, kind):
+        if (await self.fleet.call("POST", path, {}, token=self.token)).status_code == 403:
             return None
-        return await self.internal(SNAPSHOT_KIND, "host")
+        return await self.internal(kind, "host")
 
     async def internal(self, kind, node_id):
         request = EnqueueRequest(kind=kind, targets=Targets(node_ids=[node_id]), asked_by="a", internal=True)

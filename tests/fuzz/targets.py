@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from bettercompute.api import spec_json
 from bettercompute.api_access import profile
-from bettercompute.capacity import addresses, entries, rules
+from bettercompute.capacity import addresses, backup_manifests, entries, rules
 from bettercompute.capacity.image_header import read_header
 from bettercompute.cli import service_environment, times
 from bettercompute.cli.instances import guest_files
@@ -97,9 +97,10 @@ from bettercompute.transport.h2_client import H2Client
 from bettercompute.transport.h2_server import H2Server
 from bettercompute.transport.limits import DEFAULT_LIMITS
 from bettercompute.transport.retry_after import parse_retry_after_s
+from bettercompute.workflows.backup_plans import parse_time as parse_plan_time
 from tests import clouds
 from tests.e2e.releases import make_release
-from tests.unit.capacity import test_image_header
+from tests.unit.capacity import test_backup_files, test_image_header
 from tests.unit.cli import test_guest_files
 from tests.unit.daemon import test_login_files
 from tests.unit.daemon.instances import test_uefi_variables
@@ -723,6 +724,9 @@ TARGETS = {
         lambda data: read_header(data, file_bytes=len(data)),
         lambda: [test_image_header.qcow2(), test_image_header.raw()],
     ),
+    "backup_manifest": Target(backup_manifests.read, lambda: [backup_manifests.write(test_backup_files.sample())]),
+    "store_answer": Target(test_backup_files.any_answer, lambda: test_backup_files.ANSWERS),
+    "plan_time": Target(lambda data: parse_plan_time(_text(data)), lambda: [b"02:00 Europe/Berlin", b"2.30 pm"]),
     "uefi_variables": Target(
         lambda data: uefi_variables.carried(io.BytesIO(data)), lambda: [test_uefi_variables.SAMPLE]
     ),

@@ -1,7 +1,9 @@
 """Backups, moves and repairs of guests of one sector, through the command line, with the real libvirt and nginx."""
 
+import contextlib
 import json
 import re
+import shutil
 import socket
 import subprocess
 
@@ -10,6 +12,7 @@ import pytest
 from bettercompute.daemon.instances.network import tap_name
 from tests.e2e.conftest import WAIT_S, until
 from tests.hosts import namespaces, sector
+from tests.hosts.machine import need
 from tests.hosts.provider import NODE, WAIT, providing
 from tests.hosts.test_disks import write
 from tests.nginx_store import CREDENTIALS, PASSWORD
@@ -20,6 +23,7 @@ ETH_P_ALL = 3
 
 @pytest.fixture(scope="module")
 def provider(machine, images, store, tmp_path_factory):
+    need("age", "zstd", "nbdcopy")
     with providing(machine, tmp_path_factory.mktemp("provider"), store) as running:
         running.run("images", "add", "sector", "--url", images.add(sector.SECTOR).url)
         yield running
@@ -39,14 +43,34 @@ def names(host, instance):
     return sorted(re.sub(r"-[^.]*", "", path.name) for path in host.path(instance["allocation_id"]).iterdir())
 
 
-def test_a_guest_goes_on_counting_from_its_backup(provider, store):
+@contextlib.contextmanager
+def without_nbdcopy(provider):
+    def restart_after(*command):
+        provider.kill_bcd()
+        subprocess.run(provider.machine.command(*command, shutil.which("nbdcopy")), check=True)
+        provider.start_bcd()
+
+    def streams():
+        return "instance.backup-chains" in provider.run("nodes", "show", NODE, "--json").stdout
+
+    restart_after("mount", "-n", "--bind", "/dev/null")
+    try:
+        until(lambda: not streams(), what="a host without the programs")
+        yield
+    finally:
+        restart_after("umount", "-n")
+    until(streams, what="a host with the programs")
+
+
+def test_a_guest_goes_on_counting_from_a_plain_copy(provider, store):
     guest = provider.json("instances", "create", "web-1", "--image", "sector", *SMALL, *WAIT)
     for boots in ("1", "12"):
         until_boots(provider, guest, boots)
         provider.run("instances", "restart", "web-1", *WAIT)
     until_boots(provider, guest, "123")
     files, cached = names(provider, guest), set(provider.path("images").iterdir())
-    provider.run("instances", "backup", "web-1", "--name", "third", *WAIT)
+    with without_nbdcopy(provider):
+        provider.run("instances", "backup", "web-1", "--name", "third", *WAIT)
 
     (stored,) = store.files()
     original = stored.read_bytes()

@@ -6,8 +6,10 @@ import subprocess
 import pytest
 
 from bettercompute.daemon.instance_settings import InstancesSettings
+from tests import minio_store
 from tests.e2e.conftest import until
-from tests.hosts import sector
+from tests.hosts import namespaces, sector
+from tests.hosts.backed_up import MIB, backing
 from tests.hosts.machine import DAEMONS
 from tests.hosts.provider import WAIT, providing
 
@@ -56,3 +58,27 @@ def test_a_full_host_names_the_cause_and_still_stops_and_deletes(small_host, ima
             fill(host)
             host.run("instances", *request, *WAIT)
         assert not machine.virsh("list", "--all", "--name")
+
+
+def test_an_instance_that_fills_its_host_is_restored_in_place(small_host, machine_site, images, tmp_path):
+    minio = minio_store.minio_store(tmp_path / "minio", network=machine_site.router, address=namespaces.FAR)
+    with minio as store, backing(small_host, images, tmp_path) as host:
+        host.add_store("s3", minio_store.LOGIN, "--s3", store.url, "--region", minio_store.REGION, "--login")
+        host.create("shop", disk="80MiB")
+        host.write("shop", [MIB], 60 * MIB)
+        host.run("instances", "stop", "shop", *WAIT)
+        host.back_up("shop")
+        host.restart("shop", "start", "shop")
+        host.write("shop", [MIB], 2 * MIB)
+        backup, saved = host.back_up("shop"), host.contents("shop")
+        host.write("shop", [MIB], MIB)
+        later, restore = host.contents("shop"), ("instances", "rebuild", "shop", "--image", backup["name"])
+        assert "--erase-first" in host.fails(*restore, *WAIT)
+
+        [name] = [one for one in store.files() if one.startswith(f"disks/{backup['backup']['backup_id']}")]
+        original = store.alter(name)
+        assert "changed in the store" in host.fails(*restore, "--erase-first", *WAIT)
+        assert host.contents("shop") == later
+        store.ask("PUT", name, original)
+        host.restart("shop", *restore[1:], "--erase-first")
+        assert host.contents("shop") == saved

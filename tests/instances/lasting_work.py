@@ -6,9 +6,11 @@ Nodes are only rows. The services, the controllers and the statement that dispat
 from dataclasses import replace
 
 from bettercompute.capacity.backup_store import Store
+from bettercompute.controllers.backup_plans import BackupPlansController
 from bettercompute.controllers.instance_workflows import InstanceWorkflowsController
-from bettercompute.protocol import messages
+from bettercompute.protocol import capabilities, messages
 from bettercompute.services import rollouts
+from bettercompute.services.backups import plans
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue_in
 from bettercompute.services.commands.targets import Targets
 from bettercompute.services.instances import backups, drains, moves
@@ -17,9 +19,10 @@ from bettercompute.services.machines.requests import Action, MachineRequest, Wip
 from bettercompute.store import commands, delivery, instance_workflows, instances
 from bettercompute.store import drains as stored_drains
 from bettercompute.store.sessions import SessionKey
+from bettercompute.workflows.backup_plans import Plan
 from tests.contract.gateway import seed
 from tests.contract.gateway.test_store_delivery import demand
-from tests.instances.made_up_hosts import add_host, add_node
+from tests.instances.made_up_hosts import CLAIMED, add_host, add_node
 from tests.instances.test_host_reports import Plane, status
 from tests.unit.controllers import test_upgrade_rollouts
 from tests.unit.controllers.made_up_rack import AGENT
@@ -106,12 +109,12 @@ class MachineWorkflow(Work):
 
 
 class OnInstance(Work):
-    kind = "instance.snapshot"
+    kind, claimed = "instance.snapshot", CLAIMED
 
     async def begin(self, caller, names=("web",)):
         self.plane = Plane(self.database)
         for node_id in ("h1", "h2"):
-            await add_host(self.database, node_id)
+            await add_host(self.database, node_id, claimed=self.claimed)
         self.instance_id, *_ = [(await self.plane.create(name, "h1")).instance_id for name in names]
         await self.hosts_obey()
         async with self.database.transaction() as transaction:
@@ -153,6 +156,22 @@ class OnInstance(Work):
 class Backup(OnInstance):
     async def request(self, transaction, instance, caller):
         await backups.begin(self.context, transaction, instance, asked_by=caller, keep=1)
+
+
+class PlannedBackup(OnInstance):
+    claimed = (*CLAIMED, capabilities.INSTANCE_BACKUP_CHAINS)
+
+    async def request(self, transaction, instance, caller):
+        await plans.add(self.context, transaction, Plan(name="nightly", store=""), asked_by=caller)
+        await plans.assign(self.context, transaction, instance, "nightly", asked_by=caller)
+
+    async def control(self):
+        await self.database.query("UPDATE planned_instances SET due_at = compute_now(), try_at = compute_now()")
+        await BackupPlansController(self.context).reconcile()
+        await super().control()
+
+    async def outcome(self):
+        return await super().outcome() if await self.workflow() else WAITS
 
 
 class Move(OnInstance):

@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
-from bettercompute.controllers.store_files import StoreFilesController
+from bettercompute.controllers.backup_deletions import BackupDeletionsController
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.server.config import InstancesSection
-from bettercompute.store import instance_workflows, store_files
+from bettercompute.store import backups, instance_workflows
 from tests.e2e.in_process import WORLD, in_process_site  # noqa: F401 - a fixture
 from tests.instances.hosting_site import GIB, hosting, until  # noqa: F401 - a fixture
 from tests.nginx_store import CREDENTIALS, PASSWORD, nginx_store
@@ -17,7 +17,7 @@ from tests.nginx_store import CREDENTIALS, PASSWORD, nginx_store
 
 @pytest.fixture
 def store(tmp_path, monkeypatch):
-    monkeypatch.setattr(StoreFilesController, "interval_ms", 200)
+    monkeypatch.setattr(BackupDeletionsController, "interval_ms", 200)
     with nginx_store(tmp_path / "store") as running:
         yield running
 
@@ -88,8 +88,8 @@ async def test_a_guest_goes_on_from_its_backup_and_the_password_stays_secret(hos
 
         await back_up(hosting, web, name="altered", keep=1)
         [image] = (await hosting.ask("GET", "images", backup_of="web"))["items"]
-        await store_has(store, 2)
-        store.path(image["url"]).write_text("something else\n")
+        await store_has(store, 6)  # two disks and a manifest, and the same of its parent
+        store.path(f"{image['backup']['backup_id']}00000000.img").write_text("something else\n")
         await hosting.do(web, "rebuild", "failed", {"image": "altered"})
         assert ((await hosting.get(web))["reason"], boots(web)) == ("image-hash", 4)
         await hosting.do(web, "rebuild/cancel", "running")
@@ -126,7 +126,7 @@ async def test_what_keeps_a_backup_from_being_made_is_named_and_who_may_not_see_
     with store.full():
         full = await back_up(hosting, web)
     assert (full["state"], full["reason"]) == ("failed", "store-full")
-    assert "the root disk was not copied" in full["message"]
+    assert "the disks were not copied" in full["message"]
     seen = await hosting.ask("GET", "instances/web", token=tokens["acme"])
     assert (seen["workflow"]["reason"], seen["workflow"]["message"]) == ("store-full", "")
     for instance in (web, own):
@@ -153,14 +153,14 @@ async def test_what_keeps_a_backup_from_being_made_is_named_and_who_may_not_see_
     await hosting.ask("DELETE", "images/of-web")
 
     async def is_refused():
-        return "401" in (await store_files.backlog(hosting.database)).error
+        return "401" in (await backups.backlog(hosting.database)).error
 
     await until(is_refused)
     store.set_password(PASSWORD)
 
     async def is_deleted():
-        await hosting.database.query("UPDATE store_files SET try_at = compute_now()")
-        return len(store.files()) == 1
+        await hosting.database.query("UPDATE backups SET try_at = compute_now()")
+        return len(store.files()) == 2
 
     await until(is_deleted)
 

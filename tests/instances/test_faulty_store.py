@@ -24,6 +24,7 @@ from bettercompute.services.instances.store_checks import check_store
 from bettercompute.services.store_client import StoreClient
 from tests.e2e.in_process import WORLD, in_process_site  # noqa: F401 - a fixture
 from tests.instances.hosting_site import GIB, hosting  # noqa: F401 - a fixture
+from tests.instances.made_up_hosts import CLAIMED
 from tests.instances.test_backups import back_up, set_secret, use_store
 
 HOST = HttpStore(lambda: LogsSettings(allow_http=True, allow_networks=("127.0.0.1/32",)))
@@ -105,7 +106,7 @@ async def test_a_host_believes_only_what_it_reads_back(store, ranges):
 
 async def test_the_control_plane_tells_a_store_from_another_server(store):
     client = StoreClient(Store(url=store.url), mock.AsyncMock(return_value=b""))
-    context = SimpleNamespace(store_client=client, world=WORLD)
+    context = SimpleNamespace(store_client=client, open_store=None, world=WORLD)
     for store.statuses in ({}, {"GET": 403}):
         await check_store(context)
     for store.statuses, error, says in (
@@ -127,7 +128,9 @@ async def test_the_word_of_a_host_removes_no_backup_and_doctor_finds_lost_ones(s
         [found] = (await hosting.ask("GET", "doctor", check="store.backups"))["checks"]
         return f"{found['level']}: {found['sentence']}"
 
-    monkeypatch.setattr(HttpStore, "_read_back", mock.AsyncMock())  # as a bcd of 0.2.0
+    # As a bcd of 0.2.0.
+    monkeypatch.setattr(HttpStore, "_read_back", mock.AsyncMock())
+    monkeypatch.setattr("bettercompute.daemon.instances.hosting.CAPABILITIES", CLAIMED)
     await use_store(hosting, store)
     await set_secret(hosting)
     web = await hosting.create("web", volumes=[GIB])
@@ -151,3 +154,17 @@ async def test_the_word_of_a_host_removes_no_backup_and_doctor_finds_lost_ones(s
     assert await doctor() == "failed: the store lacks 1 of 2 sampled backups: good (a file is missing)"
     await back_up(hosting, web, name="new", keep=1)
     assert set(await listed()) == {"new"}
+
+
+async def test_a_streamed_backup_that_the_store_does_not_keep_removes_nothing(store, hosting):  # noqa: F811
+    await use_store(hosting, store)
+    await set_secret(hosting)
+    web = await hosting.create("web")
+    await back_up(hosting, web, name="good")
+    for store.keeps in (None, lambda body: body + b"x"):
+        assert (await back_up(hosting, web, keep=1))["reason"] == "store-failed"
+    store.keeps = bytes
+    store.files.clear()
+    assert "back up again, which makes a whole copy" in (await back_up(hosting, web, keep=1))["message"]
+    assert (await hosting.ask("GET", "images/good"))["backup"]["state"] == "damaged"
+    assert (await back_up(hosting, web))["state"] == "succeeded"

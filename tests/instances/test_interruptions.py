@@ -25,6 +25,7 @@ from tests.instances.lasting_work import (
     MachineWorkflow,
     Move,
     MoveOnto,
+    PlannedBackup,
     Rollout,
 )
 from tests.instances.made_up_hosts import add_host
@@ -85,15 +86,17 @@ TABLE = {
     "deploy":    (MachineWorkflow, (ENDS,  ENDS,  ENDS,  ENDS,  WAITS, WAITS, WAITS, WAITS, GOES)),
     "wipe":      (MachineWorkflow, (ENDS,  ENDS,  ENDS,  ENDS,  WAITS, WAITS, WAITS, WAITS, GOES)),
     "backup":    (Backup,          (ENDS,  ENDS,  GOES,  GOES,  GOES,  WAITS, WAITS, ENDS,  ENDS)),
+    "planned-backup":
+                 (PlannedBackup,   (GOES,  GOES,  GOES,  GOES,  WAITS, WAITS, GOES,  WAITS, GOES)),
     "move":      (Move,            (ENDS,  ENDS,  GOES,  GOES,  GOES,  ENDS,  WAITS, ENDS,  ENDS)),
     "move-onto": (MoveOnto,        (ENDS,  ENDS,  GOES,  GOES,  GOES,  ENDS,  WAITS, ENDS,  ENDS)),
     "drain":     (Drain,           (ENDS,  ENDS,  ENDS,  ENDS,  WAITS, WAITS, WAITS, ENDS,  ENDS)),
 }
 # The modules of `controllers` that drive no work of their own in a caller's name. Webhooks have their own tests.
 WITHOUT_WORK = {
-    "attestation", "bmcs", "expiry", "exported_metrics", "fleet_metrics", "follower_sweep", "instances",
-    "inventory_labels", "liveness", "loop", "node_spec", "outbox", "retention", "rollout_clocks", "rollout_watch",
-    "store_files", "subjects", "webhooks", "worker",
+    "attestation", "backup_deletions", "bmcs", "expiry", "exported_metrics", "fleet_metrics", "follower_sweep",
+    "instances", "inventory_labels", "liveness", "loop", "node_spec", "outbox", "retention", "rollout_clocks",
+    "rollout_watch", "store_files", "subjects", "webhooks", "worker",
 }
 # fmt: on
 
@@ -117,6 +120,7 @@ def test_every_kind_of_work_has_a_row():
         "rollouts": set(WORK),
         "instance_workflows": {*instance_workflows._TYPES, "drain"},
         "backup_checks": {"backup"},
+        "backup_plans": {"planned-backup"},
     }
     assert {module.name for module in pkgutil.iter_modules(controllers.__path__)} == WITHOUT_WORK | driven.keys()
     assert set().union(*driven.values()) <= TABLE.keys()
@@ -132,7 +136,7 @@ async def test_lasting_work_heeds_each_interruption(begin, dsn, name, interrupt)
     if expected == WAITS and interrupt in (pause, pause_of_kind):
         await dispatch_pauses.resume(work.context, kind=None if interrupt is pause else work.kind, resumed_by="admin")
         assert await work.play() == GOES
-    if interrupt is restore:
+    if interrupt is restore and expected == WAITS:
         await resume_restored(work)
         assert (await work.play(), await waiting(work)) == (GOES, [])
 

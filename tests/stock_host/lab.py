@@ -34,7 +34,7 @@ class Lab:
     """The operator's view. The thread that uses it must be in the router's namespace."""
 
     def __init__(self, folder, *, web):
-        self.folder, self.web = folder, web
+        self.folder, self.web, self.pages = folder, web.url, web.answers
 
     def run(self, *arguments, check=True):
         """Run `better-compute`."""
@@ -199,7 +199,7 @@ def running_lab(folder):
         _better_compute("pki", "init", "--config", config)
         _better_compute("pki", "issue-gateway", "--san", ROUTER, "--config", config)
         start("server", *e2e.BETTER_COMPUTE, "serve", "--config", config)
-        lab = Lab(folder, web=web.url)
+        lab = Lab(folder, web=web)
         until((folder / "state/operator-token").exists, what="a token")
         until(lambda: lab.run("nodes", "list", check=False).returncode == 0, what="the API")
         for image in ("linux", "sector"):

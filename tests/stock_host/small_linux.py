@@ -57,7 +57,7 @@ def build(system, folder):
     for name in ("bin", "dev", "modules"):
         (root / name).mkdir()
     shutil.copy(system / "busybox", root / "bin")
-    for index, module in enumerate(_in_loading_order(system / "modules")):
+    for index, module in enumerate(_in_loading_order(system / "modules", MODULES)):
         (root / f"modules/{index:02}-{module.stem}").write_bytes(lzma.decompress(module.read_bytes()))
     subprocess.run(["sh", "-c", "find . | cpio --quiet --create --format newc >../initrd"], cwd=root, check=True)
     (folder / "syslinux.cfg").write_text(f"DEFAULT a\nLABEL a\nLINUX kernel\nINITRD initrd\nAPPEND {KERNEL_OPTIONS}\n")
@@ -67,11 +67,23 @@ def build(system, folder):
     return image
 
 
-def _in_loading_order(modules):
+def with_agent(system, web):
+    """Let a web server offer the guest agent and ext4. Return the script with which a guest starts using them."""
+    web["/agent"] = (system / "agent.tar").read_bytes()
+    modules = _in_loading_order(system / "modules", ("crc32c_generic", "ext4", "virtio_console"))
+    web |= {f"/{module.stem}": lzma.decompress(module.read_bytes()) for module in modules}
+    loading = "".join(f"wget -q $WEB/{module.stem} && insmod {module.stem}; " for module in modules)
+    agent = (
+        "/usr/sbin/qemu-ga --daemonize --statedir / --pidfile /agent.pid --path /dev/vport* </dev/null >/dev/null 2>&1"
+    )
+    return f"cd /; wget -q -O - $WEB/agent | tar x; {loading} mkdir /mnt; sleep 2; {agent}"
+
+
+def _in_loading_order(modules, wanted):
     """What the kernel has built in is not listed."""
     ordered = []
     for line in (modules / "modules.dep").read_text().splitlines():
         files = line.replace(":", "").split()
-        if Path(files[0]).name.removesuffix(".ko.xz") in MODULES:
+        if Path(files[0]).name.removesuffix(".ko.xz") in wanted:
             ordered += reversed(files)
     return [modules / file for file in dict.fromkeys(ordered)]

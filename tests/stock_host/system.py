@@ -1,6 +1,8 @@
 """Installs the Debian 13 of the host from this machine's mirror, with nothing of better-compute on it."""
 
+import re
 import shutil
+import subprocess
 
 from tests.hosts import debian
 
@@ -9,8 +11,18 @@ SERVER = (
     *("linux-image-amd64", "systemd-sysv", "libpam-systemd", "dbus", "apparmor", "openssh-server"),
     *("ca-certificates", "curl", "zstd", "busybox-static"),
 )
-OF_THE_MANUAL = ("libvirt-daemon-system", "qemu-system-x86", "qemu-utils", "ovmf", "nftables")
+OF_THE_MANUAL = (
+    "libvirt-daemon-system",
+    "qemu-system-x86",
+    "qemu-utils",
+    "ovmf",
+    "nftables",
+    "age",
+    "zstd",
+    "libnbd-bin",
+)
 FIREWALLS = ("firewalld", "ufw")
+AGENT = "/usr/sbin/qemu-ga"
 NAME, ADDRESS, ROUTER = "host-1", "192.0.2.11", "192.0.2.1"
 
 # They are written before the packages are installed, because the initial RAM disk is made then.
@@ -33,12 +45,12 @@ FILES = {
 
 
 def build(folder):
-    """Return a folder with the disk, root's SSH key, and the kernel, modules and busybox that are on the disk."""
+    """Return a folder with the disk, root's SSH key, and the disk's kernel, modules, busybox and guest agent."""
     root, built = folder / "root", folder / "built"
     built.mkdir()
     debian._write(folder / "early", EARLY_FILES)
     folder.chmod(0o755)  # apt downloads as the user _apt.
-    packages = ",".join((*SERVER, *OF_THE_MANUAL, *FIREWALLS))
+    packages = ",".join((*SERVER, *OF_THE_MANUAL, *FIREWALLS, "qemu-guest-agent"))
     debian._run(
         *("unshare", "--mount", "mmdebstrap", "--variant=important", f"--include={packages}"),
         *(f"--setup-hook=sync-in {folder / 'early'} /", SUITE, root, debian._mirror()),
@@ -55,5 +67,9 @@ def build(folder):
     for name, pattern in {"kernel": "boot/vmlinuz-*", "initrd": "boot/initrd.img-*"}.items():
         shutil.copy(next(root.glob(pattern)), built / name)
     shutil.copy(root / "usr/bin/busybox", built)
+    linked = subprocess.check_output(["chroot", root, "ldd", AGENT], text=True)
+    files = [path.lstrip("/") for path in (AGENT, *re.findall(r"(/\S+) \(0x", linked))]
+    debian._run("chroot", root, "tar", "--create", "--dereference", "--file", "/agent.tar", *files)
+    shutil.move(root / "agent.tar", built)
     next(root.glob("usr/lib/modules/*")).rename(built / "modules")
     return built

@@ -7,13 +7,15 @@ meets all of them. Each part also runs alone.
 import json
 import re
 
+import pyrage
 import pytest
 
 from bettercompute import __version__
 from bettercompute.daemon.instances.runtime import cpu_weight
+from tests import minio_store
 from tests.stock_host import builds, gpus, small_linux
 from tests.stock_host.lab import WAIT, until
-from tests.stock_host.system import NAME
+from tests.stock_host.system import NAME, ROUTER
 
 UUID = "cat /sys/class/dmi/id/product_uuid"
 FIREWALLS = {
@@ -113,6 +115,46 @@ def test_pages_of_both_sizes_hold_a_guest(lab):
         guest.await_boot()
     assert lab.ssh(free).split() == ["0", "0"]
     for guest in guests:
+        lab.run("instances", "delete", guest.name, *WAIT)
+
+
+def test_backups_of_a_frozen_guest_form_a_chain_that_restores(lab, tmp_path):
+    def back_up(name):
+        lab.run("instances", "backup", guest.name, "--name", name, *WAIT)
+        backup = lab.read("images", "show", name)[0]["backup"]
+        return backup["incremental"], backup["consistency"]
+
+    def mount():
+        assert not guest.run(f"WEB={lab.web}; {small_linux.with_agent(builds.host_system(), lab.pages)}")
+        assert not guest.run("mount -t ext4 /dev/vdb /mnt")
+
+    (tmp_path / "login").write_text(minio_store.LOGIN)
+    lab.run("secrets", "set", "s3", "--file", tmp_path / "login")
+    with minio_store.minio_store(tmp_path / "minio", address=ROUTER) as minio:
+        options = ("--s3", minio.url, "--region", minio_store.REGION, "--login", "secret://s3")
+        lab.run("stores", "add", "s3", *options, "--recovery-key", pyrage.x25519.Identity.generate().to_public())
+        guest = lab.order("shop", "--volume", "64MiB")
+        guest.await_boot()
+        guest.run("mke2fs /dev/vdb")
+        mount()
+        until(lambda: "state='connected'" in lab.ssh(f"virsh dumpxml {guest.domain}"), what="the agent")
+        process = guest.qemu()
+        # Only a freeze brings these from the guest's memory to its disk in time.
+        guest.run("echo 1000000 >/proc/sys/vm/dirty_writeback_centisecs; echo first >/mnt/a")
+        assert back_up("whole") == (False, "quiesced")
+        lab.run("instances", "snapshot", guest.name, "--name", "before", *WAIT)
+        guest.run("echo second >/mnt/b")
+        assert back_up("changes") == (True, "quiesced")
+        guest.run("kill -STOP $(cat /agent.pid)")
+        assert back_up("stalled") == (True, "crash-consistent")
+        assert guest.run("kill -CONT $(cat /agent.pid); sleep 5; echo third >/mnt/a; sync; echo thawed") == "thawed"
+        assert guest.qemu() == process
+        lab.run("images", "verify", "stalled", *WAIT)
+
+        lab.run("instances", "rebuild", guest.name, "--image", "changes", "--volumes", "--yes", *WAIT)
+        guest.await_boot(after=1)
+        mount()
+        assert guest.run("cat /mnt/a /mnt/b").split() == ["first", "second"]
         lab.run("instances", "delete", guest.name, *WAIT)
 
 

@@ -37,7 +37,14 @@ async def back_up_instance(
 
     async def work(transaction: Transaction) -> WorkflowShape:
         begun = await backups.begin(
-            context, transaction, instance, asked_by=caller.name, name=asked.name, keep=asked.keep
+            context,
+            transaction,
+            instance,
+            asked_by=caller.name,
+            name=asked.name,
+            keep=asked.keep,
+            store=asked.store,
+            whole=asked.whole,
         )
         return workflow_shape(begun, caller)
 

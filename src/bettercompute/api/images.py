@@ -7,20 +7,24 @@ from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query
 
-from bettercompute.api.auth import LabelScope, Principal, Role, require
-from bettercompute.api.context import Context
+from bettercompute.api import label_scopes
+from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
+from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import scope_of
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page
 from bettercompute.capacity.images import without_query
 from bettercompute.models.fields import Id
-from bettercompute.models.images import ImageRequest, ImageShape
+from bettercompute.models.images import BackupShape, ImageRequest, ImageShape, VerifyRequest
 from bettercompute.models.instances import VolumeShape
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.backups import verification
 from bettercompute.services.instances import images, lookup
 from bettercompute.services.machines.requests import RAMDISK_IMAGE
+from bettercompute.store import backups
 from bettercompute.store import images as stored_images
+from bettercompute.store.backups import Backup
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image, NewImage
 from bettercompute.store.instances import Instance
@@ -51,9 +55,15 @@ async def list_images(
         later = (image for image in found if image.name > (after or "") and caller.owner in {None, image.owner})
         page = sorted(later, key=lambda image: image.name)[:limit]
     sources = await images.sources(database, page, labels=scope.labels)
+    streamed = await backups.of_images(database, [image.name for image in page if image.backup_of])
     return Page(
         items=[
-            _shape(image.in_store(context.backup_store), caller, source=sources.get(image.backup_of or ""))
+            _shape(
+                image.in_store(context.backup_store),
+                caller,
+                sources.get(image.backup_of or ""),
+                streamed.get(image.name),
+            )
             for image in page
             if not (image.backup_of and scope.labels) or image.backup_of in sources
         ],
@@ -87,8 +97,28 @@ async def get_image(
     name: _Name, context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
 ) -> ImageShape:
     """Show an image or a backup. One that the list does not show to the caller is `not-found`."""
-    image, source = await images.find(context.database, name, scope_of(caller))
-    return _shape(image.in_store(context.backup_store), caller, source=source)
+    return await _read(context, context.database, name, caller)
+
+
+@router.post("/{name}/verify", status_code=202)
+async def verify_image(
+    name: _Name,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))],
+    once: Once,
+    request: VerifyRequest | None = None,
+) -> ImageShape:
+    """Let a host restore a backup into scratch space. Its `backup.state` is `verifying` until that has ended."""
+    check_provider(caller, "verify backups")
+    node_id = None if request is None else request.node_id
+    await label_scopes.check_nodes(context.database, caller, [node_id] if node_id else [])
+
+    async def work(transaction: Transaction) -> ImageShape:
+        await images.find(transaction, name, scope_of(caller))
+        await verification.begin(context, transaction, name, asked_by=caller.name, node_id=node_id)
+        return await _read(context, transaction, name, caller)
+
+    return await once(ImageShape, work)
 
 
 @router.delete("/{name}", status_code=204)
@@ -111,7 +141,13 @@ async def _check_ramdisk(queries: Queries, caller: Principal, *, adds_one: bool)
         )
 
 
-def _shape(image: Image, caller: Principal, *, source: Instance | None = None) -> ImageShape:
+async def _read(context: ApiContext, queries: Queries, name: str, caller: Principal) -> ImageShape:
+    image, source = await images.find(queries, name, scope_of(caller))
+    backup = (await backups.of_images(queries, [name])).get(name)
+    return _shape(image.in_store(context.backup_store), caller, source, backup)
+
+
+def _shape(image: Image, caller: Principal, source: Instance | None = None, backup: Backup | None = None) -> ImageShape:
     is_provider = caller.owner is None
     return ImageShape(
         name=image.name,
@@ -128,4 +164,21 @@ def _shape(image: Image, caller: Principal, *, source: Instance | None = None) -
         size_bytes=image.size_bytes,
         volumes=[VolumeShape(volume_id=volume.volume_id, size_bytes=volume.size_bytes) for volume in image.volumes],
         mdadm=image.mdadm,
+        backup=None if backup is None else _backup_shape(backup, is_provider=is_provider),
+    )
+
+
+def _backup_shape(backup: Backup, *, is_provider: bool) -> BackupShape:
+    state = "damaged" if backup.damage else "verified" if backup.verified_at_ms else "stored"
+    return BackupShape(
+        state="verifying" if backup.verify_command_id else state,
+        message="; ".join(filter(None, (backup.damage, backup.verify_message))) if is_provider else "",
+        incremental=backup.manifest.incremental,
+        why_whole=backup.manifest.why_whole,
+        consistency="quiesced" if backup.manifest.quiesced else "crash-consistent",
+        encrypted=bool(backup.manifest.recipient),
+        plan=backup.order.plan or None,
+        store=backup.store if is_provider else None,
+        backup_id=backup.backup_id if is_provider else None,
+        verified_at=rfc3339(backup.verified_at_ms),
     )

@@ -43,6 +43,9 @@ _REQUESTS: Final = {
     "instance.backup": "began a backup",
     "instance.backup-cancel": "cancelled a backup",
     "instance.move-cancel": "cancelled a move",
+    "instance.snapshot": "took a snapshot",
+    "instance.snapshot-remove": "removed a snapshot",
+    "instance.revert": "reverted it to a snapshot",
 }
 
 _Row = tuple[str, str, str, str, str, str, list[str], str, int, int, int, bool]

@@ -31,7 +31,10 @@ from bettercompute.models.instances import (
     PlacingRequest,
     RebuildRequest,
     RescueRequest,
+    RevertRequest,
     SettingsRequest,
+    SnapshotRequest,
+    SnapshotShape,
     StopRequest,
     UsageShape,
     VolumeShape,
@@ -40,12 +43,15 @@ from bettercompute.models.instances import (
 from bettercompute.models.nodes import Why
 from bettercompute.models.times import rfc3339
 from bettercompute.pki.passwords import new_password
+from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import recovery, selector_keys
+from bettercompute.services.backups import plans
 from bettercompute.services.bookings import lifecycle as bookings
 from bettercompute.services.instances import backups, copies, lifecycle, lookup
 from bettercompute.services.instances.lifecycle import Asker, Placing
-from bettercompute.store import instance_workflows, instances
+from bettercompute.store import backup_plans, instance_workflows, instances
+from bettercompute.store.backup_plans import Member
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance, Scope
@@ -130,8 +136,13 @@ async def list_instances(
         with_deleted=with_deleted or state == State.DELETED,
     )
     following = page[-1].instance_id if len(page) == limit else None
-    workflows = await instance_workflows.latest(context.database, [instance.instance_id for instance in page])
-    return Page(items=[instance_shape(one, caller, workflows.get(one.instance_id)) for one in page], next=following)
+    ids = [instance.instance_id for instance in page]
+    workflows, planned = (
+        await instance_workflows.latest(context.database, ids),
+        await backup_plans.members(context.database, ids),
+    )
+    items = [instance_shape(one, caller, workflows.get(one.instance_id), planned.get(one.instance_id)) for one in page]
+    return Page(items=items, next=following)
 
 
 @router.post("", status_code=201)
@@ -158,7 +169,7 @@ async def create_instance(request: InstanceRequest, context: Context, caller: _C
         settings=_settings(request),
         placing=placing,
     )
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _shaped(_with_plan(work, request.backup_plan or None, context, caller), caller))
 
 
 @router.get("/{instance_id}")
@@ -171,11 +182,11 @@ async def get_instance(caller: _Reader, instance: VisibleInstance, context: Cont
 async def update_instance(
     request: SettingsRequest, context: Context, caller: _Operator, instance: VisibleInstance, once: Once, why: _Why = ""
 ) -> InstanceShape:
-    """Change sizes, volumes, rules, limits, protection or suspension."""
+    """Change sizes, volumes, rules, limits, protection, suspension or the backup plan."""
     check_provider(caller, "change an instance's settings")
-    settings = Settings(**request.model_dump())
+    settings = Settings(**request.model_dump(exclude={"backup_plan"}))
     work = partial(lifecycle.update, _asker(context, caller, why=why), instance=instance, settings=settings)
-    return await once(InstanceShape, _shaped(work, caller))
+    return await once(InstanceShape, _shaped(_with_plan(work, request.backup_plan, context, caller, why=why), caller))
 
 
 @router.delete("/{instance_id}")
@@ -224,6 +235,7 @@ async def rebuild_instance(
         ssh_keys=asked.ssh_keys,
         user_data=None if asked.user_data is None else base64.b64decode(asked.user_data),
         volumes=asked.volumes,
+        erase_first=asked.erase_first,
     )
     return await once(InstanceShape, _shaped(work, caller))
 
@@ -234,6 +246,39 @@ async def cancel_instance_rebuild(
 ) -> InstanceShape:
     """Take back a rebuild that has failed before the old disk was touched, as for an altered image."""
     work = partial(lifecycle.cancel_rebuild, _asker(context, caller), instance=instance)
+    return await once(InstanceShape, _shaped(work, caller))
+
+
+@router.post("/{instance_id}/snapshots")
+async def take_instance_snapshot(
+    context: Context, caller: _Operator, instance: VisibleInstance, once: Once, request: SnapshotRequest | None = None
+) -> InstanceShape:
+    """Take a snapshot of all disks, without memory. It reserves their size on the host."""
+    check_provider(caller, "take snapshots")
+    name = None if request is None else request.name
+    work = partial(lifecycle.snapshot, _asker(context, caller), instance=instance, name=name)
+    return await once(InstanceShape, _shaped(work, caller))
+
+
+@router.delete("/{instance_id}/snapshots/{name}")
+async def remove_instance_snapshot(
+    name: Annotated[Id, Path(description="The name of one of the instance's `snapshots`.")],
+    context: Context,
+    caller: _Operator,
+    instance: VisibleInstance,
+) -> InstanceShape:
+    """Remove a snapshot. Its room is free when the host has signed that it is gone."""
+    check_provider(caller, "remove snapshots")
+    work = partial(lifecycle.remove_snapshot, _asker(context, caller), instance=instance, name=name)
+    return await context.database.retrying(_shaped(work, caller))
+
+
+@router.post("/{instance_id}/revert")
+async def revert_instance(
+    request: RevertRequest, context: Context, caller: _Operator, instance: VisibleInstance, once: Once
+) -> InstanceShape:
+    """Let the disks return to a snapshot, which stays. A guest that runs is restarted."""
+    work = partial(lifecycle.revert, _asker(context, caller), instance=instance, name=request.snapshot)
     return await once(InstanceShape, _shaped(work, caller))
 
 
@@ -300,7 +345,8 @@ async def list_usage(
 async def shape_of(queries: Queries, instance: Instance, caller: Principal) -> InstanceShape:
     """Return an instance with its workflow, as the caller sees it."""
     workflows = await instance_workflows.latest(queries, [instance.instance_id])
-    return instance_shape(instance, caller, workflows.get(instance.instance_id))
+    planned = await backup_plans.members(queries, [instance.instance_id])
+    return instance_shape(instance, caller, workflows.get(instance.instance_id), planned.get(instance.instance_id))
 
 
 def workflow_shape(workflow: Workflow, caller: Principal) -> WorkflowShape:
@@ -322,7 +368,9 @@ def workflow_shape(workflow: Workflow, caller: Principal) -> WorkflowShape:
     )
 
 
-def instance_shape(instance: Instance, caller: Principal, workflow: Workflow | None = None) -> InstanceShape:
+def instance_shape(
+    instance: Instance, caller: Principal, workflow: Workflow | None = None, planned: Member | None = None
+) -> InstanceShape:
     """Return an instance as the caller sees it."""
     entry = instance.entry
     return InstanceShape(
@@ -361,6 +409,21 @@ def instance_shape(instance: Instance, caller: Principal, workflow: Workflow | N
         device_ids=list(entry.device_ids),
         booking_id=entry.booking_id or None,
         workflow=None if workflow is None else workflow_shape(workflow, caller),
+        backup_plan=None if planned is None else planned.plan,
+        backup_due_at=None if planned is None else rfc3339(planned.due_at_ms),
+        backup_overdue=planned is not None and planned.overdue,
+        backup_problem=planned.problem if planned is not None and caller.owner is None else "",
+        snapshots=[_snapshot_shape(snapshot, entry) for snapshot in entry.snapshots],
+    )
+
+
+def _snapshot_shape(snapshot: messages.InstanceSnapshot, entry: messages.InstanceSpec) -> SnapshotShape:
+    state = "reverting" if snapshot.taken_at_ms == entry.revert_to_ms else "taken" if snapshot.taken else "taking"
+    return SnapshotShape(
+        name=snapshot.name,
+        state="removing" if snapshot.deleted else state,
+        taken_at=rfc3339(snapshot.taken_at_ms),
+        size_bytes=snapshot.size_bytes,
     )
 
 
@@ -415,6 +478,25 @@ def _shaped(
         return await shape_of(transaction, await work(transaction), caller)
 
     return shaped
+
+
+def _with_plan(
+    work: Callable[[Transaction], Awaitable[Instance]],
+    plan: str | None,
+    context: ApiContext,
+    caller: Principal,
+    *,
+    why: str = "",
+) -> Callable[[Transaction], Awaitable[Instance]]:
+    """Return work that also sets the instance's backup plan. None: that stays as it is."""
+
+    async def planned(transaction: Transaction) -> Instance:
+        instance = await work(transaction)
+        if plan is not None:
+            await plans.assign(context, transaction, instance, plan, asked_by=caller.name, why=why)
+        return instance
+
+    return planned
 
 
 def _simply(

@@ -25,6 +25,7 @@ from bettercompute.models.moves import (
     RepairRequest,
     RepairShape,
     StayingBookingShape,
+    Whereabouts,
 )
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
@@ -63,7 +64,14 @@ async def move_instance(
     async def work(transaction: Transaction) -> InstanceShape:
         if store_fault:  # only here, so that a repeated request gets its first answer
             raise refuse(Reason.CONFLICT, store_fault)
-        await moves.begin(context, transaction, instance, destination, asked_by=caller.name)
+        await moves.begin(
+            context,
+            transaction,
+            instance,
+            destination,
+            asked_by=caller.name,
+            drop_snapshots=request is not None and request.drop_snapshots,
+        )
         return await _shape(transaction, instance, caller)
 
     return await once(InstanceShape, work)
@@ -214,7 +222,7 @@ async def _store_fault(context: ApiContext) -> str:
     return ""
 
 
-async def _destination(context: ApiContext, caller: Principal, request: MoveRequest) -> Destination:
+async def _destination(context: ApiContext, caller: Principal, request: Whereabouts) -> Destination:
     check_provider(caller, "move or repair instances")
     await label_scopes.check_nodes(context.database, caller, [request.node_id] if request.node_id else [])
     return Destination(

@@ -1,4 +1,4 @@
-"""The store: the web server that holds the files of backups and moves. See docs/vms/backups.md."""
+"""Stores: the buckets and web servers that hold the files of backups and moves. See docs/vms/stores.md."""
 
 from __future__ import annotations
 
@@ -6,14 +6,18 @@ import base64
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Final
 
 from bettercompute.protocol import messages
 
 __all__ = [
     "AUTHORIZATION_REF",
+    "CONFIGURED",
+    "MANIFESTS",
     "NAME_BYTES",
     "Store",
+    "StoreKind",
     "file_name",
     "file_of",
     "header_of",
@@ -28,19 +32,54 @@ AUTHORIZATION_REF: Final = "secret://system.store"
 """How commands and entries name the store's secret. Only the broker knows what it stands for, and no request may use
 it. If the store needs no secret, its value is empty."""
 NAME_BYTES: Final = 16
+CONFIGURED: Final = "configured"
+"""The name of the store that `[instances] store_url` names."""
+MANIFESTS: Final = "manifests/"
 
 _FILE: Final = re.compile(rf"[0-9a-f]{{{2 * NAME_BYTES}}}\.img")
 _HEADER: Final = re.compile(rb"[A-Za-z][A-Za-z0-9-]* [\x20-\x7e]+")
 _LOGIN: Final = re.compile(rb"[^\x00-\x20:]+:[^\x00-\x1f]*")
 
 
+class StoreKind(StrEnum):
+    """How a store lets hosts in."""
+
+    S3 = "s3"
+    SIGNED_HTTP = "signed-http"
+    """nginx with `secure_link`."""
+    HTTP = "http"
+    """All hosts share one password, so only the names of its files keep them apart."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Store:
-    """`[instances]` of the control plane's configuration."""
+    """A store that was added, or `[instances]` of the control plane's configuration."""
 
     url: str
     authorization: str = ""
-    """The reference of the value of the header `Authorization`. Empty: none is sent."""
+    """The reference of its login: S3's keys, the key of the links, or the header `Authorization`. Empty: none."""
+    name: str = CONFIGURED
+    kind: StoreKind = StoreKind.HTTP
+    region: str = ""
+    recovery_key: str = ""
+    """An age recipient. Empty: backups are not encrypted, because a lost database would take their only keys along."""
+    conditional: bool = False
+    """It refuses a PUT for a file that exists."""
+
+    @property
+    def is_signed(self) -> bool:
+        """Whether a host gets only addresses, and the control plane can list the store."""
+        return self.kind is not StoreKind.HTTP
+
+    def part_name(self, backup_id: str, number: int, part: int) -> str:
+        """Return the name of a part of a backup's file. Servers with a password may admit only those of `file_name`."""
+        if self.is_signed:
+            return f"disks/{backup_id}-{number}-{part:08}.age"
+        return f"{backup_id}{number:02x}{part:06x}.img"
+
+    def manifest_name(self, backup_id: str) -> str:
+        """Return the name of a backup's manifest."""
+        return f"{MANIFESTS}{backup_id}.json" if self.is_signed else self.part_name(backup_id, 0xFF, 0)
 
     def url_of(self, file: str) -> str:
         """Return the address of a file."""
@@ -101,5 +140,5 @@ def not_kept(fault: str) -> str:
     """Return the sentence about a store that has lost or changed an upload."""
     return (
         f"the backup store has taken the upload, but does not give it back ({fault}): see its log, and let it answer "
-        "GET at `store_url` with the file that was PUT there"
+        "GET with the file that was PUT at that address"
     )

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from bettercompute.capacity import backup_store, entries, rules
+from bettercompute.capacity import backup_store, entries, rules, snapshots
 from bettercompute.capacity.settings import SETTINGS, put
 from bettercompute.capacity.states import State
 from bettercompute.errors import Refused
@@ -33,6 +33,7 @@ __all__ = [
     "rescue",
     "restart",
     "restore_volumes",
+    "revert",
     "start",
     "stop",
 ]
@@ -125,7 +126,18 @@ def rebuild(
         volume.ClearField("image")  # or the host would make it again too
     entry.ClearField("rescue_image")
     entry.password_ref = ""
+    snapshots.drop_all(entry)
     entry.rebuilds = _risen(entry.rebuilds, entry)
+    entry.boots = _risen(entry.boots, entry)
+
+
+def revert(entry: messages.InstanceSpec, state: State, *, snapshot: str) -> None:
+    """Let the disks return to a snapshot. A guest that runs is restarted, and any other stays off."""
+    _check_usable(entry, state)
+    _check_unprotected(entry)
+    snapshots.revert(entry, name=snapshot)
+    if state is State.OFF:
+        entry.state = messages.INSTANCE_STATE_STOPPED
     entry.boots = _risen(entry.boots, entry)
 
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from bettercompute.capacity import backup_store, hardware, images, rules, settings
+from bettercompute.capacity import backup_chains, backup_store, hardware, images, rules, settings, snapshots
 from bettercompute.capacity.defaults import DEFAULT_MEMORY_BYTES
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -215,6 +215,8 @@ def check_entry(entry: messages.InstanceSpec) -> None:
         raise _refuse("its machine type is not a version of q35")
     if entry.forced_at_ms > entry.changed_at_ms:
         raise _refuse("it would cut the power at later stops")
+    if not snapshots.are_valid(entry):
+        raise _refuse("its snapshots are not in the form that the control plane writes")
     check_name(entry.name)
     check_owner(entry.owner)
     checked_vcpus(entry.vcpus)
@@ -224,12 +226,15 @@ def check_entry(entry: messages.InstanceSpec) -> None:
     settings.check(settings.values_of(entry))
     for image in backup_store.images_of(entry):
         images.check_name(image.name)
-        images.check_url(image.url)
+        is_streamed = bool(image.authorization_ref and backup_chains.id_in(image.url))
+        if not is_streamed:
+            images.check_url(image.url)
         if len(image.sha256) != SHA256_BYTES or len(image.origin_sha256) not in {0, SHA256_BYTES}:
             raise _refuse("an image lacks its hash")
         # The entry goes into a signed spec. The broker checks that the file is in the store.
         if image.authorization_ref and not (
-            image.authorization_ref == backup_store.AUTHORIZATION_REF and backup_store.file_of(image.url)
+            image.authorization_ref == backup_store.AUTHORIZATION_REF
+            and (is_streamed or backup_store.file_of(image.url))
         ):
             raise _refuse("an image refers to a secret, and is no backup")
     policy = entry.network_policy

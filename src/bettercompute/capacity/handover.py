@@ -82,6 +82,7 @@ def make_from(entry: messages.InstanceSpec, images: Mapping[str, messages.Instan
         entry.image.CopyFrom(images[""])
         entry.image.origin_sha256 = origin_sha256
     entry.made = False
+    entry.ClearField("snapshots")
 
 
 def losses(repaired: messages.InstanceSpec, *, backup_at_ms: int | None, keeps_address: bool) -> list[str]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from bettercompute.capacity import gpus, lacks, settings, topology
+from bettercompute.capacity import backup_chains, gpus, lacks, settings, snapshots, topology
 from bettercompute.capacity.room import SIZE_BYTES_MAX, Host, Share, emulator_bytes, parse_cpus
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
@@ -71,7 +71,7 @@ class Demand:
     memory_bytes: int
     """As the guest sees it."""
     disk_bytes: int
-    """The root disk and the volumes."""
+    """The root disk, the volumes and the snapshots."""
     dedicated: bool = False
     huge_pages: bool = False
     runtime: str = ""
@@ -193,11 +193,12 @@ def demand_of(entry: messages.InstanceSpec) -> Demand:
         capabilities.INSTANCE_NETWORK_POLICY: bool(entry.network_policy.ingress or entry.network_policy.egress),
         **dict.fromkeys(settings.capabilities_of(entry), True),
         capabilities.INSTANCE_VOLUMES: bool(volumes),
+        capabilities.INSTANCE_BACKUP_CHAINS: not entry.made and bool(backup_chains.id_in(entry.image.url)),
     }
     return Demand(
         vcpus=entry.vcpus,
         memory_bytes=entry.memory_bytes,
-        disk_bytes=entry.root_disk_bytes + sum(volumes),
+        disk_bytes=entry.root_disk_bytes + sum(volumes) + snapshots.reserved_bytes(entry),
         dedicated=bool(entry.placement.cpus),
         huge_pages=entry.placement.huge_page_bytes > 0,
         runtime=entry.runtime,

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from bettercompute.capacity import entries, hardware
+from bettercompute.capacity import entries, hardware, snapshots
 from bettercompute.capacity.handover import suffixed
 from bettercompute.capacity.states import NOTHING
 from bettercompute.errors import Refused
@@ -49,6 +49,8 @@ class Learned:
     reason: str = ""
     message: str = ""
     usage: messages.InstanceUsage | None = None
+    shrunk: bool = False
+    """The allocation must be written, because the host has removed a snapshot."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -199,9 +201,12 @@ def _learn(entry: messages.InstanceSpec, status: messages.InstanceStatus, *, ado
     usage = status.usage if status.HasField("usage") else None
     if status.changed_at_ms != entry.changed_at_ms or status.state not in messages.InstanceState.values():
         return Learned(entry=entry, adopted=adopted, usage=usage)
+    is_done = status.state in (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED)
+    left = snapshots.after(entry, done_ms=entry.changed_at_ms) if is_done else entry
     return Learned(
-        entry=entry,
+        entry=left,
         adopted=adopted,
+        shrunk=len(left.snapshots) < len(entry.snapshots),
         reported=status.state,
         reason=printable(status.reason),
         message=printable(status.message),

@@ -51,6 +51,8 @@ _JOBS: Final = {
         ),
         "images": LazyCommand(f"{_CLI}.instances.images:app", "The disk images that instances are made from."),
         "networks": LazyCommand(f"{_CLI}.instances.networks:app", "The address pools of instances."),
+        "backup-plans": LazyCommand(f"{_CLI}.instances.backup_plans:app", "Daily backups, and how long they stay."),
+        "stores": LazyCommand(f"{_CLI}.instances.stores:app", "The buckets and web servers that hold backups."),
     },
     "Work on nodes": {
         "nodes": LazyCommand(f"{_CLI}.nodes:app", "The fleet's nodes."),

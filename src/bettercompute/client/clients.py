@@ -25,6 +25,7 @@ from bettercompute.system import environment
 
 if TYPE_CHECKING:
     from bettercompute.client.api_tokens import ApiTokens
+    from bettercompute.client.backups import BackupPlans, Stores
     from bettercompute.client.bookings import Bookings
     from bettercompute.client.capacity import Capacity
     from bettercompute.client.events import Events
@@ -109,6 +110,20 @@ class _Client(Area[Transport]):
         from bettercompute.client.images import Images
 
         return Images(self._session)
+
+    @cached_property
+    def stores(self) -> Stores[Transport]:
+        """The buckets and web servers that hold backups."""
+        from bettercompute.client.backups import Stores
+
+        return Stores(self._session)
+
+    @cached_property
+    def backup_plans(self) -> BackupPlans[Transport]:
+        """Daily backups, and how long they stay."""
+        from bettercompute.client.backups import BackupPlans
+
+        return BackupPlans(self._session)
 
     @cached_property
     def instances(self) -> Instances[Transport]:

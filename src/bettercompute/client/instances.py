@@ -179,12 +179,15 @@ class Instances(Area[Transport]):
         *,
         name: str | None = None,
         keep: int | None = None,
+        store: str | None = None,
+        whole: bool = False,
         wait: Duration | None = None,
         idempotency_key: str | None = None,
     ) -> WorkflowShape:
         """Copy the disks into the store. The answer's `image` names the backup."""
         wait_ms, path = in_ms(wait), path_of("instances", instance, "backup")
-        begun = await self._session.once(WorkflowShape, path, given(name=name, keep=keep), key=idempotency_key)
+        body = given(name=name, keep=keep, store=store, whole=whole or None)
+        begun = await self._session.once(WorkflowShape, path, body, key=idempotency_key)
         return await self._wait_for_workflow(begun, "succeeded", wait_ms)
 
     @call
@@ -195,6 +198,36 @@ class Instances(Area[Transport]):
         wait_ms, path = in_ms(wait), path_of("instances", instance, "backup", "cancel")
         ending = await self._session.once(WorkflowShape, path, key=idempotency_key)
         return await self._wait_for_workflow(ending, "cancelled", wait_ms)
+
+    @call
+    async def snapshot(
+        self,
+        instance: str,
+        *,
+        name: str | None = None,
+        wait: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> InstanceShape:
+        """Take a snapshot of all disks. It is the last of the answer's `snapshots`."""
+        wait_ms, path = in_ms(wait), path_of("instances", instance, "snapshots")
+        changed = await self._session.once(InstanceShape, path, given(name=name), key=idempotency_key)
+        return await self._wait(changed, None, wait_ms)
+
+    @call
+    async def remove_snapshot(self, instance: str, name: str, *, wait: Duration | None = None) -> InstanceShape:
+        """Remove a snapshot, if the instance has one of this name."""
+        wait_ms = in_ms(wait)
+        await self._session.remove(path_of("instances", instance, "snapshots", name))
+        return await self._wait(await self._get(instance), None, wait_ms)
+
+    @call
+    async def revert(
+        self, instance: str, snapshot: str, *, wait: Duration | None = None, idempotency_key: str | None = None
+    ) -> InstanceShape:
+        """Let the disks return to a snapshot. A guest that runs is restarted."""
+        wait_ms, path = in_ms(wait), path_of("instances", instance, "revert")
+        changed = await self._session.once(InstanceShape, path, {"snapshot": snapshot}, key=idempotency_key)
+        return await self._wait(changed, None, wait_ms)
 
     @call
     async def move(

@@ -10,6 +10,7 @@ from prometheus_client import CollectorRegistry
 import bettercompute
 from bettercompute.controllers import attestation, bmcs, instance_workflows, instances, node_spec, outbox, rollouts
 from bettercompute.controllers.attestation import AttestationController
+from bettercompute.controllers.backup_plans import BackupPlansController
 from bettercompute.controllers.bmcs import BmcController
 from bettercompute.controllers.expiry import ExpiryController
 from bettercompute.controllers.exported_metrics import FleetMetrics
@@ -65,6 +66,7 @@ class Worker:
                 RolloutController(context),
                 InstancesController(context),
                 InstanceWorkflowsController(context),
+                BackupPlansController(context),
                 BmcController(context),
             ]
         metrics: list[Controller] = []

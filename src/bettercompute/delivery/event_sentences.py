@@ -45,6 +45,8 @@ _WARNINGS: Final = {
     telemetry.EVENT_APPROVAL_WAITING,
     telemetry.EVENT_APPROVAL_SET_PROPOSED,
     telemetry.EVENT_INSTANCE_FAILED,
+    telemetry.EVENT_BACKUP_OVERDUE,
+    telemetry.EVENT_BACKUP_DAMAGED,
     telemetry.EVENT_MACHINE_FAILED,
 }
 
@@ -182,6 +184,13 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
     telemetry.EVENT_INSTANCE_FAILED: _instance_failed,
     telemetry.EVENT_MACHINE_FAILED: _machine_failed,
     telemetry.EVENT_INSTANCE_WORKFLOW_CHANGED: _workflow_changed,
+    telemetry.EVENT_BACKUP_OVERDUE: lambda node, payload: (
+        f"the backup of instance {payload.get('name', '?')} on {node} is overdue: "
+        f"{payload.get('message') or 'it has not ended'}"
+    ),
+    telemetry.EVENT_BACKUP_DAMAGED: lambda node, payload: (
+        f"backups of instance {payload.get('name', '?')} from {node} are damaged: {payload.get('message', '?')}"
+    ),
     telemetry.EVENT_BOOKING_CHANGED: lambda node, payload: (
         f"{_booking(node, payload)} is {payload.get('state', '?')}{_because(payload)}"
     ),

@@ -17,12 +17,13 @@ import structlog
 from bettercompute.errors import BetterComputeError
 from bettercompute.gateway.session import LiveSession
 from bettercompute.protocol import messages
+from bettercompute.protocol.references import BACKUP_PREFIX
 from bettercompute.session.gateway.inputs import GatewayInput, SecretAnswered, WorkloadTokenAnswered
 from bettercompute.world import Clock
 
 log = structlog.get_logger("bettercompute.gateway.node_requests")
 
-# Concurrent requests per session, counted separately for each of the three kinds below.
+# Concurrent requests per session, counted separately for each of the kinds below.
 AT_ONCE_MAX: Final = 16
 # Requests for secrets per session.
 PER_MINUTE_MAX: Final = 60
@@ -30,6 +31,8 @@ PER_MINUTE_MAX: Final = 60
 SITE_PER_MINUTE_MAX: Final = 1_200
 # Requests for the secrets of instances per session. They count apart, so customers cannot use up those of commands.
 INSTANCE_SECRETS_PER_MINUTE_MAX: Final = 600
+# Requests for the keys and addresses of backups per session. A small backup takes one for each disk.
+BACKUP_SECRETS_PER_MINUTE_MAX: Final = 1_200
 # Requests for tokens per session: enough for 100 instances at one a second each.
 TOKENS_PER_MINUTE_MAX: Final = 6_000
 # The timeout for an answer: just under the 10 s after which the node gives up.
@@ -85,6 +88,7 @@ class NodeRequestRelay:
         self._clock = clock
         self._secrets: WeakKeyDictionary[LiveSession, _Requests] = WeakKeyDictionary()
         self._instance_secrets: WeakKeyDictionary[LiveSession, _Requests] = WeakKeyDictionary()
+        self._backup_secrets: WeakKeyDictionary[LiveSession, _Requests] = WeakKeyDictionary()
         self._tokens: WeakKeyDictionary[LiveSession, _Requests] = WeakKeyDictionary()
 
     def secret(self, session: LiveSession, request: messages.SecretRequest) -> None:
@@ -94,7 +98,9 @@ class NodeRequestRelay:
             return SecretAnswered(await self._requests.secret(request, session.node_id))
 
         fallback = SecretAnswered(messages.SecretResponse(request_id=request.request_id, error=UNAVAILABLE))
-        if request.allocation_id:
+        if request.ref.startswith(BACKUP_PREFIX):
+            requests = self._backup_secrets.setdefault(session, _Requests(BACKUP_SECRETS_PER_MINUTE_MAX))
+        elif request.allocation_id:
             requests = self._instance_secrets.setdefault(session, _Requests(INSTANCE_SECRETS_PER_MINUTE_MAX))
         else:
             per_minute_max = SITE_PER_MINUTE_MAX if session.state.site_agent else PER_MINUTE_MAX

@@ -275,6 +275,24 @@ class InstanceWorkflowChangedPayload(_OfInstance):
     """Somebody has asked to cancel it."""
 
 
+class BackupOverduePayload(_OfInstance):
+    """A plan has no backup of an instance six hours after its time. It comes once, until a backup has succeeded."""
+
+    plan: str
+    """The plan's name."""
+    message: str
+    """Why the last try has failed. Empty: the backup is still running, or waits for its turn."""
+
+
+class BackupDamagedPayload(_OfInstance):
+    """Backups of an instance cannot be restored. Its next backup is a whole copy."""
+
+    backups: list[str]
+    """Their names as images: the one whose file is damaged, and those that need it."""
+    message: str
+    """What is wrong."""
+
+
 class MachineFailedPayload(_Payload):
     """The inspection, deployment or wipe of a machine has failed."""
 
@@ -409,6 +427,8 @@ PAYLOADS: Final[Mapping[str, type[Model]]] = {
     telemetry.EVENT_INSTANCE_CHANGED: InstanceChangedPayload,
     telemetry.EVENT_INSTANCE_FAILED: InstanceFailedPayload,
     telemetry.EVENT_INSTANCE_WORKFLOW_CHANGED: InstanceWorkflowChangedPayload,
+    telemetry.EVENT_BACKUP_OVERDUE: BackupOverduePayload,
+    telemetry.EVENT_BACKUP_DAMAGED: BackupDamagedPayload,
     telemetry.EVENT_MACHINE_FAILED: MachineFailedPayload,
     telemetry.EVENT_BOOKING_CHANGED: BookingChangedPayload,
     telemetry.EVENT_BOOKING_AT_RISK: BookingAtRiskPayload,

@@ -7,12 +7,12 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from bettercompute.capacity.images import URL_CHARACTERS_MAX
-from bettercompute.models.fields import AnyCase, Body, LowerText, Storable, Text
+from bettercompute.models.fields import AnyCase, Body, LowerText, NodeId, Storable, Text
 from bettercompute.models.instances import VolumeShape
-from bettercompute.models.model import Model, Time
+from bettercompute.models.model import Model, OneOf, Time
 from bettercompute.protocol.limits import MAX_BIGINT
 
-__all__ = ["ImageRequest", "ImageShape"]
+__all__ = ["BackupShape", "ImageRequest", "ImageShape", "VerifyRequest"]
 
 
 class ImageRequest(Body):
@@ -38,15 +38,49 @@ class ImageRequest(Body):
     """Its initramfs has mdadm, so that a machine boots it from a mirror."""
 
 
+class VerifyRequest(Body):
+    """Where a backup is verified."""
+
+    node_id: NodeId | None = None
+    """A host, which gets the backup's key. The default is the host of its instance."""
+
+
+class BackupShape(Model):
+    """What is known of a streamed backup."""
+
+    state: Annotated[str, OneOf(("stored", "verifying", "verified", "damaged"))]
+    """A `damaged` one, or one that it needs, is missing from the store or was changed there."""
+    message: str
+    """What is damaged, or what there is to say about the last verification. A customer's token gets none."""
+    incremental: bool
+    """It holds only what has changed since the backup before it, whose files stay for as long as it needs them."""
+    why_whole: str
+    """Why it is a whole copy."""
+    consistency: str
+    """`quiesced`: the guest was off, or its agent had frozen its file systems. `crash-consistent`: as after a power
+    cut."""
+    encrypted: bool
+    """Only the key of its chain and the store's recovery key open it."""
+    plan: str | None
+    """The plan that has made it, and that removes it."""
+    store: str | None
+    """Where it is. A customer's token gets null."""
+    backup_id: str | None
+    """What its files are named after. A customer's token gets null."""
+    verified_at: Time | None
+    """When it was last found sound."""
+
+
 class ImageShape(Model):
     """An image."""
 
     name: str
     """What an instance or a deployment names as its `image`."""
     url: str | None
-    """Where hosts download it, without the query, which may be a signature. A customer's token gets null."""
+    """Where hosts download it, without the query, which may be a signature. A streamed backup has `backup:ID`. A
+    customer's token gets null."""
     sha256: str
-    """The digest of the file, in hex."""
+    """The digest of the file, or of a streamed backup's manifest, in hex."""
     format: str
     """`qcow2`, `raw`, or `ramdisk` for the system that machines boot from the network."""
     firmware: str
@@ -69,3 +103,5 @@ class ImageShape(Model):
     """The volumes that a backup has."""
     mdadm: bool = False
     """Its initramfs has mdadm, so that a machine boots it from a mirror."""
+    backup: BackupShape | None = None
+    """Null: it is no backup, or a plain copy that an older `bcd` has made."""

@@ -25,7 +25,10 @@ __all__ = [
     "PlacingRequest",
     "RebuildRequest",
     "RescueRequest",
+    "RevertRequest",
     "SettingsRequest",
+    "SnapshotRequest",
+    "SnapshotShape",
     "StopRequest",
     "UsageShape",
     "VolumeShape",
@@ -116,6 +119,8 @@ class InstanceRequest(PlacingRequest):
     """The limit of the connections that its host tracks for it. Null or 0: the host's default."""
     shutdown_timeout_ms: _Number | None = None
     """How long the guest may take to shut down before its power is cut, up to 30 minutes. Null or 0: a minute."""
+    backup_plan: Text | None = None
+    """The plan that backs it up."""
 
 
 class SettingsRequest(Body):
@@ -155,6 +160,8 @@ class SettingsRequest(Body):
     """The limit of the connections that its host tracks for it. 0: the host's default."""
     shutdown_timeout_ms: _Number | None = None
     """How long the guest may take to shut down before its power is cut, up to 30 minutes. 0: a minute."""
+    backup_plan: Text | None = None
+    """The plan that backs it up. Empty: none, and the backups that it has stay."""
 
 
 class StopRequest(Body):
@@ -175,6 +182,8 @@ class RebuildRequest(Body):
     """For cloud-init, in base64. An empty text removes it."""
     volumes: bool = False
     """Restore the volumes of the backup `image` too. Those that it lacks stay as they are."""
+    erase_first: bool = False
+    """If the host has no room for the backup beside the old disks, it reads the whole backup and then erases them."""
 
 
 class RescueRequest(Body):
@@ -193,6 +202,19 @@ class VolumeShape(Model):
     """Such as `vol-1a2b3c4d`. The guest sees it as the disk's serial."""
     size_bytes: int
     """The size that the guest sees."""
+
+
+class SnapshotShape(Model):
+    """The disks of an instance at one moment, on its host."""
+
+    name: str
+    """For a revert."""
+    state: Annotated[str, OneOf(("taking", "taken", "reverting", "removing"))]
+    """All but `taken` last until the host has signed the result."""
+    taken_at: Time
+    """When it was asked for."""
+    size_bytes: int
+    """The room that it reserves on the host."""
 
 
 class WorkflowShape(Model):
@@ -309,6 +331,16 @@ class InstanceShape(Model):
     """How long the guest may take to shut down before its power is cut. 0: a minute."""
     booking_id: str | None = None
     """The booking that it was made in. It has `device_ids` only while that is active. Null: none."""
+    backup_plan: str | None = None
+    """The plan that backs it up."""
+    backup_due_at: Time | None = None
+    """The time of the plan's next backup. It stays in the past until that has succeeded."""
+    backup_overdue: bool = False
+    """That was more than six hours ago."""
+    backup_problem: str = ""
+    """Why the plan's last try has failed. A customer's token gets none."""
+    snapshots: list[SnapshotShape] = Field(default_factory=list)
+    """The oldest first."""
 
 
 class PasswordShape(InstanceShape):
@@ -369,3 +401,21 @@ class BackupRequest(Body):
     """The name of its image. Null: the instance's name with the time."""
     keep: Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)] | None = None
     """When it has succeeded, remove all but this many of the instance's backups, the oldest first."""
+    store: Text | None = None
+    """Where it goes. The default is the store of the instance's plan, or else the default store."""
+    whole: bool = False
+    """Make a whole copy, which begins a new chain."""
+
+
+class SnapshotRequest(Body):
+    """A new snapshot."""
+
+    name: Text | None = None
+    """Up to 63 lower-case letters, digits, dots, hyphens and underscores. The default is its time in UTC."""
+
+
+class RevertRequest(Body):
+    """A return to a snapshot."""
+
+    snapshot: Text
+    """Its name."""

@@ -17,16 +17,24 @@ __all__ = [
     "RepairRequest",
     "RepairShape",
     "StayingBookingShape",
+    "Whereabouts",
 ]
 
 
-class MoveRequest(Body):
+class Whereabouts(Body):
     """Where the instance may go. Without either, it goes where most memory is free."""
 
     node_id: NodeId | None = None
     """The host that it must go to."""
     selector: Selector | None = None
     """The labels that the new host must have, such as `rack!=r7`."""
+
+
+class MoveRequest(Whereabouts):
+    """Where the instance may go, by default where most memory is free, and what it may lose."""
+
+    drop_snapshots: bool = False
+    """Remove its snapshots, which cannot move with it. They are gone also if the move turns back."""
 
 
 class CancelMoveRequest(Body):
@@ -36,7 +44,7 @@ class CancelMoveRequest(Body):
     """The new host is offline, and you know that it runs nothing. The old guest then starts without its word."""
 
 
-class RepairRequest(MoveRequest):
+class RepairRequest(Whereabouts):
     """Where an instance is made again, and from what."""
 
     dry_run: bool = False

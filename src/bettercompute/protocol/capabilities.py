@@ -47,6 +47,8 @@ INSTANCE_VOLUMES = "instance.volumes"
 INSTANCE_CPU_LIMIT = "instance.cpu-limit"
 INSTANCE_CONNECTION_LIMIT = "instance.connection-limit"
 INSTANCE_SHUTDOWN = "instance.shutdown"
+INSTANCE_BACKUP_CHAINS = "instance.backup-chains"
+INSTANCE_SNAPSHOTS = "instance.snapshots"
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +99,12 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
             Capability(INSTANCE_CPU_LIMIT, _INSTANCE_HOST, "an instance with `--cpu-limit`"),
             Capability(INSTANCE_CONNECTION_LIMIT, _INSTANCE_HOST, "an instance with `--connections`"),
             Capability(INSTANCE_SHUTDOWN, _INSTANCE_HOST, "`--shutdown-timeout`, and `--force` of a stop or restart"),
+            Capability(
+                INSTANCE_BACKUP_CHAINS,
+                "a host that has age, zstd, nbdcopy and QEMU's tools",
+                "streamed backups and moves, their restores, plans, and `instance.verify`",
+            ),
+            Capability(INSTANCE_SNAPSHOTS, "a host with libvirt and qemu-storage-daemon", "`instances snapshot`"),
         )
     }
 )

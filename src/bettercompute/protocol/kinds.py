@@ -29,6 +29,7 @@ EVERY_TIER = frozenset(
 OUTPUT_KIND = "script.output"
 ALLOW_KIND = "spec.allow"
 SNAPSHOT_KIND = "instance.snapshot"
+VERIFY_KIND = "instance.verify"
 CHECK_KIND = "capacity.check"
 PREPARE_KIND = "boot.prepareRamdisk"
 WIPE_KIND = "disk.wipe"
@@ -86,6 +87,8 @@ class CommandKind:
     internal: bool = False
     # It can take a node or its GPUs from their users, or change its disks. Plans and approvers then name those users.
     disturbs: bool = False
+    # The lane of a command that must not wait behind others of its kind. Daemons before 0.3.0 reject such a command.
+    urgent_lane: messages.Lane.ValueType | None = None
 
     def __post_init__(self) -> None:
         if self.destructive_tier:
@@ -286,6 +289,21 @@ KINDS: Mapping[str, CommandKind] = MappingProxyType(
                 payload=messages.InstanceSnapshotPayload,
                 result=messages.InstanceSnapshotResult,
                 timeout_ms=6 * HOUR_MS,
+                internal=True,
+                urgent_lane=messages.LANE_SCRIPT,
+            ),
+            CommandKind(
+                name=VERIFY_KIND,
+                lane=messages.LANE_BULK,
+                retry_safe=True,
+                self_terminating=False,
+                attested=True,
+                destructive=False,
+                roles=frozenset({NODE}),
+                payload=messages.InstanceVerifyPayload,
+                result=messages.InstanceVerifyResult,
+                timeout_ms=MAX_TIMEOUT_MS,
+                capability=capabilities.INSTANCE_BACKUP_CHAINS,
                 internal=True,
             ),
             # Not in the bulk lane, where backups would hold it up for hours.

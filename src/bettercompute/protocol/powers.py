@@ -31,6 +31,7 @@ from bettercompute.protocol.kinds import (
     OUTPUT_KIND,
     PREPARE_KIND,
     SNAPSHOT_KIND,
+    VERIFY_KIND,
     WIPE_KIND,
 )
 
@@ -131,7 +132,8 @@ POWERS: Mapping[str, Power] = MappingProxyType(
                 "daemon.downgrade", "installs an older `bcd`", consent=Consent.NOT_DENIED, host_keys=_RELEASE_KEYS
             ),
             _command(ALLOW_KIND, "carries the approval of new values of a spec"),
-            _command(SNAPSHOT_KIND, "uploads a disk of an instance to the backup store", host_keys="`[logs]`"),
+            _command(SNAPSHOT_KIND, "uploads the disks of an instance to a backup store", host_keys="`[logs]`"),
+            _command(VERIFY_KIND, "restores a backup into scratch space, and gets its key", host_keys="`[logs]`"),
             _command(
                 CHECK_KIND,
                 "boots a fixed guest and sends test packets where `instances.host` is allowed, and resets a free GPU "
@@ -177,7 +179,7 @@ POWERS: Mapping[str, Power] = MappingProxyType(
             Power(
                 name=HOST_INSTANCES,
                 way=Way.SPEC,
-                does="enables the host for virtual machines, which any operator may then create, change and delete",
+                does="enables the host for virtual machines, which any operator may create, change, revert and delete",
                 token=Token.ADMIN,
                 tiers=_FLEET,
                 restraint="sign it once for each node",

@@ -19,6 +19,9 @@ HOST_SECRET_FIELDS = {"k8s_join": ("host:k8s-join", "tokenRef"), "telemetry": ("
 DISCOVERY_REF = "secret://system.discovery"
 DISCOVERY_STEP = "discovery"
 
+# A host asks for the keys and addresses of backups below this reference. See `BackupAccess`.
+BACKUP_PREFIX = "secret://system.store/"
+
 
 def references_in(message: Message) -> frozenset[str]:
     """Return the references in a message and its nested messages."""

@@ -161,8 +161,13 @@ def _day(name: str, text: str) -> int:
     raise _invalid_window(text, f"{shown(name)} is not a day: write {', '.join(day.capitalize() for day in DAYS)}")
 
 
+def zone_named(name: str) -> str | None:
+    """Return the proper spelling of a time zone. None: there is no such zone."""
+    return _zones().get(name.lower())
+
+
 def _zone(name: str, text: str) -> str:
-    found = _zones().get(name.lower())
+    found = zone_named(name)
     if found is None:
         raise _invalid_window(text, f"{shown(name)} is not a time zone: use a name such as Europe/Berlin or UTC")
     return found

@@ -62,7 +62,7 @@ from bettercompute.services.join_tokens import discovery_string
 from bettercompute.services.keys import KeyRing
 from bettercompute.services.secrets.broker import SecretBroker
 from bettercompute.services.secrets.sealing import SecretKeyFile
-from bettercompute.services.secrets.store_password import client_of
+from bettercompute.services.secrets.store_password import client_of, opener
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.secrets.vault import Vault, VaultSettings
 from bettercompute.services.store_client import StoreClient
@@ -147,6 +147,7 @@ async def control_plane(
                 world=world,
                 gateway_urls=() if joining is None else joining.installation.gateway_urls,
                 store_client=store_client,
+                open_store=None if joining is None else joining.open_store,
             )
             _start_worker(
                 stack,
@@ -308,6 +309,7 @@ async def _open_join_parts(
         requests=NodeRequests(broker.answer, tokens.answer),
         broker=broker,
         store_client=None if store is None else client_of(store, broker.store_authorization),
+        open_store=opener(broker.store_login),
     )
 
 

@@ -394,16 +394,29 @@ class InstallSection(_Section):
     proxy_ca_file: Annotated[str, AfterValidator(_machine_path)] = ""
 
 
+def _recovery_key(text: str) -> str:
+    if text:
+        import pyrage  # only such a configuration needs it
+
+        try:
+            pyrage.x25519.Recipient.from_str(text)
+        except pyrage.RecipientError:
+            raise ValueError("is no age public key, age1...: `age-keygen -o recovery.key` makes one") from None
+    return text
+
+
 class InstancesSection(_Section):
-    """The store for backups and moves. Empty `store_url`: none, and both are refused."""
+    """A store for backups and moves, besides those of `stores add`. Empty `store_url`: none."""
 
     store_url: Annotated[str, AfterValidator(_store_url)] = ""
     store_authorization: Annotated[str, AfterValidator(_secret_reference)] = ""
+    store_recovery_key: Annotated[str, AfterValidator(_recovery_key)] = ""
 
     @property
     def store(self) -> Store | None:
         """The store, if there is one."""
-        return Store(url=self.store_url, authorization=self.store_authorization) if self.store_url else None
+        store = Store(url=self.store_url, authorization=self.store_authorization, recovery_key=self.store_recovery_key)
+        return store if self.store_url else None
 
 
 class ServerConfig(_Section):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 
 from cryptography import x509
 
+from bettercompute.capacity.backup_store import Store
 from bettercompute.errors import BetterComputeError
 from bettercompute.pki import certificates, keyfiles
 from bettercompute.pki.certificates import names_of
@@ -34,6 +35,7 @@ def make_doctor(
     world: World,
     gateway_urls: tuple[str, ...] = (),
     store_client: StoreClient | None = None,
+    open_store: Callable[[Store], StoreClient] | None = None,
 ) -> DoctorService:
     """Return the `doctor` of this installation, with the facts of this host.
 
@@ -49,6 +51,8 @@ def make_doctor(
             disk=lambda: _disk_space(config),
             gateway_urls=gateway_urls,
             store_client=store_client,
+            open_store=open_store,
+            backup_store=config.instances.store,
             unsaved=lambda: unsaved(config),
         )
     )

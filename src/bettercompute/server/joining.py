@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
+from bettercompute.capacity.backup_store import Store
 from bettercompute.gateway.node_requests import NO_REQUESTS, NodeRequests
 from bettercompute.services.context import JoinEndpoint
 from bettercompute.services.installation import Installation
@@ -29,6 +31,7 @@ class JoinParts:
     requests: NodeRequests = NO_REQUESTS
     broker: SecretBroker | None = None
     store_client: StoreClient | None = None
+    open_store: Callable[[Store], StoreClient] | None = None
 
 
 def join_endpoint(installation: Installation, keys: KeyRing) -> JoinEndpoint:

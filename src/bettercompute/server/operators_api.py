@@ -20,7 +20,8 @@ from bettercompute.api.finished import POLL_S, FinishedFeed
 from bettercompute.api.tunnels import MESSAGE_BYTES_MAX
 from bettercompute.console.app import console_routes
 from bettercompute.controllers.backup_checks import BackupChecksController
-from bettercompute.controllers.loop import ControllerSet
+from bettercompute.controllers.backup_deletions import BackupDeletionsController
+from bettercompute.controllers.loop import Controller, ControllerSet
 from bettercompute.controllers.store_files import StoreFilesController
 from bettercompute.controllers.webhooks import WebhooksController
 from bettercompute.pki.keyfiles import public_key_from_pem
@@ -66,7 +67,12 @@ def start_api(
     keys, installation = joining.keys, joining.installation
     finished = FinishedFeed(dsn, world=world)
     services = service_context(
-        config, database=joining.database, signing=signing, world=world, store_client=joining.store_client
+        config,
+        database=joining.database,
+        signing=signing,
+        world=world,
+        store_client=joining.store_client,
+        open_store=joining.open_store,
     )
     context = ApiContext(
         **{field.name: getattr(services, field.name) for field in fields(services)},
@@ -80,6 +86,7 @@ def start_api(
             world=world,
             gateway_urls=installation.gateway_urls,
             store_client=joining.store_client,
+            open_store=joining.open_store,
         ),
         join_endpoint=join_endpoint(installation, keys),
         provisioner=ProvisionService(joining.database, keys=keys, installation=installation, world=world),
@@ -115,11 +122,13 @@ def start_api(
     if context.tunnels is not None:
         context.tunnels.start()
         stack.push_async_callback(context.tunnels.stop)
-    if services.backup_store is not None and joining.broker is not None:
-        deleter = StoreFilesController(
-            joining.database, store=services.backup_store, authorization=joining.broker.store_authorization
-        )
-        controllers = ControllerSet([deleter, BackupChecksController(services)], world=world)
+    if joining.broker is not None:
+        of_stores: list[Controller] = [BackupChecksController(services), BackupDeletionsController(services)]
+        if (store := services.backup_store) is not None:
+            of_stores.append(
+                StoreFilesController(joining.database, store=store, authorization=joining.broker.store_authorization)
+            )
+        controllers = ControllerSet(of_stores, world=world)
         controllers.start()
         stack.push_async_callback(controllers.stop)
     if joining.secrets is not None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from bettercompute.capacity.backup_store import Store
 from bettercompute.server.config import ServerConfig
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.store_client import StoreClient
@@ -19,6 +22,7 @@ def service_context(
     signing: Signing | None,
     world: World,
     store_client: StoreClient | None = None,
+    open_store: Callable[[Store], StoreClient] | None = None,
 ) -> ServiceContext:
     """Return the context. `signing` has no default, because None means that nothing is signed."""
     return ServiceContext(
@@ -29,5 +33,6 @@ def service_context(
         allowed_references=tuple(config.secrets.allow),
         backup_store=config.instances.store,
         store_client=store_client,
-        confirms_backups=config.instances.store is not None,
+        confirms_backups=True,
+        open_store=open_store,
     )

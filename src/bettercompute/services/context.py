@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -41,11 +41,13 @@ class ServiceContext:
     allowed_references: tuple[str, ...] = ()
     """Patterns of the external secret references (`env://`, `vault://`) that commands may contain."""
     backup_store: Store | None = None
-    """None: backups and moves are refused."""
+    """The store of the configuration. Others are in the database."""
     store_client: StoreClient | None = None
-    """None: there is no store, or this process cannot read secrets."""
+    """Of that store. None: there is none, or this process cannot read secrets."""
     confirms_backups: bool = False
     """An api process asks the store before a backup counts. False: there is no such process, as in the simulator."""
+    open_store: Callable[[Store], StoreClient] | None = None
+    """Returns the client of any store. None: this process cannot read secrets."""
 
     def transaction(self, within: Transaction | None) -> AbstractAsyncContextManager[Transaction]:
         """Go on in the caller's transaction, or open one if the caller has none."""

@@ -10,7 +10,7 @@ from bettercompute.capacity.backup_store import AUTHORIZATION_REF, Store, file_o
 from bettercompute.protocol import messages
 from bettercompute.store.database import Queries, Row, Transaction
 
-__all__ = ["Image", "NewImage", "backups", "delete", "delete_unused", "get", "hold", "insert", "list_page"]
+__all__ = ["Image", "NewImage", "backdate", "backups", "delete", "delete_unused", "get", "hold", "insert", "list_page"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,8 +52,8 @@ class NewImage:
         )
 
     def in_store(self, store: Store | None) -> Self:
-        """Return it with the addresses that a backup's files have today, because a store may move."""
-        if store is None or self.backup_of is None:
+        """Return it with the addresses that a plain backup's files have today, because a store may move."""
+        if store is None or self.backup_of is None or not file_of(self.url):
             return self
         volumes = [messages.InstanceVolume.FromString(volume.SerializeToString()) for volume in self.volumes]
         for volume in volumes:
@@ -73,6 +73,11 @@ async def insert(queries: Queries, image: NewImage) -> bool:
     values = {name: getattr(image, name) for name in NewImage.__dataclass_fields__}
     values["volumes"] = [volume.SerializeToString() for volume in image.volumes]
     return await queries.fetch_one("images.insert", **values) is not None
+
+
+async def backdate(transaction: Transaction, name: str, *, created_at_ms: int) -> None:
+    """Give a backup that was found in a store the time at which it was made."""
+    await transaction.execute("images.backdate", name=name, created_at_ms=created_at_ms)
 
 
 async def get(queries: Queries, name: str) -> Image | None:

@@ -9,7 +9,7 @@ from typing import Final
 
 from bettercompute.delivery.interruptions import RESTORED, RESTORED_SENTENCE
 from bettercompute.protocol.kinds import BMC_STATUS_KIND, OUTPUT_KIND, PREPARE_KIND
-from bettercompute.store import channels, machines, webhooks
+from bettercompute.store import channels, machines, stores, webhooks
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.notifications import notify_after_commit
 
@@ -69,6 +69,7 @@ async def mark(queries: Queries) -> None:
     await webhooks.pause_all(queries, paused_reason=WEBHOOKS_PAUSED)
     # A rented machine has no node that could report a tenant whom the backup does not know.
     await machines.mark_unconfirmed(queries)
+    await stores.mark_restored(queries)
 
 
 async def doubts(queries: Queries) -> list[Topic]:

@@ -158,7 +158,12 @@ class FakeHost:
             return Answer(state=CommandState.FAILED, reason="no-runtime", message="this node has no runtime")
         authorization = await _made_up(payload.authorization_ref, payload.allocation_id)
         try:
-            result = await self._instances.snapshot(payload, authorization=authorization, progress=_unreported)
+            if payload.HasField("backup"):
+                result = await self._instances.back_up(
+                    payload, secret=lambda ref: _made_up(ref, payload.allocation_id), progress=_unreported
+                )
+            else:
+                result = await self._instances.snapshot(payload, authorization=authorization, progress=_unreported)
         except HandlerFailed as failure:
             return Answer(state=CommandState.FAILED, reason=failure.reason, message=failure.message)
         return Answer(result=encode_result(KINDS[SNAPSHOT_KIND], result))

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from bettercompute.capacity import backup_chains
 from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, RUNTIME_KIND
 from bettercompute.daemon.instances.checks import is_backup
 from bettercompute.daemon.instances.downloads import wrong_hash
@@ -37,6 +38,7 @@ from bettercompute.daemon.instances.runtime import (
 )
 from bettercompute.daemon.instances.store import password_refused, store_full
 from bettercompute.protocol import messages
+from bettercompute.protocol.references import BACKUP_PREFIX
 from bettercompute.world import Clock
 
 __all__ = ["MemoryDisk", "MemoryGuest", "MemoryHost", "MemoryStore"]
@@ -97,6 +99,8 @@ class MemoryHost:
         self.disks: dict[str, MemoryDisk] = {}
         self.contents: dict[str, dict[str, bytes]] = {}
         """By volume id; that of the root disk is empty. Each start appends the line `boot` to each disk."""
+        self.snapshots: dict[str, dict[int, dict[str, bytes]]] = {}
+        """The contents at each snapshot, by its time."""
         self.copying: set[str] = set()
         """These have an unfinished copy."""
         self.seeds: dict[str, Seed] = {}
@@ -126,7 +130,7 @@ class MemoryHost:
         self.on_call: Callable[[str, str], Awaitable[None]] | None = None
         """Awaited before each method, with its name and the allocation id. It may wait or raise."""
         self._clock = clock
-        self._downloaded: dict[str, dict[bytes, bytes]] = {}
+        self._downloaded: dict[str, dict[str, bytes]] = {}
         self._folders: set[str] = set()
         self._written_ms: dict[str, int] = {}
         self._changed: Callable[[], None] = lambda: None
@@ -177,7 +181,16 @@ class MemoryHost:
 
     def open(self) -> Ports:
         """Return itself as each port."""
-        return Ports(runtime=self, disks=self, network=self, records=self, connect=self._connect, store=self)
+        return Ports(
+            runtime=self,
+            disks=self,
+            network=self,
+            records=self,
+            connect=self._connect,
+            store=self,
+            chains=self,
+            snapshots=self,
+        )
 
     # Runtime.
 
@@ -268,16 +281,19 @@ class MemoryHost:
         """Download the backups that are needed from `store`. Other images are only pretended."""
         await self._call("fetch", entry.allocation_id)
         for image in filter(is_backup, self._missing(entry).values()):
-            if image.sha256 in self._downloaded.get(entry.allocation_id, {}):
+            if image.url in self._downloaded.get(entry.allocation_id, {}):
                 continue
-            self.store.admit(await secret(image.authorization_ref))
+            if backup_id := backup_chains.id_in(image.url):
+                await secret(f"{BACKUP_PREFIX}{backup_id}/chain")
+            else:
+                self.store.admit(await secret(image.authorization_ref))
             if (content := self.store.files.get(image.url)) is None:
                 raise InstanceFailed(
                     "download-failed", "the store answered with status 404: check that it has the backup"
                 )
-            if (found := hashlib.sha256(content).digest()) != image.sha256:
+            if not backup_id and (found := hashlib.sha256(content).digest()) != image.sha256:
                 raise wrong_hash(image, found)
-            self._downloaded.setdefault(entry.allocation_id, {})[found] = content.removeprefix(_HEADER)
+            self._downloaded.setdefault(entry.allocation_id, {})[image.url] = content.removeprefix(_HEADER)
 
     async def prepare(self, entry: messages.InstanceSpec, seed: Seed) -> tuple[Disk, ...]:
         """Make the root disk if it is missing or of an earlier rebuild. That counts as a further call, `copy`."""
@@ -292,7 +308,7 @@ class MemoryHost:
         downloaded, before = self._downloaded.pop(key, {}), self.contents.get(key, {})
         deleted = {volume.volume_id for volume in entry.volumes if volume.deleted}
         contents = {volume.volume_id: b"" for volume in entry.volumes} | before
-        contents |= {name: downloaded[image.sha256] if is_backup(image) else b"" for name, image in missing.items()}
+        contents |= {name: downloaded[image.url] if is_backup(image) else b"" for name, image in missing.items()}
         self.contents[key] = {name: content for name, content in contents.items() if name not in deleted}
         self.seeds[key] = seed
         return self.attached(entry)
@@ -373,6 +389,69 @@ class MemoryHost:
             raise store_full(copy.size_bytes)
         self.store.files[destination.url] = content = copy.file.read()
         return hashlib.sha256(content).digest()
+
+    # Chains and snapshots.
+
+    async def back_up(
+        self,
+        entry: messages.InstanceSpec,
+        order: messages.BackupOrder,
+        *,
+        running: bool,
+        secret: Secret,
+        progress: Progress,
+    ) -> messages.BackupManifest:
+        """Put a whole copy of each disk into `store`, under the name that entries have for it."""
+        key, manifest = entry.allocation_id, messages.BackupManifest(order=order, quiesced=not running)
+        sizes = {"": entry.root_disk_bytes} | {
+            one.volume_id: one.size_bytes for one in entry.volumes if not one.deleted
+        }
+        if missing := [name for name in sizes if key not in self.disks or name not in self.contents[key]]:
+            raise no_such_disk(missing[0])
+        contents, before = dict(self.contents[key]), (self.starts[key], self.disks[key])
+        self.copying.add(key)
+        if running:
+            await self.copy(key, self.attached(entry)[0], Path("copy"), lambda percent: progress("copying", percent))
+        await secret(f"{BACKUP_PREFIX}{order.backup_id}/0/0")
+        await self._call("upload", key)
+        if not running and key in self.disks:
+            assert before == (self.starts[key], self.disks[key]), "the worker changes a disk while it is copied"
+        for name, disk_bytes in sizes.items():
+            content = _HEADER + contents[name]
+            if self.store.full:
+                raise store_full(len(content))
+            self.store.files[backup_chains.url_of(order.backup_id, name)] = content
+            file = manifest.files.add(volume_id=name, format="qcow2", disk_bytes=disk_bytes, size_bytes=len(content))
+            file.sha256 = hashlib.sha256(content).digest()
+        return manifest
+
+    async def verify(
+        self,
+        payload: messages.InstanceVerifyPayload,
+        *,
+        secret: Secret,  # noqa: ARG002
+        progress: Progress,  # noqa: ARG002
+    ) -> messages.InstanceVerifyResult:
+        """Look whether `store` has the backup's root disk."""
+        await self._call("verify")
+        if backup_chains.url_of(payload.backup_id) in self.store.files:
+            return messages.InstanceVerifyResult(restored=True)
+        return messages.InstanceVerifyResult(damaged_id=payload.backup_id, message="a file is missing")
+
+    async def settle(self, entry: messages.InstanceSpec, *, running: bool) -> None:
+        """Follow the entry's snapshots. Each disk's revert counts as a further call, `revert`."""
+        key = entry.allocation_id
+        await self._call("settle", key)
+        held = self.snapshots.setdefault(key, {})
+        for name, content in held[entry.revert_to_ms].items() if entry.revert_to_ms and not running else ():
+            await self._call("revert", key)
+            assert key not in self.running(), "the worker reverts the disk of a guest that runs"
+            self.contents[key][name] = content
+        for snapshot in entry.snapshots:
+            if snapshot.deleted:
+                held.pop(snapshot.taken_at_ms, None)
+            elif not snapshot.taken:
+                held.setdefault(snapshot.taken_at_ms, dict(self.contents[key]))
 
     # Network.
 

@@ -1,6 +1,7 @@
-"""Copy the disks of an instance into the store, one after another: the part that backups and moves share.
+"""Copy the disks of an instance into a store: the part that backups and moves share.
 
-Each `instance.snapshot` has a file of its own, so a late upload never overwrites a finished one.
+The command of the root disk streams all disks. A daemon that cannot do that gets one command for each, one after
+another. Each command has files of its own, so a late upload never overwrites a finished one.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
+from bettercompute.capacity import backup_chains
 from bettercompute.capacity.backup_store import AUTHORIZATION_REF
 from bettercompute.delivery.commands import TERMINAL, CommandState
 from bettercompute.protocol import messages
@@ -16,7 +18,20 @@ from bettercompute.protocol.limits import MAX_BIGINT, SHA256_BYTES
 from bettercompute.session.resume import JOURNAL_LOST
 from bettercompute.text.quoting import printable
 
-__all__ = ["TRIES_MAX", "Copied", "Copy", "Failed", "Keep", "Send", "Step", "Upload", "current", "next_step", "plan"]
+__all__ = [
+    "TRIES_MAX",
+    "Copied",
+    "Copy",
+    "Failed",
+    "Keep",
+    "Send",
+    "Step",
+    "Upload",
+    "current",
+    "next_step",
+    "plan",
+    "streamed",
+]
 
 TRIES_MAX: Final = 3
 """For each disk."""
@@ -108,6 +123,22 @@ def plan(entry: messages.InstanceSpec) -> tuple[Copy, ...]:
     return Copy(disk_bytes=entry.root_disk_bytes), *volumes
 
 
+def streamed(manifest: messages.BackupManifest, *, sha256: str) -> tuple[Copy, ...]:
+    """Return the finished copies of a backup whose manifest has this hash."""
+    return tuple(
+        Copy(
+            volume_id=file.volume_id,
+            disk_bytes=file.disk_bytes,
+            url=backup_chains.url_of(manifest.order.backup_id, file.volume_id),
+            sha256=sha256,
+            format="qcow2",
+            size_bytes=file.size_bytes,
+        )
+        for file in manifest.files
+        if file.format != backup_chains.UEFI
+    )
+
+
 def current(copies: Sequence[Copy]) -> Copy | None:
     """Return the first copy that is not finished."""
     return next((copy for copy in copies if not copy.sha256), None)
@@ -162,5 +193,7 @@ def _after_failure(copy: Copy, upload: Upload) -> Step:
 
 
 def _failed(copy: Copy, reason: str, why: str) -> Failed:
+    if backup_chains.id_in(copy.url):
+        return Failed(reason, f"the disks were not copied: {why}")
     disk = f"volume {copy.volume_id}" if copy.volume_id else "the root disk"
     return Failed(reason, f"{disk} was not copied: {why}")

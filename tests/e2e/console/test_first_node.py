@@ -24,7 +24,7 @@ EMPTY = {
     "audit?actor=nobody": "No entry matches",
     "settings?tab=join-tokens": "There is no join token",
     "constructor": "There is no such page",
-    "": "No node has joined yet",
+    "": "Nothing is sold yet",
 }
 
 

@@ -339,7 +339,7 @@ def test_an_instance_with_a_gpu_is_backed_up_restored_cloned_moved_and_drained(s
     row(page, "node-1").get_by_role("link", name="instance web").click()
     expect(page.get_by_role("main")).to_contain_text(settled("web")["device_ids"][0])
 
-    link(page, "Backups").click()
+    link(page.get_by_role("main"), "Backups").click()
     more(page, "Back up…")
     submit(page, "Back up", {"Name of the backup": "monday"})
     button(page, "Restore…").click()

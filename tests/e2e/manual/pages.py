@@ -19,6 +19,7 @@ FROM_A_RELEASE = "The archive for nodes"
 
 _NEEDS_A_GUEST = "needs a guest with an SSH server; tests/hosts boots one"
 _NEEDS_A_MACHINE = "needs an empty machine; test_install_script.py has one"
+_NEEDS_A_STORE = "needs a store; tests/instances/test_stores.py has MinIO and nginx"
 _NEEDS_AN_OUTAGE = "needs a node that is offline; tests/instances has such nodes"
 _NEEDS_AN_ISSUER = "needs an OpenID issuer; tests/unit/api/test_single_sign_on.py has one"
 # Whole sections, by page and heading.
@@ -26,7 +27,12 @@ SECTIONS_LEFT_OUT = {
     ("adding-a-machine.md", "Add a machine"): _NEEDS_A_MACHINE,
     ("adding-a-machine.md", "A script for many machines"): _NEEDS_A_MACHINE,
     ("adding-a-machine.md", "Remove bcd"): _NEEDS_A_MACHINE,
-    ("backups.md", "Set up a store"): "changes the host",
+    ("backup-recovery.md", "After a restore of the database"): _NEEDS_A_STORE,
+    (
+        "backup-recovery.md",
+        "Restore a disk without the control plane",
+    ): "tests/hosts/test_chains.py runs it on real disks",
+    **{("stores.md", heading): _NEEDS_A_STORE for heading in ("The recovery key", "S3", "nginx with signed addresses")},
     ("bmc.md", "Add a BMC"): "needs a machine of your own",
     ("bookings.md", "When a node is offline or lost"): _NEEDS_AN_OUTAGE,
     ("gpu-nodes.md", "Prepare a node"): "changes the host",

@@ -173,6 +173,18 @@ def test_backups(page):
     page.play()
 
 
+@plays("backup-plans.md", commands=7)
+def test_backup_plans(page):
+    page.start_stack("--runtime", "files")
+    page.play()
+
+
+@plays("snapshots.md", commands=4)
+def test_snapshots(page):
+    page.start_stack("--runtime", "files")
+    page.play()
+
+
 @plays("bookings.md", commands=5)
 def test_bookings(page):
     page.start_stack("--nodes", "1", "--gpus", "8")

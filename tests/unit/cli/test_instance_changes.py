@@ -10,7 +10,7 @@ from bettercompute.api_access import patience
 from bettercompute.cli import batch_run
 from bettercompute.cli.application import app
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.instances import commands, dev
+from bettercompute.cli.instances import changes, dev
 from bettercompute.errors import Unavailable
 
 
@@ -114,7 +114,7 @@ def test_a_password_is_printed_although_the_wait_fails(run):
 
 @pytest.mark.parametrize("line", ["delete a", "rebuild a", "set a --remove-volume 1"])
 def test_a_terminal_is_asked_before_data_are_destroyed(run, monkeypatch, line):
-    monkeypatch.setattr(commands, "should_prompt", lambda *, yes: not yes)
+    monkeypatch.setattr(changes, "should_prompt", lambda *, yes: not yes)
     api = Api(instance("running"))
     declined = run(api, f"instances {line}", typed="\n")
     assert "a: running on host-1, owner acme" in declined.stderr

@@ -11,8 +11,10 @@ from bettercompute.client import ApiError, Client
 from tests.unit.client.scripted_api import serving
 
 AREAS = ("instances", "bookings", "machines", "images", "networks", "capacity", "usage", "port_profiles")
+AREAS += ("stores", "backup_plans")
 SOLD = re.compile(
-    r"/v1/(instances|booking|machine|unknown-machines|rollouts/machines|images|networks|capacity|usage|port-)"
+    r"/v1/(instances|booking|machine|unknown-machines|rollouts/machines|images|networks|capacity|usage|port-"
+    r"|stores|backup-plans)"
 )
 DOCUMENT = json.loads((Path(__file__).parents[3] / "docs/reference/openapi.json").read_text())
 VALUES = {"timeout": "1s", "ends_at": datetime.now(UTC)}

@@ -24,14 +24,17 @@ def backup(
     instance: Instances,
     name: Annotated[str | None, typer.Option(help="The name of its image. Default: NAME-DATE-TIME-XXXX.")] = None,
     keep: Annotated[
-        int | None, typer.Option(metavar="N", help="When it has succeeded, remove all but the newest N backups.")
+        int | None,
+        typer.Option(metavar="N", help="When it has succeeded, keep only the newest N that no plan has made."),
     ] = None,
     cancel: Annotated[bool, typer.Option("--cancel", help="Cancel the backup that is running.")] = False,
     wait: Wait = None,
     api: Api = None,
     json: Json = False,
+    store: Annotated[str | None, typer.Option(help="Default: that of its plan, or else the default store.")] = None,
+    whole: Annotated[bool, typer.Option("--whole", help="Store everything, and not only what has changed.")] = False,
 ) -> None:
-    """Copy an instance's disk and volumes into the store. The guest goes on running.
+    """Store what has changed on an instance's disk and volumes since its last backup. The guest goes on running.
 
     The backup is an image: `instances rebuild --image` restores it, and `instances create --image` clones it.
 
@@ -41,11 +44,12 @@ def backup(
       better-compute instances backup 'db-[1-3]' --keep 7
     """
     names = expand(instance)
-    if cancel and (name is not None or keep is not None):
-        raise typer.BadParameter("--cancel ends the backup that is running: leave --name and --keep out")
+    request = given({"name": name, "keep": keep, "store": store, "whole": whole or None})
+    if cancel and request:
+        raise typer.BadParameter("--cancel ends the backup that is running: leave the other options out")
     if name is not None and len(names) > 1:
         raise typer.BadParameter("--name names one backup: give one instance, or leave --name out")
-    client, request = ApiClient.from_environment(api), given({"name": name, "keep": keep})
+    client = ApiClient.from_environment(api)
     action = ("backup", "cancel") if cancel else ("backup",)
     sent, exit_code = send_each(names, lambda one: (one, post(client, path_of("instances", one, *action), request)))
     until_s = time.monotonic() + (wait or 0) / 1000

@@ -12,6 +12,7 @@ from bettercompute.api_access.patience import UNDER_WAY, pauses
 from bettercompute.cli import output, selector_hints
 from bettercompute.cli.batch_run import retry_unavailable
 from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.confirmation import confirm, should_prompt
 from bettercompute.cli.instances import views
 from bettercompute.cli.times import relative
 from bettercompute.errors import Refused, Unavailable
@@ -51,6 +52,16 @@ def remove_each(client: ApiClient, noun: str, names: Sequence[str], *, json: boo
         output.print_done("name", name, "removed", json=json)
     if exit_code:
         raise typer.Exit(exit_code)
+
+
+def confirmed(client: ApiClient, names: list[str], loss: str, *, yes: bool) -> list[str]:
+    """On a terminal, ask first. Then return ids, because a name may pass to another instance while we wait."""
+    if not should_prompt(yes=yes):
+        return names
+    found = [client.get(path_of("instances", name)) for name in names]
+    lines = [f"  {views.summary(one)}" + (f", owner {one['owner']}" if one["owner"] else "") for one in found]
+    confirm("\n".join([f"{loss} {output.pluralize(len(found), 'instance')}:", *lines]))
+    return [one["instance_id"] for one in found]
 
 
 def polls(*, until_s: float) -> Iterator[None]:

@@ -10,9 +10,9 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.confirmation import Yes, confirm, should_prompt
-from bettercompute.cli.instances import backups, moves, options, views
-from bettercompute.cli.instances.changes import SETTLED, change, post
+from bettercompute.cli.confirmation import Yes
+from bettercompute.cli.instances import backups, moves, options, snapshots, views
+from bettercompute.cli.instances.changes import SETTLED, change, confirmed, post
 from bettercompute.cli.instances.guest_files import read_ssh_keys, read_user_data
 from bettercompute.cli.instances.options import Instance, Instances, Wait, expand, given, split
 from bettercompute.cli.instances.usage import usage
@@ -68,6 +68,7 @@ def create(
     booking: Annotated[
         str | None, typer.Option(metavar="ID", help="Run it on this booking's node and GPUs, for the booking's time.")
     ] = None,
+    backup_plan: options.BackupPlan = None,
 ) -> None:
     """Create an instance on a host that has room, and start it.
 
@@ -106,6 +107,7 @@ def create(
             "gpus": gpus,
             "gpu_model": gpu_model,
             "booking_id": booking,
+            "backup_plan": options.plan_named(backup_plan),
             "protected": protected,
         }
     )
@@ -231,10 +233,13 @@ def rebuild(
     json: Json = False,
     volumes: Annotated[bool, typer.Option("--volumes", help="Restore the volumes of the backup too.")] = False,
     cancel: Annotated[bool, typer.Option("--cancel", help="After it has failed: go on with the old disk.")] = False,
+    erase_first: Annotated[
+        bool, typer.Option("--erase-first", help="On a full host: read the whole backup, then erase the old disks.")
+    ] = False,
 ) -> None:
     """Replace an instance's disk with a fresh copy of an image, or restore a backup.
 
-    Addresses stay, and so do volumes without --volumes. Keys and user data stay unless you give others.
+    Addresses stay, and so do volumes without --volumes. Keys and user data stay unless you give others. Snapshots go.
 
     \b
     Examples:
@@ -242,7 +247,8 @@ def rebuild(
       better-compute instances rebuild web-1 --image before-upgrade --volumes --wait 1h
     """
     request = given({"image": image, "ssh_keys": read_ssh_keys(ssh_key), "user_data": read_user_data(user_data)})
-    request |= {"volumes": True} if volumes else {}  # an older control plane refuses the field
+    # An older control plane refuses these fields.
+    request |= given({"volumes": volumes or None, "erase_first": erase_first or None})
     client = ApiClient.from_environment(api)
     if cancel:
         if request:
@@ -257,7 +263,7 @@ def rebuild(
         )
         return
     what = " and the volumes that the backup has" if volumes else ", but not the volumes,"
-    names = _confirmed(client, expand(instance), f"This erases the disk{what} of", yes=yes)
+    names = confirmed(client, expand(instance), f"This erases the snapshots and the disk{what} of", yes=yes)
     change(
         client,
         names,
@@ -302,8 +308,9 @@ def set_instance(
     connections: options.Connections = None,
     shutdown_timeout: options.ShutdownTimeout = None,
     why: Why = None,
+    backup_plan: options.BackupPlan = None,
 ) -> None:
-    """Change sizes and volumes of a stopped instance, or rules and limits of any.
+    """Change sizes and volumes of a stopped instance, or rules, limits and the backup plan of any.
 
     \b
     Examples:
@@ -330,19 +337,22 @@ def set_instance(
             "shutdown_timeout_ms": shutdown_timeout,
             "protected": protected,
             "suspended": suspended,
+            "backup_plan": options.plan_named(backup_plan),
         }
     )
     if not request:
         raise typer.BadParameter("nothing to change: give an option, such as --memory 4GiB; --help lists them")
     client, names = ApiClient.from_environment(api), expand(instance)
     if remove_volume:
-        names = _confirmed(client, names, f"This deletes volume {', '.join(remove_volume)} of", yes=yes)
+        names = confirmed(client, names, f"This deletes volume {', '.join(remove_volume)} of", yes=yes)
 
     def send(name: str) -> Any:
         changed = client.patch(path_of("instances", name), request, **given({"why": why}))
         if volumes or grow_volume or remove_volume:
             listed = ", ".join(f"{one['volume_id']} ({format_size(one['size_bytes'])})" for one in changed["volumes"])
             output.note(f"{changed['name']} has the volumes: {listed or 'none'}")
+        if backup_plan is not None:
+            output.note(f"{changed['name']} has the backup plan: {views.plan_of(changed) or 'none'}")
         return changed
 
     outcomes = change(client, names, send, wanted=SETTLED, wait_ms=wait, json=json)
@@ -370,7 +380,7 @@ def delete(
       better-compute instances delete web-1 --wait 1m
     """
     client = ApiClient.from_environment(api)
-    names = _confirmed(client, expand(instance), "This deletes, with all disks and volumes,", yes=yes)
+    names = confirmed(client, expand(instance), "This deletes, with all disks and volumes,", yes=yes)
     change(
         client,
         names,
@@ -437,6 +447,8 @@ def screen(
 
 app.command()(usage)
 app.command()(backups.backup)
+app.command()(snapshots.snapshot)
+app.command()(snapshots.revert)
 app.command()(moves.move)
 app.command()(moves.repair)
 
@@ -467,13 +479,3 @@ def _with_password(
     if not json:
         output.console.print(f"password of root, shown only once: {answer['password']}")
     change(client, [instance], lambda _: answer, wanted=["running"], wait_ms=wait_ms, json=json)
-
-
-def _confirmed(client: ApiClient, names: list[str], loss: str, *, yes: bool) -> list[str]:
-    """On a terminal, ask first. Then return ids, because a name may pass to another instance while we wait."""
-    if not should_prompt(yes=yes):
-        return names
-    found = [client.get(path_of("instances", name)) for name in names]
-    lines = [f"  {views.summary(one)}" + (f", owner {one['owner']}" if one["owner"] else "") for one in found]
-    confirm("\n".join([f"{loss} {output.pluralize(len(found), 'instance')}:", *lines]))
-    return [one["instance_id"] for one in found]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from typing import Annotated, Any, Final
 from urllib.parse import urlsplit
 
@@ -13,8 +14,8 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import image_file
-from bettercompute.cli.instances.changes import post, remove_each
-from bettercompute.cli.instances.options import NoWait, given
+from bettercompute.cli.instances.changes import polls, post, remove_each, send_each
+from bettercompute.cli.instances.options import NoWait, Wait, given
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, relative
@@ -29,6 +30,8 @@ _BACKUP_COLUMNS: Final[dict[str, str | Column]] = {
     "backup_of_name": "backup of",
     "size_bytes": Column(name="stored", show=lambda size: format_size(size) if size else ""),
     "volumes": "volumes",
+    "kind": "kind",
+    "state": Column(name="state", state=True),
 }
 
 
@@ -180,7 +183,7 @@ def list_images(
     if any(image.get("backup_of") for image in found):
         head = list(columns.items())
         columns = dict(head[:2]) | _BACKUP_COLUMNS | dict(head[2:])
-        found = [image | {"volumes": len(image["volumes"] or ()) or None} for image in found]
+        found = [image | {"volumes": len(image["volumes"] or ()) or None} | _briefly(image) for image in found]
     output.print_table(
         list(columns.values()), ([image[name] for name in columns] for image in found), wide=wide, empty=empty
     )
@@ -202,8 +205,72 @@ def show(
             "backup of": image.get("backup_of_name"),
             **{title: format_size(size) for title, size in sizes.items() if size},
             "added": dated(image["created_at"]),
+            **_backup_facts(image.get("backup")),
         }
     )
+
+
+def _briefly(image: dict[str, Any]) -> dict[str, str]:
+    if backup := image.get("backup"):
+        return {"kind": "increment" if backup["incremental"] else "whole", "state": backup["state"]}
+    return {"kind": "plain" if image.get("backup_of") else "", "state": ""}
+
+
+def _backup_facts(backup: dict[str, Any] | None) -> dict[str, Any]:
+    if backup is None:
+        return {}
+    return {
+        "kind": "increment"
+        if backup["incremental"]
+        else ", because ".join(filter(None, ("whole", backup["why_whole"]))),
+        "consistency": backup["consistency"],
+        "encrypted": "yes" if backup["encrypted"] else "no",
+        "store": backup["store"],
+        "plan": backup["plan"],
+        "state": ": ".join(filter(None, (backup["state"], backup["message"]))),
+        "verified": dated(backup["verified_at"]),
+    }
+
+
+@app.command()
+def verify(
+    name: Annotated[list[str], typer.Argument(help="Backups, as `images list` shows them; one or several.")],
+    node: Annotated[str | None, typer.Option(help="The host that does it. Default: that of the instance.")] = None,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Let a host restore backups into scratch space, and check them. No guest is touched.
+
+    \b
+    Example:
+      better-compute images verify before-upgrade --wait 1h
+    """
+    client, request = ApiClient.from_environment(api), given({"node_id": node})
+    begun, exit_code = send_each(name, lambda one: post(client, path_of("images", one, "verify"), request))
+    until_s = time.monotonic() + (wait or 0) / 1000
+    for before in begun:
+        image = before
+        for _ in polls(until_s=until_s) if wait is not None else ():
+            if (image := client.get(path_of("images", before["name"])))["backup"]["state"] != "verifying":
+                break
+        backup = image["backup"]
+        if json:
+            output.print_json(image)
+        if wait is not None and backup["verified_at"] == before["backup"]["verified_at"]:
+            why = (
+                backup["message"] or f"the work goes on, and `better-compute images show {image['name']}` tells its end"
+            )
+            output.print_error(
+                f"backup {image['name']} is {'damaged' if backup['state'] == 'damaged' else 'not verified'}: {why}"
+            )
+            exit_code = exit_code or output.EXIT_FAILED
+        elif not json:
+            output.console.print(
+                ": ".join(filter(None, (image["name"], backup["state"], backup["message"]))), markup=False
+            )
+    if exit_code:
+        raise typer.Exit(exit_code)
 
 
 @app.command()

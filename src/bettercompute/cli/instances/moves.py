@@ -42,6 +42,9 @@ def move(
     api: Api = None,
     json: Json = False,
     skip_store_check: _SkipStoreCheck = False,
+    drop_snapshots: Annotated[
+        bool, typer.Option("--drop-snapshots", help="Remove its snapshots, which cannot move with it.")
+    ] = False,
 ) -> None:
     """Move instances to other hosts, with their disks and addresses.
 
@@ -58,7 +61,8 @@ def move(
         raise typer.BadParameter("--host-is-off goes with --cancel; for a host that is dead, see `instances repair`")
     client = ApiClient.from_environment(api)
     action = ("move", "cancel") if cancel else ("move",)
-    request = {"host_is_off": host_is_off} if cancel else given({"node_id": node, "selector": selector})
+    wishes = given({"node_id": node, "selector": selector, "drop_snapshots": drop_snapshots or None})
+    request = {"host_is_off": host_is_off} if cancel else wishes
     query = _query(skip_store_check and not cancel)
     sent, exit_code = send_each(
         expand(instance), lambda one: post(client, path_of("instances", one, *action) + query, request)

@@ -38,7 +38,8 @@ def _byte_rate(text: str) -> int:
     return 0 if text.strip().lower() in _NO_LIMIT else size(text.strip().removesuffix("/s"))
 
 
-def _bit_rate(text: str) -> int:
+def bit_rate(text: str) -> int:
+    """Return the bits a second of a text such as 100Mbit, or 0 for `none`."""
     if text.strip().lower() in _NO_LIMIT:
         return 0
     found = _BIT_RATE.fullmatch(text.strip())
@@ -87,6 +88,11 @@ def split(texts: Iterable[str] | None) -> list[str] | None:
     return [part.strip() for text in texts for part in text.split(",")] if texts else None
 
 
+def plan_named(text: str | None) -> str | None:
+    """Return the value of --backup-plan as the API takes it."""
+    return "" if text is not None and text.strip().lower() == "none" else text
+
+
 def given(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return a request without the options that were left out, so that the API's defaults apply."""
     return {name: value for name, value in fields.items() if value is not None}
@@ -129,7 +135,7 @@ UserData = Annotated[
 ]
 Bandwidth = Annotated[
     int | None,
-    typer.Option("--bandwidth", parser=_bit_rate, metavar="RATE", help="Limit each direction: 100Mbit, 1Gbit or none."),
+    typer.Option("--bandwidth", parser=bit_rate, metavar="RATE", help="Limit each direction: 100Mbit, 1Gbit or none."),
 ]
 DiskIops = Annotated[
     int | None,
@@ -170,4 +176,7 @@ ShutdownTimeout = Annotated[
         metavar="DURATION",
         help="Cut the power if a shutdown takes longer, up to 30m. 0: the default of 60s.",
     ),
+]
+BackupPlan = Annotated[
+    str | None, typer.Option("--backup-plan", metavar="PLAN", help="Back it up by this plan, or by `none`.")
 ]

@@ -26,6 +26,15 @@ def summary(instance: Mapping[str, Any]) -> str:
     return ", ".join([f"{instance['name']}: {instance['state']} on {instance['node_id']}", *instance["addresses"]])
 
 
+def plan_of(instance: Mapping[str, Any]) -> str:
+    """Return an instance's backup plan with its next time. Empty: it has none."""
+    if not instance.get("backup_plan"):
+        return ""
+    when = "overdue since" if instance["backup_overdue"] else "due"
+    line = f"{instance['backup_plan']}, {when} {dated(instance['backup_due_at'])}"
+    return "\n".join(filter(None, (line, output.one_line(instance["backup_problem"]))))
+
+
 def print_list(instances: Iterable[Mapping[str, Any]], *, wide: bool, empty: str) -> None:
     """Print a table with a row for each instance."""
     columns: Mapping[str, str | Column] = {
@@ -56,6 +65,7 @@ def _notes(instance: Mapping[str, Any]) -> list[str]:
         "moving": _is_running(instance, "move"),
         "backing up": _is_running(instance, "backup"),
         "suspended": instance["suspended"],
+        "backup overdue": instance.get("backup_overdue"),
         "rescue": instance["rescue_image"],
     }
     return [note for note, applies in facts.items() if applies]
@@ -104,6 +114,10 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "volumes": "\n".join(
                 f"{one['volume_id']}  {format_size(one['size_bytes'])}" for one in instance["volumes"]
             ),
+            "snapshots": "\n".join(
+                f"{one['name']}  {one['state']}  {dated(one['taken_at'])}" for one in instance.get("snapshots", ())
+            ),
+            "backup plan": plan_of(instance),
             "network": instance["network"],
             "addresses": ", ".join(instance["addresses"]),
             "allow": ", ".join(instance["allow"]),

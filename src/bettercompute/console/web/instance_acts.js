@@ -1,8 +1,9 @@
 // @ts-check
 /** What is done to an instance that exists. Each dialog says what the guest and its disks will go through. */
 import { ask } from "./api.js";
+import { readPlans } from "./backups_page.js";
 import { copyable } from "./copy.js";
-import { attempt, checkbox, closeButton, field, fields, formDialog, openDialog } from "./dialog.js";
+import { attempt, checkbox, choice, closeButton, field, fields, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { customer, offer } from "./frame.js";
 import { PROVIDER } from "./instance_create.js";
@@ -193,7 +194,7 @@ const endRescueDialog = (instance) =>
   });
 
 /** @param {Detail} instance */
-const protection = (instance) =>
+export const protection = (instance) =>
   instance.protected &&
   h(
     "p",
@@ -207,7 +208,13 @@ function rebuildDialog(instance) {
   actDialog(instance, "rebuild", {
     button: "Rebuild",
     content: () => [
-      h("p", null, h("b", null, "Everything on its root disk is lost."), " It keeps its addresses and volumes."),
+      h(
+        "p",
+        null,
+        h("b", null, "Everything on its root disk is lost."),
+        " It keeps its addresses and volumes.",
+        instance.snapshots.length > 0 && " Its snapshots are removed.",
+      ),
       protection(instance) ||
       [
         imageChoice(values, instance.owner),
@@ -291,23 +298,42 @@ const filled = (values) =>
 
 /** @param {Detail} instance */
 export function backupDialog(instance) {
-  const values = { name: "", keep: "" };
+  const values = { name: "", keep: "", whole: false };
   actDialog(instance, "backup", {
     button: "Back up",
     content: () => [
       h(
         "p",
         null,
-        `Its ${disksOf(instance)} into the store. A running guest runs on, and its backup is crash-consistent.`,
+        "What has changed since its last backup goes into the store. A running guest runs on.",
       ),
       fields(
         field("Name of the backup", values, "name", { placeholder: `${instance.name}-DATE-TIME` }),
         field("Keep only the newest", values, "keep", { placeholder: "all; or e.g. 7", inputmode: "numeric" }),
       ),
-      values.keep.trim() && h("p", null, h("b", null, "Older backups of this instance are deleted.")),
+      checkbox("Store everything, and begin a new chain", values, "whole"),
+      values.keep.trim() && h("p", null, h("b", null, "Older backups that no plan has made are deleted.")),
     ],
-    body: () => ({ ...filled({ name: values.name }), keep: whole(values.keep) }),
+    body: () => ({ ...filled({ name: values.name, whole: values.whole }), keep: whole(values.keep) }),
     destroys: () => values.keep.trim() !== "",
+    needsHost: false,
+  });
+}
+
+/** @param {Detail} instance */
+export function planChoiceDialog(instance) {
+  const values = { backup_plan: instance.backup_plan ?? "" };
+  actDialog(instance, "set", {
+    title: `The backup plan of ${instance.name}`,
+    button: "Save",
+    content: () => [
+      choice("Plan", values, "backup_plan", [
+        { value: "", text: "none" },
+        ...(readPlans().value?.items ?? []).map((/** @type {any} */ one) => one.name),
+      ]),
+      quiet("The backups that it has stay until you delete them, or until their own plan does."),
+    ],
+    body: () => values,
     needsHost: false,
   });
 }
@@ -322,7 +348,7 @@ function disksOf({ disk_bytes, volumes }) {
 
 /** @param {Detail} instance @param {Record<string, any>} backup an image */
 export function restoreDialog(instance, backup) {
-  const values = { volumes: false };
+  const values = { volumes: false, erase_first: false };
   actDialog(instance, "rebuild", {
     title: `Restore ${instance.name} from ${backup.name}`,
     button: "Restore",
@@ -338,8 +364,12 @@ export function restoreDialog(instance, backup) {
           } is lost.`,
         ),
         " The guest restarts and keeps its addresses.",
+        instance.snapshots.length > 0 && " Its snapshots are removed.",
       ),
-      protection(instance) || backup.volumes.length > 0 && checkbox("Restore its volumes too", values, "volumes"),
+      protection(instance) || [
+        backup.volumes.length > 0 && checkbox("Restore its volumes too", values, "volumes"),
+        backup.backup && checkbox("If the host lacks room, erase the old disks first", values, "erase_first"),
+      ],
     ],
     body: () => filled({ image: backup.name, ...values }),
     isReady: () => !instance.protected,
@@ -349,7 +379,7 @@ export function restoreDialog(instance, backup) {
 
 /** @param {Detail} instance */
 function moveDialog(instance) {
-  const values = { node_id: "", selector: "" }, isStopped = instance.state === "stopped";
+  const values = { node_id: "", selector: "", drop_snapshots: false }, isStopped = instance.state === "stopped";
   actDialog(instance, "move", {
     button: "Move",
     content: () => [
@@ -364,6 +394,7 @@ function moveDialog(instance) {
         field("To the host", values, "node_id", { placeholder: "any that has room" }),
         field("Only hosts with", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
       ),
+      instance.snapshots.length > 0 && checkbox("Remove its snapshots, which cannot move", values, "drop_snapshots"),
     ],
     body: () => filled(values),
     needsHost: false,

@@ -1,12 +1,21 @@
 // @ts-check
 /** An instance's backups, and its backup or move that runs or has failed. */
 import { ask } from "./api.js";
-import { field, formDialog } from "./dialog.js";
+import { attempt, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { customer, go, offer } from "./frame.js";
-import { backupDialog, cancelDialog, canRebuild, isBusy, isGone, OPERATOR, restoreDialog } from "./instance_acts.js";
+import {
+  backupDialog,
+  cancelDialog,
+  canRebuild,
+  isBusy,
+  isGone,
+  OPERATOR,
+  planChoiceDialog,
+  restoreDialog,
+} from "./instance_acts.js";
 import { openClone, PROVIDER } from "./instance_create.js";
-import { mark, pages, quiet, table, time, withCode } from "./lists.js";
+import { mark, marked, pages, quiet, table, time, withCode } from "./lists.js";
 import { shellLine } from "./run_request.js";
 import { clock, counted, size } from "./words.js";
 
@@ -56,17 +65,24 @@ export function backupsView(instance) {
       name: ({ name }) => name,
       made: ({ created_at }) => time(created_at),
       holds: ({ volumes }) => `root disk${volumes.length ? ` and ${counted(volumes.length, "volume")}` : ""}`,
-      "in the store": ({ size_bytes }) => size(size_bytes),
+      "in the store": ({ size_bytes, backup }) => size(size_bytes) + (backup?.incremental ? " of changes" : ""),
+      consistency: ({ backup }) => backup?.consistency,
+      state: ({ backup }) => backup && [marked(backup.state), backup.message && quiet(backup.message)],
       "": (backup) =>
         h(
           "div",
           { class: "acts" },
           canRebuild(instance) && offer("Restore…", OPERATOR, () => restoreDialog(instance, backup)),
+          backup.backup && backup.backup.state !== "verifying" && !isGone(instance) &&
+            offer("Verify", PROVIDER, () => attempt(() => ask(`/v1/images/${backup.name}/verify`, { method: "POST" }))),
           offer("Clone…", PROVIDER, clone(backup)),
           offer("Delete…", { ...PROVIDER, whole: true }, () => deleteDialog(backup.name)),
         ),
     });
+  const { backup_plan, backup_due_at } = instance;
   return [
+    backup_plan && !isGone(instance) &&
+    h("p", null, `The plan ${backup_plan} backs it up. The next backup is due at ${clock(backup_due_at)}.`),
     pages(
       `/v1/images?backup_of=${instance.instance_id}&limit=500`,
       customer() ? "There is no backup. Your provider makes them." : "There is no backup.",
@@ -74,8 +90,9 @@ export function backupsView(instance) {
     ),
     h(
       "div",
-      null,
+      { class: "acts" },
       !isGone(instance) && !isBusy(instance) && offer("Back up now…", PROVIDER, () => backupDialog(instance)),
+      !isGone(instance) && offer("Choose a plan…", { ...PROVIDER, whole: true }, () => planChoiceDialog(instance)),
     ),
   ];
 }
@@ -86,7 +103,12 @@ function deleteDialog(name) {
   formDialog(`Delete the backup ${name}`, {
     button: "Delete",
     content: () => [
-      h("p", null, h("b", null, "Its files leave the store."), " Instances that were made from it keep their disks."),
+      h(
+        "p",
+        null,
+        h("b", null, "Its files leave the store"),
+        ", as soon as no later backup needs them. Instances that were made from it keep their disks.",
+      ),
       field(`Type ${name} to confirm`, values, "typed"),
     ],
     isReady: () => values.typed.trim().toLowerCase() === name,

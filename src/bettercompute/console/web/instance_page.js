@@ -7,6 +7,7 @@ import { instanceActs, isGone, pathOf } from "./instance_acts.js";
 import { backupsView, workflowNote } from "./instance_backups.js";
 import { graphsView } from "./instance_graphs.js";
 import { LIMITS } from "./instance_request.js";
+import { snapshotsView } from "./instance_snapshots.js";
 import { usageView } from "./instance_usage.js";
 import { ownerLink } from "./instances_page.js";
 import {
@@ -58,6 +59,7 @@ export function instancePage(id) {
       Usage: () => usageView(instance),
       Timeline: () => timeline(instance),
       Backups: () => backupsView(instance),
+      Snapshots: () => snapshotsView(instance),
     }),
   ];
 }
@@ -67,6 +69,11 @@ function notes(instance) {
   const { state, reason, message, host_away_since, rescue_image, suspended } = instance;
   const lines = [
     workflowNote(instance),
+    instance.backup_overdue && !isGone(instance) && [
+      mark("warning"),
+      `Its backup is overdue since ${clock(instance.backup_due_at)}`,
+      quiet(withCode(instance.backup_problem)),
+    ],
     (reason || message) && [reason, quiet(withCode(message))],
     state === "off" &&
     ["The guest has turned itself off", quiet("It stays off until it is started or its host boots.")],

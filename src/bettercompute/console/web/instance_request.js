@@ -173,11 +173,14 @@ export function instanceCommand(route, instance, body = {}) {
     ...each("--remove-volume", body.remove_volumes ?? []),
     ...RULES.flatMap((name) => each(option(name), body[name]?.length === 0 ? ["default"] : body[name] ?? [])),
     ...each("--ssh-key", body.ssh_keys ?? []),
-    ...[...SWITCHES, "off", "host_is_off", "force"].flatMap((name) => name in body ? option(name, !body[name]) : []),
+    ...[...SWITCHES, "off", "host_is_off", "force", "whole", "erase_first", "drop_snapshots"].flatMap((name) =>
+      name in body ? option(name, !body[name]) : []
+    ),
     ...verb === "rebuild" && body.volumes ? ["--volumes"] : [],
     ...verb === "backup"
       ? ["name", "keep"].flatMap((name) => body[name] === undefined ? [] : [option(name), String(body[name])])
       : [],
+    ..."backup_plan" in body ? ["--backup-plan", body.backup_plan || "none"] : [],
     ...cancel ? ["--cancel"] : [],
   ];
   const line = shellLine(["better-compute", "instances", verb, instance, ...words]);

@@ -59,17 +59,26 @@ const MARKS = {
   rejected: "red",
   unreachable: "red",
   lost: "red",
+  damaged: "red",
   disconnected: "amber",
   draining: "amber",
   expired: "amber",
   paused: "amber",
   warning: "amber",
   ...Object.fromEntries(
-    ["active", "connected", "deployed", "live", "ok", "running", "succeeded"].map((state) => [state, "green"]),
+    ["active", "connected", "deployed", "live", "ok", "running", "succeeded", "taken", "verified"].map((
+      state,
+    ) => [state, "green"]),
   ),
-  ...Object.fromEntries(["deleting", "ending", "starting", "stopping", "waiting"].map((state) => [state, "blue"])),
   ...Object.fromEntries(
-    ["cancelled", "deleted", "inspected", "joined", "new", "off", "stopped", "wiped"].map((state) => [state, "hollow"]),
+    ["deleting", "ending", "removing", "reverting", "starting", "stopping", "taking", "verifying", "waiting"].map((
+      state,
+    ) => [state, "blue"]),
+  ),
+  ...Object.fromEntries(
+    ["cancelled", "deleted", "inspected", "joined", "new", "off", "stopped", "stored", "wiped"].map((
+      state,
+    ) => [state, "hollow"]),
   ),
 };
 

@@ -13,6 +13,7 @@ import { takeFreshness } from "./freshness.js";
 import { gpusPage } from "./gpus_page.js";
 import { healthPage } from "./health_page.js";
 import { auditPage, eventsPage } from "./history_pages.js";
+import { backupsPage } from "./backups_page.js";
 import { imagesPage } from "./images_page.js";
 import { instancePage, readInstance } from "./instance_page.js";
 import { instancesPage } from "./instances_page.js";
@@ -47,6 +48,7 @@ const VIEWS = new Map(Object.entries({
   "machines/ID": { name: "", page: machinePage, whole: true, below: "machines" },
   images: { name: "Images", page: imagesPage, whole: true },
   networks: { name: "Networks", page: networksPage, whole: true },
+  backups: { name: "Backups", page: backupsPage, whole: true },
   nodes: { name: "Fleet", page: fleetPage, provider: true },
   "nodes/ID": { name: "", page: nodePage, provider: true, below: "nodes" },
   join: { name: "Add a node", page: joinPage, whole: true, below: "nodes" },

@@ -249,7 +249,27 @@ class InstanceHost(Protocol):
         authorization: bytes,
         progress: Callable[[str, int | None], Awaitable[None]],
     ) -> messages.InstanceSnapshotResult:
-        """Copy a disk and upload the copy; raises `HandlerFailed`."""
+        """Upload a plain copy of a disk; raises `HandlerFailed`, like the other methods."""
+        ...
+
+    async def back_up(
+        self,
+        payload: messages.InstanceSnapshotPayload,
+        *,
+        secret: Callable[[str], Awaitable[bytes]],
+        progress: Callable[[str, int | None], Awaitable[None]],
+    ) -> messages.InstanceSnapshotResult:
+        """Stream all disks of an instance into the store."""
+        ...
+
+    async def verify(
+        self,
+        payload: messages.InstanceVerifyPayload,
+        *,
+        secret: Callable[[str], Awaitable[bytes]],
+        progress: Callable[[str, int | None], Awaitable[None]],
+    ) -> messages.InstanceVerifyResult:
+        """Say whether a backup can be restored."""
         ...
 
 

@@ -3,6 +3,7 @@
 A disk gets its name only when it is whole, and its name says all that must be remembered about it: `root-N` was made
 for the rebuild N. So there is no record that a crash could leave at odds with the files. A restore makes the
 volumes first, as `volume-ID.for-root-N`, and they replace the old ones only when `root-N` is there too.
+`root-N.erased` stands for a disk that has made room for its own backup.
 """
 
 from __future__ import annotations
@@ -16,19 +17,20 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-from bettercompute.capacity.image_header import HEADER_BYTES, Header, check_fits, read_header
+from bettercompute.capacity import backup_chains
 from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances import uefi_variables
+from bettercompute.daemon.instances.backups import restoring
+from bettercompute.daemon.instances.backups.transfer import Chain, Transfer
 from bettercompute.daemon.instances.checks import is_backup
 from bettercompute.daemon.instances.cloud_init import cidata_disk
 from bettercompute.daemon.instances.downloads import download
 from bettercompute.daemon.instances.folders import (
     COPY_PREFIX,
     checked_id,
-    disk_full,
     file_errors,
     folder_of,
     make_folder,
@@ -38,13 +40,21 @@ from bettercompute.daemon.instances.folders import (
 from bettercompute.daemon.instances.images import ImageCache
 from bettercompute.daemon.instances.passthrough import lacks_nvswitches
 from bettercompute.daemon.instances.ports import Copy, Secret, Seed
-from bettercompute.daemon.instances.programs import ProgramFailed, run_program
-from bettercompute.daemon.instances.runtime import Disk, InstanceFailed, no_such_disk
+from bettercompute.daemon.instances.programs import run_program
+from bettercompute.daemon.instances.qcow2 import (
+    check_tables,
+    checked_header,
+    drop_bitmaps,
+    file_bytes_max,
+    qemu_img,
+    without_backing,
+)
+from bettercompute.daemon.instances.runtime import Disk, InstanceFailed, NoRoomBeside, no_such_disk
 from bettercompute.daemon.instances.space import Space, size_of
 from bettercompute.daemon.instances.trash import Trash
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.log_sources import LogsSettings
-from bettercompute.errors import Refused
+from bettercompute.daemon.tasks import run_with_background
 from bettercompute.pki.durable_files import LocalFiles, remove_folder_with_files, replace_file
 from bettercompute.protocol import messages
 from bettercompute.system import SystemClock
@@ -55,8 +65,9 @@ __all__ = ["FileDisks", "checked_header", "convert_to_raw"]
 # libvirt's AppArmor helper may read files outside its own folders only if they end in .qcow2, .iso and the like.
 _CIDATA = "cidata.iso"
 _ROOT = re.compile(r"root-([0-9]+)\.qcow2")
+_ERASED = re.compile(r"root-([0-9]+)\.erased")
 _BACKUP_PREFIX = "backup-"
-_COPY_TIMEOUT_S = 2 * 3600
+_GUARDED_COPY_S = 24 * 3600
 _SECTOR_BYTES = 512
 # A rescue disk is not counted in the instance's room. It has this much beyond its image, for tools that are installed.
 _RESCUE_SPARE_BYTES = 2 << 30
@@ -83,12 +94,14 @@ class FileDisks:
         self._keeps_trash = keeps_trash
         self._trash = Trash(settings.folder, clock)
         self._images = ImageCache(settings.folder, downloads=downloads, make_room=self._make_room, clock=clock)
-        self._space = Space(settings.folder, images=self._images, trash=self._trash, keeps_trash=keeps_trash)
+        self.folder = settings.folder
+        self.space = Space(settings.folder, images=self._images, trash=self._trash, keeps_trash=keeps_trash)
 
     async def rebuilds_of(self, allocation_id: str) -> int | None:
         """Return the rebuild of the newest root disk. None: there is no root disk."""
         with file_errors():
-            return max(_root_disks(self._folder(allocation_id)), default=None)
+            folder = self._folder(allocation_id)
+            return max([*_root_disks(folder), *_root_disks(folder, _ERASED)], default=None)
 
     def attached(self, entry: messages.InstanceSpec) -> tuple[Disk, ...]:
         """Return the rescue disk if there is one, the root disk, the volumes and cloud-init's disk."""
@@ -115,8 +128,11 @@ class FileDisks:
                 _backup_file(image, disk) for image, disk, _ in missing
             }:
                 await asyncio.to_thread(path.unlink, missing_ok=True)
+            streamed = [(image, disk) for image, disk, _ in missing if backup_chains.id_in(image.url)]
+            if lacking := [(image, disk) for image, disk in streamed if not _backup_file(image, disk).exists()]:
+                await self._restore(entry, lacking, Transfer(secret, self._downloads()))
             for image, disk, disk_bytes in missing:
-                bytes_max = _file_bytes_max(disk_bytes or _RESCUE_IMAGE_BYTES_MAX)
+                bytes_max = file_bytes_max(disk_bytes or _RESCUE_IMAGE_BYTES_MAX)
                 if not is_backup(image):
                     async with self._images.use(image, file_bytes_max=bytes_max) as source:
                         if disk_bytes is None:
@@ -138,6 +154,8 @@ class FileDisks:
         with file_errors():
             await asyncio.to_thread(make_folder, folder)
             await asyncio.to_thread(self._settle_volumes, folder)
+            if not _root_disks(folder) and max(_root_disks(folder, _ERASED), default=-1) >= entry.rebuilds:
+                raise InstanceFailed("restore-failed", "the old disk was erased for a restore: rebuild the instance")
             for image, disk, disk_bytes in _missing(folder, entry):
                 await self._copy(image, disk, disk_bytes=disk_bytes)
             await asyncio.to_thread(self._clear_away, folder, entry)
@@ -149,6 +167,29 @@ class FileDisks:
             if entry.state != messages.INSTANCE_STATE_STOPPED:
                 await asyncio.to_thread(_write_seed, folder, entry, seed)
         return self.attached(entry)
+
+    async def own(self, entry: messages.InstanceSpec, *, running: bool, missing_ok: bool = False) -> dict[str, Path]:
+        """Return the root disk and the volumes by volume id. That of the root disk is empty."""
+        folder = self._folder(entry.allocation_id)
+        with file_errors():
+            if not running:
+                await asyncio.to_thread(self._settle_volumes, folder)
+            # The newest that exists: the entry may ask for a rebuild that has failed.
+            disks = {"": _root_disk(folder, messages.InstanceSpec())}
+            disks |= {one.volume_id: _volume(folder, one) for one in entry.volumes if not one.deleted}
+            missing = [volume_id for volume_id, path in disks.items() if not path.exists()]
+        if missing and not missing_ok:
+            raise no_such_disk(missing[0])
+        return {volume_id: path for volume_id, path in disks.items() if volume_id not in missing}
+
+    async def keep_if_guarded(self, disks: Sequence[Path]) -> None:
+        """Copy disks that are about to lose data into the trash, if approvers guard that."""
+        for disk in disks if self._keeps_trash() else ():
+            with file_errors(), partial_file(copy := disk.with_name(f"{COPY_PREFIX}of-{disk.name}")) as partial:
+                async with self.space.claim(write_bytes=disk.stat().st_blocks * 512, disk_bytes=0):
+                    await run_program("cp", "--reflink=auto", disk, partial, timeout_s=_GUARDED_COPY_S)
+                await asyncio.to_thread(move, partial, copy)
+                await asyncio.to_thread(self._trash.put, copy)
 
     async def snapshot(
         self, entry: messages.InstanceSpec, volume_id: str, *, write: Callable[[Disk, Path], Awaitable[None]] | None
@@ -166,11 +207,11 @@ class FileDisks:
                 raise no_such_disk(volume_id)
             target = folder / f"{COPY_PREFIX}{os.urandom(4).hex()}.qcow2"
             try:
-                async with self._space.claim(write_bytes=source.stat().st_blocks * 512, disk_bytes=0):
+                async with self.space.borrow(source.stat().st_blocks * 512):
                     disk = Disk(path=source, format="qcow2", serial=volume_id[-20:] or "root")
                     await (write or _copy_stopped)(disk, target)
             except InstanceFailed as failure:
-                if failure.reason != "no-disk" or source.stat().st_size > _file_bytes_max(disk_bytes):
+                if failure.reason != "no-disk" or source.stat().st_size > file_bytes_max(disk_bytes):
                     raise
                 if write is not None:
                     cure = "or stop the instance, because a stopped disk is uploaded without a copy"
@@ -214,12 +255,12 @@ class FileDisks:
     async def tidy(self) -> None:
         """Remove what has been in the trash for long enough, and images that nobody has used for long."""
         with file_errors():
-            await self._space.tidy(keep_deleted_s=self._settings.keep_deleted_s)
+            await self.space.tidy(keep_deleted_s=self._settings.keep_deleted_s)
 
     async def storage(self) -> messages.VolumeStorage:
         """Return the space of the file system that holds the disks."""
         with file_errors():
-            return await asyncio.to_thread(self._space.storage)
+            return await asyncio.to_thread(self.space.storage)
 
     def _folder(self, allocation_id: str) -> Path:
         return folder_of(self._settings.folder, allocation_id)
@@ -237,6 +278,7 @@ class FileDisks:
             *folder.glob("rescue-*"),
             *folder.glob("*.vars"),
             *folder.glob("*.part"),
+            *folder.glob("*.erased"),
             *folder.glob(f"{_BACKUP_PREFIX}*"),
         ):
             if path.stem not in in_use:
@@ -253,15 +295,67 @@ class FileDisks:
                 self._trash.put(volume)
             move(restored, volume)
 
+    async def _restore(
+        self, entry: messages.InstanceSpec, wanted: Sequence[tuple[messages.InstanceImage, Path]], transfer: Transfer
+    ) -> None:
+        """Make a qcow2 file of each of these disks of one streamed backup."""
+        folder = self._folder(entry.allocation_id)
+        await asyncio.to_thread(make_folder, folder)
+        try:
+            chain = await transfer.chain(backup_chains.id_in(wanted[0][0].url))
+            needed_bytes = restoring.room_for(chain, [backup_chains.volume_in(image.url) for image, _ in wanted])
+            async with contextlib.AsyncExitStack() as room:
+                try:
+                    await room.enter_async_context(self.space.borrow(needed_bytes))
+                except InstanceFailed as no_room:
+                    await self._erase_for(entry, chain, transfer, needed_bytes=needed_bytes, no_room=no_room)
+                work = _make_files(transfer, chain, wanted)
+                if _root_disks(folder):  # only the old disks were sold
+                    work = run_with_background(work, self.space.give_way(lambda: folder.glob(f"{_BACKUP_PREFIX}*")))
+                await work
+        except InstanceFailed as failure:
+            if _root_disks(folder, _ERASED):  # for other reasons, the control plane offers a way back to the old disk
+                raise InstanceFailed("restore-failed", f"the old disks are erased, and {failure.message}") from None
+            if failure.reason == "no-disk":
+                for path in folder.glob(f"{_BACKUP_PREFIX}*"):
+                    path.unlink(missing_ok=True)
+            raise
+
+    async def _erase_for(
+        self,
+        entry: messages.InstanceSpec,
+        chain: Chain,
+        transfer: Transfer,
+        *,
+        needed_bytes: int,
+        no_room: InstanceFailed,
+    ) -> None:
+        """Erase the disks that a backup replaces, if that is asked for, allowed and enough."""
+        folder = self._folder(entry.allocation_id)
+        if _root_disks(folder, _ERASED) and not _root_disks(folder):
+            return
+        roots = list(_root_disks(folder).values())
+        volumes = [_volume(folder, one) for one in entry.volumes if one.HasField("image")]
+        old = [path for path in (*roots, *volumes) if path.exists()]
+        spare_bytes = self.space.spare_bytes() + sum(path.stat().st_blocks * 512 for path in old)
+        if not roots or self._keeps_trash() or spare_bytes < needed_bytes:
+            raise no_room
+        if entry.erases_for != entry.rebuilds:
+            raise NoRoomBeside
+        await transfer.read_through(chain)
+        replace_file(LocalFiles(), _root_disk(folder, messages.InstanceSpec()).with_suffix(".erased"), b"")
+        for path in old:
+            await asyncio.to_thread(path.unlink)
+
     async def _make_room(self, download_bytes: int) -> None:
         with file_errors():
-            async with self._space.claim(write_bytes=download_bytes, disk_bytes=0):
+            async with self.space.borrow(download_bytes):
                 return
 
     async def _check_rescue_fits(self, image: messages.InstanceImage, source: Path) -> None:
         """Fail while the guest still runs. No room was reserved for a rescue disk."""
         header = await asyncio.to_thread(checked_header, source, image.format, _RESCUE_IMAGE_BYTES_MAX)
-        async with self._space.claim(write_bytes=0, disk_bytes=header.disk_bytes + _RESCUE_SPARE_BYTES, counted=False):
+        async with self.space.claim(write_bytes=0, disk_bytes=header.disk_bytes + _RESCUE_SPARE_BYTES, counted=False):
             return
 
     async def _copy(self, image: messages.InstanceImage, disk: Path, *, disk_bytes: int | None) -> None:
@@ -270,31 +364,31 @@ class FileDisks:
         file = (
             contextlib.nullcontext(_backup_file(image, disk))
             if is_backup(image)
-            else self._images.use(image, file_bytes_max=_file_bytes_max(image_bytes_max))
+            else self._images.use(image, file_bytes_max=file_bytes_max(image_bytes_max))
         )
         async with file as source:
             header = await asyncio.to_thread(checked_header, source, image.format, image_bytes_max)
             size_bytes = header.disk_bytes + _RESCUE_SPARE_BYTES if disk_bytes is None else disk_bytes
             formats = ("-f", header.format, "-O", "qcow2")
             if header.format == "qcow2":
-                await _check_tables(source)
+                await check_tables(source)
                 if is_backup(image):  # It was downloaded for this disk alone, and may be too large to have twice.
-                    async with self._space.claim(
+                    async with self.space.claim(
                         write_bytes=0,
                         disk_bytes=max(size_bytes - source.stat().st_size, 0),
                         counted=disk_bytes is not None,
                     ):
-                        if _ROOT.fullmatch(disk.name):
+                        if _ROOT.fullmatch(disk.name) and not backup_chains.id_in(image.url):
                             await asyncio.to_thread(uefi_variables.restore, source, disk=disk)
                         await _resize(source, size_bytes)
                         await asyncio.to_thread(move, source, disk)
                     return
-            required_bytes = json.loads(await _qemu_img("measure", "--output=json", *formats, source))["required"]
-            async with self._space.claim(
+            required_bytes = json.loads(await qemu_img("measure", "--output=json", *formats, source))["required"]
+            async with self.space.claim(
                 write_bytes=required_bytes, disk_bytes=size_bytes, counted=disk_bytes is not None
             ):
                 with partial_file(disk) as partial:
-                    await _qemu_img("convert", *formats, source, partial)
+                    await qemu_img("convert", *formats, source, partial)
                     await _resize(partial, size_bytes)
                     await asyncio.to_thread(move, partial, disk)
 
@@ -303,13 +397,24 @@ class FileDisks:
         present_bytes = size_of(disk)
         if present_bytes is not None and present_bytes >= size_bytes:
             return
-        async with self._space.claim(write_bytes=0, disk_bytes=size_bytes - (present_bytes or 0)):
+        async with self.space.claim(write_bytes=0, disk_bytes=size_bytes - (present_bytes or 0)):
             if present_bytes is not None:
+                await drop_bitmaps(disk)
                 await _resize(disk, size_bytes)
                 return
             with partial_file(disk) as partial:
-                await _qemu_img("create", "-f", "qcow2", partial, str(size_bytes))
+                await qemu_img("create", "-f", "qcow2", partial, str(size_bytes))
                 await asyncio.to_thread(move, partial, disk)
+
+
+async def _make_files(transfer: Transfer, chain: Chain, wanted: Sequence[tuple[messages.InstanceImage, Path]]) -> None:
+    for image, disk in wanted:
+        with partial_file(_backup_file(image, disk)) as partial:
+            await restoring.make_disk(transfer, chain, backup_chains.volume_in(image.url), partial)
+            if _ROOT.fullmatch(disk.name):
+                variables = await restoring.variables_of(transfer, chain)
+                await asyncio.to_thread(uefi_variables.install, variables, disk=disk)
+            await asyncio.to_thread(move, partial, _backup_file(image, disk))
 
 
 def _missing(folder: Path, entry: messages.InstanceSpec) -> list[tuple[messages.InstanceImage, Path, int | None]]:
@@ -334,10 +439,10 @@ def _backup_file(image: messages.InstanceImage, disk: Path) -> Path:
     return disk.with_name(f"{_BACKUP_PREFIX}{disk.stem}-{image.sha256.hex()}")
 
 
-def _root_disks(folder: Path) -> dict[int, Path]:
+def _root_disks(folder: Path, form: re.Pattern[str] = _ROOT) -> dict[int, Path]:
     # Not by glob, which would take a folder that cannot be read for an empty one, and so a disk for lost.
     names = LocalFiles().names(folder)
-    return {int(found[1]): folder / found[0] for found in map(_ROOT.fullmatch, names) if found}
+    return {int(found[1]): folder / found[0] for found in map(form.fullmatch, names) if found}
 
 
 def _root_disk(folder: Path, entry: messages.InstanceSpec) -> Path:
@@ -355,68 +460,21 @@ def _volume(folder: Path, volume: messages.InstanceVolume) -> Path:
     return folder / f"volume-{checked_id(volume.volume_id)}.qcow2"
 
 
-def _file_bytes_max(disk_bytes: int) -> int:
-    """A full qcow2 file is larger than its disk by its tables."""
-    return disk_bytes + disk_bytes // 50 + HEADER_BYTES
-
-
-def checked_header(image: Path, stated_format: str, disk_bytes: int | None = None) -> Header:
-    """Return the header of an image that QEMU may open, and that fits a disk. Raises `InstanceFailed`."""
-    if not stated_format:
-        raise InstanceFailed("image-unreadable", "the image has no format: add it again with `--format`")
-    with image.open("rb") as file:
-        try:
-            header = read_header(file.read(HEADER_BYTES), file_bytes=image.stat().st_size, stated_format=stated_format)
-            if disk_bytes is not None:
-                check_fits(header.disk_bytes, disk_bytes=disk_bytes)
-        except Refused as refusal:
-            raise InstanceFailed(refusal.reason, refusal.message) from None
-    return header
-
-
 async def convert_to_raw(image: Path, target: Path) -> None:
     """Write the disk of a qcow2 file that has passed `checked_header` as a sparse file."""
-    await _check_tables(image)
-    await _qemu_img("convert", "-O", "raw", _without_backing(image), target)
-
-
-async def _check_tables(image: Path) -> None:
-    """`qemu-img convert` reads what is missing of a large truncated file as zeros, and succeeds."""
-    try:
-        await run_program("qemu-img", "check", "-f", "qcow2", image, timeout_s=600)
-    except ProgramFailed as failure:
-        if "ERROR" not in failure.problem and "Leaked cluster" in failure.problem:
-            return  # They only waste space.
-        if "not installed" in failure.problem:
-            raise
-        raise InstanceFailed(
-            "image-unreadable", f"the image is damaged or truncated: build or copy it again ({failure.problem[-200:]})"
-        ) from None
+    await check_tables(image)
+    await qemu_img("convert", "-O", "raw", without_backing(image), target)
 
 
 async def _resize(disk: Path, size_bytes: int) -> None:
-    await _qemu_img("resize", _without_backing(disk), str(size_bytes + -size_bytes % _SECTOR_BYTES))
+    await qemu_img("resize", without_backing(disk), str(size_bytes + -size_bytes % _SECTOR_BYTES))
 
 
 async def _copy_stopped(disk: Disk, target: Path) -> None:
     target.touch(0o600, exist_ok=False)  # noqa: ASYNC240 - it is empty
     # If it outlived a killed daemon, its lock on the disk would keep the guest from starting.
     launcher = ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") else ()
-    await _qemu_img("convert", "-O", "qcow2", _without_backing(disk.path), target, launcher=launcher)
-
-
-def _without_backing(disk: Path) -> str:
-    """QEMU has written the file's header, so no backing file that is named there is opened."""
-    return "json:" + json.dumps({"driver": "qcow2", "backing": None, "file": {"driver": "file", "filename": str(disk)}})
-
-
-async def _qemu_img(*arguments: str | Path, launcher: tuple[str, ...] = ()) -> str:
-    try:
-        return await run_program(*launcher, "qemu-img", *arguments, timeout_s=_COPY_TIMEOUT_S)
-    except ProgramFailed as failure:
-        if "No space left on device" in failure.problem:
-            raise disk_full() from None
-        raise
+    await qemu_img("convert", "-O", "qcow2", without_backing(disk.path), target, launcher=launcher)
 
 
 def _write_seed(folder: Path, entry: messages.InstanceSpec, seed: Seed) -> None:

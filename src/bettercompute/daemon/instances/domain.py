@@ -15,9 +15,10 @@ from bettercompute.daemon.instances.runtime import Plan, cpu_weight
 from bettercompute.daemon.inventory.findings import listed_numbers
 from bettercompute.protocol import messages
 
-__all__ = ["CPU_PERIOD_US", "NAME_PREFIX", "Definition", "definitions", "domain_uuid", "domain_xml"]
+__all__ = ["AGENT_CHANNEL", "CPU_PERIOD_US", "NAME_PREFIX", "Definition", "definitions", "domain_uuid", "domain_xml"]
 
 NAME_PREFIX = "bc-"
+AGENT_CHANNEL = "org.qemu.guest_agent.0"
 CPU_PERIOD_US = 100_000
 _OUR_NAMESPACE = "urn:better-compute:instance:1"
 # The size of OVMF's 64-bit PCI window by default. The emulated devices keep that much.
@@ -107,6 +108,9 @@ def domain_xml(
     serial = _add(devices, "serial", type="unix")
     _add(serial, "source", mode="bind", path=serial_socket)
     _add(serial, "log", file=serial_log, append="on")
+    # With a place that libvirt chooses, the controller would move the disks to other PCI addresses.
+    _add(_add(devices, "controller", type="virtio-serial"), "address", type="pci", domain=0, bus=0, slot=16, function=0)
+    _add(_add(devices, "channel", type="unix"), "target", type="virtio", name=AGENT_CHANNEL)
     # libvirt puts this socket into the domain's own folder, where QEMU may create it and other users cannot look.
     _add(_add(devices, "graphics", type="vnc"), "listen", type="socket")
     _add(_add(devices, "video"), "model", type="vga")

@@ -27,9 +27,16 @@ from bettercompute.protocol.limits import MAX_SENTENCE_CHARS
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import printable
 
-__all__ = ["Verdict", "examine", "judge_space"]
+__all__ = ["Verdict", "examine", "judge_space", "lacking_for_backups"]
 
 _PACKAGES: Final = {"qemu-img": "qemu-utils or qemu-img", "nft": "nftables", "ip": "iproute2 or iproute"}
+_FOR_BACKUPS: Final = {
+    "age": "age",
+    "zstd": "zstd",
+    "nbdcopy": "libnbd-bin or libnbd",
+    "qemu-nbd": "qemu-utils or qemu-img",
+}
+_FOR_BITMAPS: Final = {"qemu-storage-daemon": "qemu-system-common or qemu-img"}
 _KVM_CURE: Final = "turn on virtualization in its firmware, and load the module kvm_intel or kvm_amd"
 # Each is the smaller of a size and a part of the file system. Full is below the reserve that copies leave free.
 _LOW: Final = (10 << 30, 10)
@@ -92,10 +99,20 @@ def judge_space(storage: messages.VolumeStorage, *, before: str = "") -> Verdict
     return Verdict(name="space", message=f"{format_size(storage.available_bytes)} are free")
 
 
+def lacking_for_backups(runtimes: Sequence[str]) -> dict[str, str]:
+    """Return the missing programs of streamed backups and snapshots, each with its package."""
+    needed = _FOR_BACKUPS | (_FOR_BITMAPS if LIBVIRT_KVM in runtimes else {})
+    return {program: package for program, package in needed.items() if shutil.which(program) is None}
+
+
 def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: HostRoot) -> Iterator[Verdict]:
     if CLOUD_HYPERVISOR in runtimes or (LIBVIRT_KVM in runtimes and settings.accelerator == "kvm"):
         yield _kvm(root, runtime="" if settings.accelerator == "kvm" else CLOUD_HYPERVISOR)
     yield _programs(_PACKAGES)
+    if lacking := lacking_for_backups(runtimes):
+        effect = f"without {', '.join(lacking)}, the host makes only plain backups, and restores no others"
+        cure = f"install {'; '.join(lacking.values())}, and restart bcd"
+        yield _verdict("backups", f"{effect}: {cure}", reason="no-backup-programs", closes="")
     if shutil.which("tc") is None:
         no_tc = "without tc, the host cannot find a firewall that cuts its guests off: install iproute2 or iproute-tc"
         yield _verdict("tc", no_tc, reason="no-tc", closes="")

@@ -16,7 +16,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Literal
 
+from bettercompute.capacity import backup_chains
 from bettercompute.daemon.instance_settings import LIBVIRT_KVM
+from bettercompute.daemon.instances.backups.pretended import PretendedBackups, forget_checkpoints
+from bettercompute.daemon.instances.backups.transfer import Transfer
 from bettercompute.daemon.instances.checks import is_backup
 from bettercompute.daemon.instances.downloads import download
 from bettercompute.daemon.instances.folders import checked_id
@@ -55,9 +58,13 @@ def pretended_ports(
 ) -> Ports:
     """Return a pretended host that keeps everything below a folder. `downloads` gives the address rules."""
     runtime = FilesRuntime(folder, clock=clock, boot_id=boot_id)
+    disks = _Disks(folder, downloads)
+    backups = PretendedBackups(disks.by_volume, downloads)
     return Ports(
         runtime=runtime,
-        disks=_Disks(folder, downloads),
+        disks=disks,
+        chains=backups,
+        snapshots=backups,
         network=_Network(runtime),
         records=FileRecords(folder),
         connect=_connect,
@@ -195,7 +202,19 @@ class _Disks:
         """Download backups. Other images are only pretended."""
         for image, _ in await self._missing(entry):
             path = self._downloaded(entry, image)
-            if is_backup(image) and not path.exists():
+            if (backup_id := backup_chains.id_in(image.url)) and not path.exists():
+                transfer = Transfer(secret, self._downloads())
+                chain, volume_id = await transfer.chain(backup_id), backup_chains.volume_in(image.url)
+                if (
+                    max(file.unpacked_bytes or _DISK_BYTES_MAX + 1 for file in chain.manifests[0].files)
+                    > _DISK_BYTES_MAX
+                ):
+                    raise InstanceFailed(
+                        "image-too-large", "a pretended host restores no real disk: choose another host"
+                    )
+                read = [await transfer.read(chain, one, chain.number_of(one, volume_id)) for one in chain.manifests]
+                _replace(path, read[-1])
+            elif is_backup(image) and not path.exists():
                 path.parent.mkdir(parents=True, exist_ok=True)
                 await download(
                     image,
@@ -212,6 +231,7 @@ class _Disks:
             made_from = f"A pretended disk, made from {image.name or 'an image'}.\n".encode()
             _replace(path, self._downloaded(entry, image).read_bytes() if is_backup(image) else made_from)
         if rebuilds is None or rebuilds < entry.rebuilds:
+            forget_checkpoints(folder)
             _replace(folder / "root.disk", b"%d\n" % entry.rebuilds)
         deleted = [self._data(entry, volume.volume_id) for volume in entry.volumes if volume.deleted]
         for path in (*folder.glob("backup-*"), *deleted):
@@ -219,8 +239,12 @@ class _Disks:
         return self.attached(entry)
 
     def attached(self, entry: messages.InstanceSpec) -> tuple[Disk, ...]:
+        disks = self.by_volume(entry).items()
+        return tuple(Disk(path=path, format="raw", serial=one[-20:] or "root") for one, path in disks)
+
+    def by_volume(self, entry: messages.InstanceSpec) -> dict[str, Path]:
         volume_ids = ["", *(volume.volume_id for volume in entry.volumes if not volume.deleted)]
-        return tuple(Disk(path=self._data(entry, one), format="raw", serial=one[-20:] or "root") for one in volume_ids)
+        return {one: self._data(entry, one) for one in volume_ids}
 
     async def snapshot(
         self, entry: messages.InstanceSpec, volume_id: str, *, write: Callable[[Disk, Path], Awaitable[None]] | None
@@ -259,7 +283,8 @@ class _Disks:
         )
 
     def _downloaded(self, entry: messages.InstanceSpec, image: messages.InstanceImage) -> Path:
-        return self._folder / entry.allocation_id / f"backup-{image.sha256.hex()}"
+        volume_id = backup_chains.volume_in(image.url) if backup_chains.id_in(image.url) else ""
+        return self._folder / entry.allocation_id / f"backup-{image.sha256.hex()}{volume_id}"
 
     async def discard(self, allocation_id: str) -> None:
         with contextlib.suppress(FileNotFoundError):

@@ -15,6 +15,7 @@ from bettercompute.daemon.journal.files import sync_folder
 __all__ = [
     "COPY_PREFIX",
     "IMAGES",
+    "SCRATCH",
     "TRASH",
     "TRIAL",
     "checked_id",
@@ -30,6 +31,8 @@ IMAGES = "images"
 TRASH = "trash"
 TRIAL = "check"
 """Stands for the id of an allocation, for the guest of `capacity check`."""
+SCRATCH = "verify"
+"""Stands for the id of an allocation, for the disks of a backup that is being verified."""
 COPY_PREFIX = "copy-"
 """Begins the name of a copy for a backup, in the folder of its allocation."""
 

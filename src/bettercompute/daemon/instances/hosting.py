@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, RUNTIME_KIND, runtimes_of
 from bettercompute.daemon.instances.checks import is_id
-from bettercompute.daemon.instances.examination import Verdict, examine
+from bettercompute.daemon.instances.examination import Verdict, examine, lacking_for_backups
 from bettercompute.daemon.instances.folders import TRIAL
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.inventory.room import host_room
@@ -35,6 +35,8 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_CPU_LIMIT,
     capabilities.INSTANCE_CONNECTION_LIMIT,
     capabilities.INSTANCE_SHUTDOWN,
+    capabilities.INSTANCE_BACKUP_CHAINS,
+    capabilities.INSTANCE_SNAPSHOTS,
 )
 
 
@@ -103,7 +105,11 @@ class LocalHosting:
 
     def capabilities(self) -> list[str]:
         """Return what the host enforces. A driver is not told of processors to pin or to limit."""
-        untold = (capabilities.INSTANCE_PLACEMENT, capabilities.INSTANCE_CPU_LIMIT) if self._by_driver else ()
+        untold = [capabilities.INSTANCE_PLACEMENT, capabilities.INSTANCE_CPU_LIMIT] if self._by_driver else []
+        if not self._pretends and lacking_for_backups((self.runtime_name, *self._others)):
+            untold += [capabilities.INSTANCE_BACKUP_CHAINS, capabilities.INSTANCE_SNAPSHOTS]
+        elif not self._has_libvirt:
+            untold.append(capabilities.INSTANCE_SNAPSHOTS)
         return [name for name in CAPABILITIES if name not in untold]
 
     async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
@@ -134,17 +140,22 @@ class LocalHosting:
             )
         from bettercompute.daemon.instances import dial
         from bettercompute.daemon.instances.disks import FileDisks
+        from bettercompute.daemon.instances.file_chains import FileChains
+        from bettercompute.daemon.instances.internal_snapshots import InternalSnapshots
         from bettercompute.daemon.instances.network import HostNetwork, tap_name
         from bettercompute.daemon.instances.ports import Ports
         from bettercompute.daemon.instances.records import FileRecords
         from bettercompute.daemon.instances.store import HttpStore
 
         settings = self._config.instances
+        disks = FileDisks(
+            settings, downloads=lambda: means.config().logs, keeps_trash=means.keeps_trash, clock=means.world.clock
+        )
         return Ports(
             runtime=self._runtime(),
-            disks=FileDisks(
-                settings, downloads=lambda: means.config().logs, keeps_trash=means.keeps_trash, clock=means.world.clock
-            ),
+            disks=disks,
+            chains=FileChains(disks, settings=lambda: means.config().logs, with_libvirt=self._has_libvirt),
+            snapshots=InternalSnapshots(disks) if self._has_libvirt else None,
             network=HostNetwork(settings, metadata_listen=self._config.metadata_listen),
             records=FileRecords(self._folder),
             other_runtimes=self._others,
@@ -169,6 +180,10 @@ class LocalHosting:
         """Remove what an interrupted `try_out` has left."""
         if await asyncio.to_thread(os.access, self._folder / TRIAL, os.F_OK):
             await self._trial().remove_guest()
+
+    @property
+    def _has_libvirt(self) -> bool:
+        return not self._by_driver and LIBVIRT_KVM in (self.runtime_name, *self._others)
 
     def _trial(self) -> Trial:
         from bettercompute.daemon.instances.trial import Trial

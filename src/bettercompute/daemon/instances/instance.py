@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 import structlog
 
+from bettercompute.capacity import snapshots
 from bettercompute.daemon.instances import rules
 from bettercompute.daemon.instances.checks import problem_of
 from bettercompute.daemon.instances.places import Places
@@ -21,6 +22,7 @@ from bettercompute.daemon.instances.runtime import (
     Guest,
     GuestState,
     InstanceFailed,
+    NoRoomBeside,
     Plan,
     RuntimeDown,
     Tap,
@@ -41,6 +43,7 @@ _MESSAGE_CHARS_MAX: Final = 1_000
 _WITHOUT_RUNTIME: Final = frozenset({Step.ADMIT, Step.ACCEPT, Step.REST, Step.DISCARD})
 _RUNTIME_RETRY_S: Final = 1.0
 _POLL_S: Final = 0.1
+_WANTED_S: Final = 0.5
 # A copy waits so long for a start or a rebuild to end, and for a stop beyond its guest's time to shut down.
 _AT_REST_S: Final = 600
 
@@ -107,6 +110,13 @@ class Instance:
         if self.situation.entry.state != messages.INSTANCE_STATE_DELETED:
             await self._deleted.wait()
         raise InstanceFailed("deleted", "the instance was deleted")
+
+    async def fail_when_started(self) -> None:
+        """Raise `InstanceFailed` as soon as a guest that rests is asked to start, so that no backup holds it up."""
+        rested = self._record.rests
+        while not rested or self._record.rests:  # noqa: ASYNC110 - as in `disks_at_rest`
+            await asyncio.sleep(_WANTED_S)
+        raise InstanceFailed("interrupted", "the guest was started while its disks were copied: try again")
 
     @contextlib.asynccontextmanager
     async def disks_at_rest(self, *, must_be_stopped: bool) -> AsyncIterator[tuple[messages.InstanceSpec, bool]]:
@@ -283,16 +293,16 @@ class Instance:
         entry, places = self._record.entry, self._around.places
         rebuilds = await self._require_disk(made=self._record.made or self.situation.entry.made)
         seed = replace(await self._seed(), nameservers=await self._nameservers())
-        copies = await self._fetch(rebuilds)
+        copies = await self._fetch(entry, rebuilds)
+        await self._settle_snapshots(running=False)
         async with places.copying() if copies else places.quick:
             disks = await self._ports.disks.prepare(entry, seed)
         while not self._record.rests and self._around.is_blocked(entry):  # noqa: ASYNC110 - as in `disks_at_rest`
             await asyncio.sleep(_POLL_S)
         return disks
 
-    async def _fetch(self, rebuilds: int | None) -> bool:
+    async def _fetch(self, entry: messages.InstanceSpec, rebuilds: int | None) -> bool:
         """Download without a place, so that a slow server holds nobody else up. Return whether a disk will be made."""
-        entry = self._record.entry
         copies = rebuilds is None or rebuilds < entry.rebuilds or entry.HasField("rescue_image")
         if copies or any(volume.HasField("image") for volume in entry.volumes):
             await self._ports.disks.fetch(entry, self._secret)
@@ -300,7 +310,20 @@ class Instance:
 
     async def _get_ready(self) -> None:
         await self._seed()
-        await self._fetch(await self._ports.disks.rebuilds_of(self._id))
+        entry = self._record.entry
+        try:
+            await self._fetch(rules.changed(entry, erases_for=0), await self._ports.disks.rebuilds_of(self._id))
+        except NoRoomBeside:
+            if entry.erases_for != entry.rebuilds:
+                raise
+
+    async def _settle_snapshots(self, *, running: bool) -> None:
+        """It takes no place, because removing a snapshot may take minutes."""
+        left = snapshots.after(self._record.entry, done_ms=self._record.done_ms)
+        if not snapshots.is_settled(left):
+            if self._ports.snapshots is None:
+                raise InstanceFailed("snapshot-failed", "the host's runtime has no snapshots: remove the snapshot")
+            await self._ports.snapshots.settle(left, running=running)
 
     async def _start(self) -> None:
         async with self._touching():
@@ -327,8 +350,9 @@ class Instance:
             if record.done_ms != record.entry.changed_at_ms:
                 disks = self._ports.disks.attached(record.entry)
                 await self._ports.runtime.limit(Plan(entry=record.entry, disks=disks, tap=tap))
-            if record.phase is not Phase.UP or record.done_ms != record.entry.changed_at_ms:
-                await self._store(phase=Phase.UP, done_ms=record.entry.changed_at_ms, made=True, turned_off=False)
+        await self._settle_snapshots(running=True)
+        if record.phase is not Phase.UP or record.done_ms != record.entry.changed_at_ms:
+            await self._store(phase=Phase.UP, done_ms=record.entry.changed_at_ms, made=True, turned_off=False)
 
     async def _press(self) -> None:
         situation = self.situation

@@ -1,11 +1,12 @@
-"""Copy the disk of a running guest with a backup job of libvirt."""
+"""Copy the disks of a running guest with a backup job of libvirt."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from xml.sax.saxutils import quoteattr
 
@@ -14,7 +15,17 @@ from bettercompute.daemon.instances.programs import ProgramFailed
 from bettercompute.daemon.instances.runtime import Disk, InstanceFailed
 from bettercompute.daemon.instances.virsh import NOT_RUNNING, plain, virsh
 
-__all__ = ["abort_copy", "copy_disk", "interrupted"]
+__all__ = [
+    "abort_copy",
+    "begin_job",
+    "copy_disk",
+    "devices_of",
+    "finish_job",
+    "guest_ended",
+    "interrupted",
+    "is_idle",
+    "require_idle",
+]
 
 # The pause between two questions about a copy doubles.
 _JOB_POLL_S_MIN, _JOB_POLL_S_MAX = 0.05, 2.0
@@ -27,26 +38,67 @@ _IDLE = f"{_GONE}|no domain backup job|no job is active"
 
 async def copy_disk(domain: str, disk: Disk, target: Path, progress: Callable[[int], Awaitable[None]]) -> None:
     """Let QEMU copy the disk while the guest goes on writing to it."""
-    if await _backup_job(domain):
+    await require_idle(domain)
+    with guest_ended():
+        [name] = await devices_of(domain, [disk.path])
+        await begin_job(
+            domain,
+            f"<domainbackup mode='push'><disks><disk name={quoteattr(name)} type='file'><driver type='qcow2'/>"
+            f"<target file={quoteattr(os.fspath(target))}/></disk></disks></domainbackup>",
+        )
+        await finish_job(domain, progress)
+
+
+async def is_idle(domain: str) -> bool:
+    """Return whether a domain has no backup job."""
+    return not await _backup_job(domain)
+
+
+async def require_idle(domain: str) -> None:
+    """Fail if the domain has a backup job, of which libvirt runs one at a time."""
+    if not await is_idle(domain):
         raise InstanceFailed("busy", "another program on the host is backing the guest up: try again after that")
+
+
+async def devices_of(domain: str, disks: Sequence[Path]) -> list[str]:
+    """Return libvirt's name of each disk."""
+    rows = [line.split(maxsplit=1) for line in (await virsh("domblklist", domain)).splitlines()]
+    names = {row[-1]: row[0] for row in rows if row}
+    if not names.keys() >= set(map(os.fspath, disks)):
+        raise InstanceFailed("not-made", "the guest does not have this disk yet: restart the instance, and try again")
+    return [names[os.fspath(path)] for path in disks]
+
+
+async def begin_job(domain: str, xml: str, *, checkpoint: Path | None = None) -> None:
+    """Begin a backup job, and at the same moment the checkpoint that a file describes."""
+    files = ("/dev/stdin",) if checkpoint is None else ("/dev/stdin", os.fspath(checkpoint))
+    # libvirtd goes on when virsh is killed, and `abort_copy` would come too early to find the job.
+    begin = asyncio.ensure_future(virsh("backup-begin", domain, *files, stdin=xml.encode()))
     try:
-        await _begin_backup(domain, disk, target)
-        pause_s = _JOB_POLL_S_MIN
-        while (job := await _job(domain)).get("Job type", _NO_JOB) != _NO_JOB:
-            await progress(100 * int(job.get("disk_processed", 0)) // max(1, int(job.get("disk_total", 0))))
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _JOB_POLL_S_MAX)
-        job = await _job(domain, "--completed", "--anystats")
+        await asyncio.shield(begin)
+    finally:
+        await asyncio.gather(begin, return_exceptions=True)
+
+
+async def finish_job(domain: str, progress: Callable[[int], Awaitable[None]]) -> None:
+    """Wait until a job has written its files."""
+    pause_s = _JOB_POLL_S_MIN
+    while (job := await _job(domain)).get("Job type", _NO_JOB) != _NO_JOB:
+        await progress(100 * int(job.get("disk_processed", 0)) // max(1, int(job.get("disk_total", 0))))
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, _JOB_POLL_S_MAX)
+    job = await _job(domain, "--completed", "--anystats")
+    if job.get("Job type") != _JOB_COMPLETED:
+        raise _failure(job.get("errmsg", ""))
+
+
+@contextlib.contextmanager
+def guest_ended() -> Iterator[None]:
+    """Tell a guest that has stopped from a copy that has failed."""
+    try:
+        yield
     except ProgramFailed as failure:
-        job = {"errmsg": plain(failure.problem)}
-    if job.get("Job type") == _JOB_COMPLETED:
-        return
-    problem = job.get("errmsg", "")
-    if "No space left on device" in problem:
-        raise disk_full()
-    if not problem or re.search(_GONE, problem):
-        raise interrupted()
-    raise InstanceFailed("copy-failed", f"{problem}: see the domain's log in /var/log/libvirt/qemu on the host")
+        raise _failure(plain(failure.problem)) from None
 
 
 async def abort_copy(domain: str, *, into: str) -> None:
@@ -74,21 +126,12 @@ async def _backup_job(domain: str) -> str:
     return (await virsh("backup-dumpxml", domain, unless=_IDLE)).strip()
 
 
-async def _begin_backup(domain: str, disk: Disk, target: Path) -> None:
-    rows = [line.split(maxsplit=1) for line in (await virsh("domblklist", domain)).splitlines()]
-    name = next((row[0] for row in rows if row[1:] == [os.fspath(disk.path)]), None)
-    if name is None:
-        raise InstanceFailed("not-made", "the guest does not have this disk yet: restart the instance, and try again")
-    xml = (
-        f"<domainbackup mode='push'><disks><disk name={quoteattr(name)} type='file'><driver type='qcow2'/>"
-        f"<target file={quoteattr(os.fspath(target))}/></disk></disks></domainbackup>"
-    )
-    # libvirtd goes on when virsh is killed, and `abort_copy` would come too early to find the job.
-    begin = asyncio.ensure_future(virsh("backup-begin", domain, "/dev/stdin", stdin=xml.encode()))
-    try:
-        await asyncio.shield(begin)
-    finally:
-        await asyncio.gather(begin, return_exceptions=True)
+def _failure(problem: str) -> InstanceFailed:
+    if "No space left on device" in problem:
+        return disk_full()
+    if not problem or re.search(_GONE, problem):
+        return interrupted()
+    return InstanceFailed("copy-failed", f"{problem}: see the domain's log in /var/log/libvirt/qemu on the host")
 
 
 async def _job(domain: str, *options: str, unless: str = "") -> dict[str, str]:

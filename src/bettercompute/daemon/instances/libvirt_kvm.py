@@ -20,6 +20,7 @@ from typing import Literal
 
 from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances import host_shutdown, hugetlbfs, selinux
+from bettercompute.daemon.instances.backups.freezing import thaw_abandoned
 from bettercompute.daemon.instances.consoles import connect_console, own_log_folder, read_serial_log
 from bettercompute.daemon.instances.domain import CPU_PERIOD_US, NAME_PREFIX, Definition, definitions, domain_xml
 from bettercompute.daemon.instances.folders import COPY_PREFIX, checked_id, file_errors, folder_of, make_folder
@@ -159,7 +160,9 @@ class LibvirtKvm:
             return
         if domain:
             await virsh("destroy", domain, unless=NOT_RUNNING)
-            await virsh("undefine", domain, "--keep-nvram", "--managed-save", unless=NOT_RUNNING)
+            await virsh(
+                "undefine", domain, "--keep-nvram", "--managed-save", "--checkpoints-metadata", unless=NOT_RUNNING
+            )
         self._forget(allocation_id)
         with file_errors():
             (_SERIAL_SOCKETS / checked_id(allocation_id)).unlink(missing_ok=True)
@@ -232,6 +235,7 @@ class LibvirtKvm:
                 self._told_to_end_until[found[1]] = time.monotonic() + SHUTDOWN_S_MAX
             changed()
 
+        await thaw_abandoned(self._settings.folder)
         await run_all(
             follow("event", "--event", "lifecycle", heard=heard),
             follow("qemu-monitor-event", "--event", "POWERDOWN", heard=heard),

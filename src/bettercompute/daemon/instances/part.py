@@ -25,7 +25,7 @@ from bettercompute.protocol import messages
 from bettercompute.world import Clock
 
 if TYPE_CHECKING:
-    from bettercompute.daemon.instances.ports import Ports
+    from bettercompute.daemon.instances.ports import Ports, Progress, Secret
     from bettercompute.daemon.instances.worker import Worker
 
 __all__ = ["InstancesPart"]
@@ -179,12 +179,22 @@ class InstancesPart:
         authorization: bytes,
         progress: Callable[[str, int | None], Awaitable[None]],
     ) -> messages.InstanceSnapshotResult:
-        """Copy a disk of an instance and upload the copy. Raises `HandlerFailed`."""
-        if (refusal := self._refusal()) is not None:
-            raise HandlerFailed(refusal.reason, refusal.message)
-        if self._worker is None:
-            raise HandlerFailed("no-instance", "the host has no instances: see `instances show`")
-        return await self._worker.snapshot(payload, authorization=authorization, progress=progress)
+        """Upload a plain copy of a disk of an instance. Raises `HandlerFailed`, like the next two."""
+        return await self._obeying().snapshot(payload, authorization=authorization, progress=progress)
+
+    async def back_up(
+        self, payload: messages.InstanceSnapshotPayload, *, secret: Secret, progress: Progress
+    ) -> messages.InstanceSnapshotResult:
+        """Stream all disks of an instance into the store."""
+        return await self._obeying().back_up(payload, secret=_for_ports(secret), progress=progress)
+
+    async def verify(
+        self, payload: messages.InstanceVerifyPayload, *, secret: Secret, progress: Progress
+    ) -> messages.InstanceVerifyResult:
+        """Say whether a backup can be restored. The host need not have an instance."""
+        if self._worker is None and self._room is not None and self._refusal() is None:
+            self._begin_worker()
+        return await self._obeying().verify(payload, secret=_for_ports(secret), progress=progress)
 
     async def check(self) -> list[messages.HostCheck]:
         """Look at the host and try it, if it may run guests. Raises `HandlerFailed`."""
@@ -217,6 +227,13 @@ class InstancesPart:
     async def connect(self, entry: messages.InstanceSpec, port: int) -> socket.socket:
         """Return a non-blocking socket that is connected to a port of the guest. Also raises `OSError`."""
         return await self._ports().connect(entry, port)
+
+    def _obeying(self) -> Worker:
+        if (refusal := self._refusal()) is not None:
+            raise HandlerFailed(refusal.reason, refusal.message)
+        if self._worker is None:
+            raise HandlerFailed("no-instance", "the host has no instances: see `instances show`")
+        return self._worker
 
     def _ports(self) -> Ports:
         if self._worker is None:
@@ -254,10 +271,7 @@ class InstancesPart:
         self._worker = self._working = None
 
     async def _secret(self, ref: str, allocation_id: str) -> bytes:
-        try:
-            return await self._fetch_secret(ref, allocation_id)
-        except HandlerFailed as failure:
-            raise InstanceFailed(failure.reason, failure.message) from None
+        return await _for_ports(lambda ref: self._fetch_secret(ref, allocation_id))(ref)
 
     async def _measure(self) -> None:
         if (hosting := self._hosting) is None:
@@ -295,3 +309,15 @@ class InstancesPart:
             self._report_due.clear()
             self._report_soon()
             await asyncio.sleep(_REPORT_GAP_S)
+
+
+def _for_ports(fetch: Secret) -> Secret:
+    """Return a function that fails as ports do."""
+
+    async def secret(ref: str) -> bytes:
+        try:
+            return await fetch(ref)
+        except HandlerFailed as failure:
+            raise InstanceFailed(failure.reason, failure.message) from None
+
+    return secret

@@ -15,8 +15,10 @@ from bettercompute.daemon.instances.runtime import Disk, Runtime, Tap
 from bettercompute.protocol import messages
 
 __all__ = [
+    "Chains",
     "Copy",
     "Destination",
+    "DiskSnapshots",
     "Disks",
     "Network",
     "Ports",
@@ -31,7 +33,7 @@ __all__ = [
 Progress: TypeAlias = Callable[[str, int | None], Awaitable[None]]
 """Takes a stage and its percentage."""
 Secret: TypeAlias = Callable[[str], Awaitable[bytes]]
-"""Returns the value of a reference in an entry."""
+"""Returns the value of a reference in an entry or a command."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,7 +83,7 @@ class Destination:
 
 
 class Store(Protocol):
-    """The server that takes backups."""
+    """The server that takes plain copies of disks."""
 
     async def check(self, destination: Destination) -> None:
         """Fail if an upload is bound to, as far as that shows without one."""
@@ -89,6 +91,36 @@ class Store(Protocol):
 
     async def upload(self, copy: Copy, destination: Destination, progress: Progress) -> bytes:
         """Store the copy, and return its SHA-256."""
+        ...
+
+
+class Chains(Protocol):
+    """Makes and verifies streamed backups. `Disks.fetch` restores them."""
+
+    async def back_up(
+        self,
+        entry: messages.InstanceSpec,
+        order: messages.BackupOrder,
+        *,
+        running: bool,
+        secret: Secret,
+        progress: Progress,
+    ) -> messages.BackupManifest:
+        """Store all disks as they are at one moment. It leaves an unfinished copy, also when it succeeds."""
+        ...
+
+    async def verify(
+        self, payload: messages.InstanceVerifyPayload, *, secret: Secret, progress: Progress
+    ) -> messages.InstanceVerifyResult:
+        """Say whether a backup can be restored."""
+        ...
+
+
+class DiskSnapshots(Protocol):
+    """The snapshots within the disks of instances."""
+
+    async def settle(self, entry: messages.InstanceSpec, *, running: bool) -> None:
+        """Remove the snapshots that are `deleted`, take those that are not `taken`, and revert a stopped guest."""
         ...
 
 
@@ -218,3 +250,5 @@ class Ports:
     store: Store
     other_runtimes: tuple[str, ...] = ()
     """What `runtime` runs besides the host's default."""
+    chains: Chains | None = None
+    snapshots: DiskSnapshots | None = None

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from bettercompute.daemon.instances.runtime import InstanceFailed
 
-__all__ = ["ProgramFailed", "run_program"]
+__all__ = ["ProgramFailed", "run_program", "yield_memory_first"]
 
 _SHOWN_CHARS_MAX = 500
 
@@ -33,9 +33,7 @@ async def run_program(*argv: str | os.PathLike[str], stdin: bytes = b"", timeout
     except FileNotFoundError:
         raise ProgramFailed(program, "it is not installed on the host: install it") from None
     try:
-        # bcd is protected when memory is short. A tool that reads a customer's image must go before any guest does.
-        with contextlib.suppress(OSError):
-            Path(f"/proc/{process.pid}/oom_score_adj").write_bytes(b"0")  # noqa: ASYNC240 - /proc does not block
+        yield_memory_first(process.pid)
         async with asyncio.timeout(timeout_s):
             output, errors = await process.communicate(stdin)
     except TimeoutError:
@@ -49,3 +47,9 @@ async def run_program(*argv: str | os.PathLike[str], stdin: bytes = b"", timeout
         said = " ".join(errors.decode(errors="replace").split())[-_SHOWN_CHARS_MAX:]
         raise ProgramFailed(program, said or f"it ended with the status {process.returncode}")
     return output.decode(errors="replace")
+
+
+def yield_memory_first(pid: int) -> None:
+    """Let a tool that reads a customer's disk go before any guest when memory is short. bcd itself is protected."""
+    with contextlib.suppress(OSError):
+        Path(f"/proc/{pid}/oom_score_adj").write_bytes(b"0")

@@ -19,6 +19,7 @@ __all__ = [
     "Guest",
     "GuestState",
     "InstanceFailed",
+    "NoRoomBeside",
     "Plan",
     "Runtime",
     "RuntimeDown",
@@ -42,6 +43,17 @@ class InstanceFailed(Exception):
         super().__init__(message)
         self.reason = reason
         self.message = message
+
+
+class NoRoomBeside(InstanceFailed):
+    """A backup fits only in the place of the disks that it replaces."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "no-disk",
+            "the host has no room for the backup beside the old disks: restore it with --erase-first, which reads the "
+            "whole backup and then erases them",
+        )
 
 
 class RuntimeDown(Exception):

@@ -1,7 +1,7 @@
-"""Copy a disk of an instance and upload the copy. See docs/vms/backups.md.
+"""Carry out the commands of backups, moves and verifications. See docs/vms/backups.md.
 
-A copy has a name only while it is being written. So a killed daemon leaves nothing of an upload behind, and a copy that
-still has a name shows where a runtime may still be copying.
+A plain copy has a name only while it is being written, and the copies of a streamed backup until it ends. So a copy
+that still has a name shows where a runtime may still be copying.
 """
 
 from __future__ import annotations
@@ -14,10 +14,12 @@ from pathlib import Path
 
 import structlog
 
+from bettercompute.capacity import backup_chains
+from bettercompute.daemon.instances.folders import SCRATCH
 from bettercompute.daemon.instances.instance import Instance, sentence_of
 from bettercompute.daemon.instances.places import Places
-from bettercompute.daemon.instances.ports import Copy, Destination, Ports, Progress
-from bettercompute.daemon.instances.runtime import CopyingRuntime, Disk, copies_only_stopped
+from bettercompute.daemon.instances.ports import Chains, Copy, Destination, Ports, Progress, Secret
+from bettercompute.daemon.instances.runtime import CopyingRuntime, Disk, InstanceFailed, copies_only_stopped
 from bettercompute.daemon.tasks import run_with_background
 from bettercompute.protocol import messages
 
@@ -37,7 +39,7 @@ class Snapshots:
     async def take(
         self, instance: Instance, payload: messages.InstanceSnapshotPayload, *, authorization: bytes, progress: Progress
     ) -> messages.InstanceSnapshotResult:
-        """Copy and upload. It raises what the ports raise."""
+        """Upload a plain copy of one disk. It raises what the ports raise, like the other methods."""
 
         async def work() -> messages.InstanceSnapshotResult:
             destination = Destination(url=payload.url, authorization=authorization)
@@ -54,12 +56,42 @@ class Snapshots:
 
         return await run_with_background(work(), instance.fail_when_deleted())
 
+    async def back_up(
+        self, instance: Instance, payload: messages.InstanceSnapshotPayload, *, secret: Secret, progress: Progress
+    ) -> messages.InstanceSnapshotResult:
+        """Stream all disks into the store. The lanes of commands limit how many do so at once."""
+        chains, allocation_id = self._chains(), payload.allocation_id
+
+        async def work() -> messages.BackupManifest:
+            at_rest = instance.disks_at_rest(must_be_stopped=payload.stopped)
+            async with self._lock(allocation_id), at_rest as (entry, running):
+                await self._clean_up(allocation_id)
+                try:
+                    backup = chains.back_up(entry, payload.backup, running=running, secret=secret, progress=progress)
+                    return await (backup if running else run_with_background(backup, instance.fail_when_started()))
+                finally:
+                    await self._clean_up(allocation_id)
+
+        return backup_chains.result_of(await run_with_background(work(), instance.fail_when_deleted()))
+
+    async def verify(
+        self, payload: messages.InstanceVerifyPayload, *, secret: Secret, progress: Progress
+    ) -> messages.InstanceVerifyResult:
+        """Say whether a backup can be restored."""
+        async with self._lock(SCRATCH):
+            return await self._chains().verify(payload, secret=secret, progress=progress)
+
     async def remove_abandoned(self) -> None:
         """End the copies that a killed daemon has left, or that could not be ended while the runtime was down."""
         for allocation_id in await self._ports.disks.unfinished_copies():
             if not (lock := self._lock(allocation_id)).locked():
                 async with lock:
                     await self._clean_up(allocation_id)
+
+    def _chains(self) -> Chains:
+        if self._ports.chains is None:
+            raise InstanceFailed("unsupported", "the host's runtime makes no streamed backups")
+        return self._ports.chains
 
     def _lock(self, allocation_id: str) -> asyncio.Lock:
         return self._locks.setdefault(allocation_id, asyncio.Lock())

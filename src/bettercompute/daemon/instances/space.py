@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path
 
 from bettercompute.daemon.instances.folders import COPY_PREFIX, TRASH
@@ -24,6 +24,9 @@ __all__ = ["Space", "size_of"]
 # A copy leaves this much free, or a twentieth of a small file system, so that running guests can go on writing.
 _RESERVE_BYTES = 1 << 30
 _KEEP_IMAGES_S = 7 * 86_400
+_WATCH_S = 0.25
+# Files of this size are not worth giving up. So a host that is full can still back up its guests, and be emptied.
+_TRIFLE_BYTES = 4 << 20
 
 
 def size_of(disk: Path) -> int | None:
@@ -67,6 +70,34 @@ class Space:
             self._writing_bytes -= write_bytes
             self._promised_bytes -= disk_bytes
 
+    @contextlib.asynccontextmanager
+    async def borrow(self, write_bytes: int) -> AsyncIterator[None]:
+        """Hold room for a passing file, or fail with `no-disk`. The trash gives way only for the blocks themselves."""
+        async with self._lock:
+            needed_bytes = self._writing_bytes + write_bytes
+            await self._make_room(needed_bytes=needed_bytes, owed_bytes=needed_bytes)
+            self._writing_bytes += write_bytes
+        try:
+            yield
+        finally:
+            self._writing_bytes -= write_bytes
+
+    async def give_way(self, files: Callable[[], Iterable[Path]]) -> None:
+        """Fail with `no-disk` as soon as these passing files stand between guests and the space that they were sold."""
+        while True:
+            await asyncio.sleep(_WATCH_S)
+            if self._free_bytes() < 0:
+                async with self._lock:
+                    has_freed = await self._free(0, self._removable())
+                if not has_freed and sum(map(_used_bytes_if_any, files())) > _TRIFLE_BYTES:
+                    problem = "guests need the space that the copy took on the host's disk"
+                    raise InstanceFailed("no-disk", f"{problem}: free space on it, or stop the instance")
+
+    def spare_bytes(self) -> int:
+        """Return what can be written at the utmost, without any reserve."""
+        status = self._file_system()
+        return status.f_bavail * status.f_frsize + sum(map(_used_bytes, self._removable()))
+
     async def _make_room(self, *, needed_bytes: int, owed_bytes: int) -> None:
         removable = self._removable()
         kept = set(self._trash.disks()) - set(removable)
@@ -100,12 +131,13 @@ class Space:
     def _removable(self) -> list[Path]:
         return self._images.unused() + ([] if self._keeps_trash() else self._trash.giving_way())
 
-    async def _free(self, wanted_bytes: int, removable: list[Path]) -> None:
+    async def _free(self, wanted_bytes: int, removable: list[Path]) -> bool:
         # Counted, not measured again: XFS and Btrfs show freed space only later.
         free_bytes = self._free_bytes()
         for path in removable:
             if free_bytes < wanted_bytes:
                 free_bytes += await self._remove(path)
+        return free_bytes >= wanted_bytes
 
     async def _remove(self, path: Path) -> int:
         if self._images.is_used(path):
@@ -140,3 +172,10 @@ class Space:
 
 def _used_bytes(path: Path) -> int:
     return path.stat().st_blocks * 512
+
+
+def _used_bytes_if_any(path: Path) -> int:
+    try:
+        return _used_bytes(path)
+    except FileNotFoundError:
+        return 0

@@ -1,7 +1,8 @@
 """Carry a guest's UEFI variables behind the copy of its root disk, through backups and moves.
 
-They follow the last cluster of the qcow2 file, where no table points. So the file is an ordinary disk to QEMU and to
-earlier releases, and its signed hash covers them. The last sector names them: `_MAGIC` and their length.
+A streamed backup has them as a file of their own. In a plain copy they follow the last cluster of the qcow2 file,
+where no table points. So the file is an ordinary disk to QEMU and to earlier releases, and its signed hash covers them.
+The last sector names them: `_MAGIC` and their length.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ import structlog
 
 from bettercompute.pki.durable_files import LocalFiles, replace_file
 
-__all__ = ["carried", "restore", "with_variables"]
+__all__ = ["BYTES_MAX", "carried", "install", "of_disk", "restore", "with_variables"]
 
 _log = structlog.get_logger("bcd.instances")
 
 _MAGIC: Final = b"better-compute UEFI variables 1\n"
 _LAST_SECTOR: Final = struct.Struct(">32sI476x")
 # OVMF's largest store has 528 KiB.
-_BYTES_MAX: Final = 1 << 20
+BYTES_MAX: Final = 1 << 20
 # The header of a firmware volume has the store's kind and length, and no variable.
 _VOLUME_HEADER_BYTES: Final = 72
 # A description in a later folder replaces one of the same name.
@@ -47,13 +48,19 @@ class _Joined(io.RawIOBase):
         super().close()
 
 
+def of_disk(disk: Path) -> bytes:
+    """Return the variables of a root disk. Empty: it has none."""
+    with contextlib.suppress(FileNotFoundError), _file_of(disk).open("rb") as store:
+        if _is_store(variables := store.read(BYTES_MAX)):
+            return variables
+    return b""
+
+
 def with_variables(copy: Path, *, disk: Path) -> tuple[BinaryIO, int]:
     """Open a qcow2 file, followed by the variables of `disk` if it has any. Return it and its length."""
-    variables, size_bytes = b"", copy.stat().st_size
-    with contextlib.suppress(FileNotFoundError), _file_of(disk).open("rb") as store:
-        variables = store.read(_BYTES_MAX)
+    variables, size_bytes = of_disk(disk), copy.stat().st_size
     file = copy.open("rb")
-    if not _is_store(variables):
+    if not variables:
         return file, size_bytes
     cluster_bytes = 1 << min(int.from_bytes(file.read(24)[20:]), 21)
     file.seek(0)
@@ -68,7 +75,7 @@ def carried(backup: BinaryIO) -> bytes:
         return b""
     backup.seek(end)
     magic, length = _LAST_SECTOR.unpack(backup.read(_LAST_SECTOR.size))
-    if magic != _MAGIC or length > min(end, _BYTES_MAX):
+    if magic != _MAGIC or length > min(end, BYTES_MAX):
         return b""
     backup.seek(end - length)
     variables = backup.read(length)
@@ -76,10 +83,15 @@ def carried(backup: BinaryIO) -> bytes:
 
 
 def restore(backup: Path, *, disk: Path) -> None:
-    """Give a disk the variables of its backup, unless this host's firmware would not start with them."""
+    """Give a disk the variables at the end of its backup."""
     with backup.open("rb") as file:
-        if not (variables := carried(file)):
-            return
+        install(carried(file), disk=disk)
+
+
+def install(variables: bytes, *, disk: Path) -> None:
+    """Give a disk these variables, unless this host's firmware would not start with them."""
+    if not _is_store(variables):
+        return
     if _template().startswith(variables[:_VOLUME_HEADER_BYTES]):
         replace_file(LocalFiles(), _file_of(disk), variables)
     else:

@@ -12,12 +12,12 @@ from typing import Final
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import RuntimeDown
 
-__all__ = ["NOT_RUNNING", "down", "follow", "plain", "virsh"]
+__all__ = ["NOT_RUNNING", "VIRSH", "down", "follow", "plain", "virsh"]
 
 NOT_RUNNING: Final = "failed to get domain|Domain not found|domain is not running"
 
 # The URI reaches libvirtd and the modular virtqemud alike, and starts them where systemd holds their sockets.
-_VIRSH: Final = ("virsh", "--quiet", "--connect", "qemu:///system")
+VIRSH: Final = ("virsh", "--quiet", "--connect", "qemu:///system")
 _DOWN: Final = re.compile(
     r"failed to connect to the hypervisor|Disconnected from|End of file while reading|client socket is"
 )
@@ -29,7 +29,7 @@ _RECONNECT_S: Final = 2
 async def virsh(*arguments: str, unless: str = "", timeout_s: float = 60, stdin: bytes = b"") -> str:
     """Run one command. An error that matches `unless` means that there was nothing to do."""
     try:
-        return await run_program(*_VIRSH, *arguments, stdin=stdin, timeout_s=timeout_s)
+        return await run_program(*VIRSH, *arguments, stdin=stdin, timeout_s=timeout_s)
     except ProgramFailed as failure:
         if _DOWN.search(failure.problem):
             raise down(failure) from None
@@ -45,7 +45,7 @@ async def follow(*arguments: str, heard: Callable[[str], None]) -> None:
         again_at = clock() + _RECONNECT_S
         with contextlib.suppress(OSError):
             process = await asyncio.create_subprocess_exec(
-                *_VIRSH, *arguments, "--loop", f"--timeout={_EVENTS_S}", stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL
+                *VIRSH, *arguments, "--loop", f"--timeout={_EVENTS_S}", stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL
             )
             try:
                 heard("")

@@ -6,8 +6,8 @@ It touches the host only through its ports, so it also runs on virtual time. See
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Final
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from typing import Final, TypeVar
 
 import structlog
 
@@ -16,7 +16,7 @@ from bettercompute.daemon.instances import rules
 from bettercompute.daemon.instances.checks import is_id, is_obeyed, problem_of
 from bettercompute.daemon.instances.instance import Instance, Surroundings, sentence_of
 from bettercompute.daemon.instances.places import Places
-from bettercompute.daemon.instances.ports import Ports, Progress, Traffic
+from bettercompute.daemon.instances.ports import Ports, Progress, Secret, Traffic
 from bettercompute.daemon.instances.rules import Phase
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.instances.snapshots import Snapshots
@@ -40,6 +40,8 @@ _FIREWALL_S: Final = 60.0
 _USAGE_S: Final = 300.0
 _REMEMBER_DELETED_MS: Final = 90 * 86_400_000
 _SAVE_AT_CLOSE_S: Final = 5.0
+
+_T = TypeVar("_T")
 
 
 class Worker:
@@ -146,22 +148,30 @@ class Worker:
     async def snapshot(
         self, payload: messages.InstanceSnapshotPayload, *, authorization: bytes, progress: Progress
     ) -> messages.InstanceSnapshotResult:
-        """Copy a disk and upload the copy. Raises `HandlerFailed`."""
+        """Upload a plain copy of a disk. Raises `HandlerFailed`, like the next two."""
 
         async def take() -> messages.InstanceSnapshotResult:
-            await self._began.wait()
-            if (instance := self._instances.get(payload.allocation_id)) is None:
-                raise InstanceFailed("no-instance", "the host does not have this instance: see `instances show`")
+            instance = await self._instance(payload.allocation_id)
             return await self._snapshots.take(instance, payload, authorization=authorization, progress=progress)
 
-        async def until_ended() -> None:
-            await self._ended.wait()  # the next worker would not know that the disk must not change
-            raise InstanceFailed("interrupted", "the host's settings for instances have changed: try again")
+        return await self._command(take())
 
-        try:
-            return await run_with_background(take(), until_ended())
-        except Exception as error:  # noqa: BLE001 - `sentence_of` logs a bug
-            raise HandlerFailed(*sentence_of(error)) from None
+    async def back_up(
+        self, payload: messages.InstanceSnapshotPayload, *, secret: Secret, progress: Progress
+    ) -> messages.InstanceSnapshotResult:
+        """Stream all disks of an instance into the store."""
+
+        async def take() -> messages.InstanceSnapshotResult:
+            instance = await self._instance(payload.allocation_id)
+            return await self._snapshots.back_up(instance, payload, secret=secret, progress=progress)
+
+        return await self._command(take())
+
+    async def verify(
+        self, payload: messages.InstanceVerifyPayload, *, secret: Secret, progress: Progress
+    ) -> messages.InstanceVerifyResult:
+        """Say whether a backup can be restored."""
+        return await self._command(self._snapshots.verify(payload, secret=secret, progress=progress))
 
     async def run(self) -> None:
         """Work until cancelled. The guests run on."""
@@ -191,6 +201,22 @@ class Worker:
                 await run_all(asyncio.sleep(0), *(one.save() for one in self._instances.values() if one.idle))
         except TimeoutError:
             _log.warning("the usage of some instances could not be stored in time")
+
+    async def _instance(self, allocation_id: str) -> Instance:
+        await self._began.wait()
+        if (instance := self._instances.get(allocation_id)) is None:
+            raise InstanceFailed("no-instance", "the host does not have this instance: see `instances show`")
+        return instance
+
+    async def _command(self, work: Coroutine[None, None, _T]) -> _T:
+        async def until_ended() -> None:
+            await self._ended.wait()  # the next worker would not know that the disk must not change
+            raise InstanceFailed("interrupted", "the host's settings for instances have changed: try again")
+
+        try:
+            return await run_with_background(work, until_ended())
+        except Exception as error:  # noqa: BLE001 - `sentence_of` logs a bug
+            raise HandlerFailed(*sentence_of(error)) from None
 
     def _take_entry(self, entry: messages.InstanceSpec) -> None:
         instance = self._instances.get(entry.allocation_id)

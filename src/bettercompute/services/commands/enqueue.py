@@ -20,7 +20,7 @@ from bettercompute.pki.intent import IntentSigner
 from bettercompute.pki.quorum import ApproverSet
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import encode_message
-from bettercompute.protocol.kinds import KINDS, OUTPUT_KIND, SNAPSHOT_KIND, CommandKind, pack_payload
+from bettercompute.protocol.kinds import KINDS, OUTPUT_KIND, SNAPSHOT_KIND, VERIFY_KIND, CommandKind, pack_payload
 from bettercompute.protocol.limits import DEFAULT_NOT_AFTER_MS, MAX_COMMAND_BODY_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.versions import UPGRADE_KIND
@@ -90,6 +90,8 @@ class EnqueueRequest:
     """The request that it serves, such as `backup of instance web-1`. Lists show that in place of its kind."""
     is_step: bool = False
     """It is an inner step of a rollout, which lists show in its place."""
+    urgent: bool = False
+    """It goes into the kind's urgent lane. No route may set this."""
 
     @property
     def name(self) -> str:
@@ -169,6 +171,8 @@ async def plan_run(queries: Queries, request: EnqueueRequest) -> RunPlan:
         senders, cure = (
             ("backups and moves", "run `better-compute instances backup INSTANCE`")
             if kind.name == SNAPSHOT_KIND
+            else ("verifications", "run `better-compute images verify BACKUP`")
+            if kind.name == VERIFY_KIND
             else ("downloads of output", "run `better-compute commands output COMMAND`")
             if kind.name == OUTPUT_KIND
             else ("the routes of machines", "use `better-compute machines power`, `rotate` or `console`")
@@ -343,13 +347,14 @@ class CommandTemplate:
         request = self.request
         timeout_ms = request.timeout_ms or self.kind.timeout_ms
         not_before_ms = self.now_ms + request.not_before_in_ms if request.not_before_in_ms else None
+        lane = (request.urgent and self.kind.urgent_lane) or self.kind.lane
         not_after_ms = self.now_ms + request.not_after_in_ms
         body = encode_message(
             messages.CommandBody(
                 command_id=command_id,
                 node_id=node_id,
                 kind=self.kind.name,
-                lane=self.kind.lane,
+                lane=lane,
                 payload=self.payload,
                 not_before_ms=not_before_ms or 0,
                 not_after_ms=not_after_ms,
@@ -368,7 +373,7 @@ class CommandTemplate:
             command_id=command_id,
             node_id=node_id,
             kind=self.kind.name,
-            lane=int(self.kind.lane),
+            lane=int(lane),
             seq=seq,
             body=body,
             signature=self.signer.sign_command(body) if self.signer else None,

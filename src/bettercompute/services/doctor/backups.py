@@ -4,16 +4,29 @@ from __future__ import annotations
 
 import asyncio
 from typing import Final
+from urllib.parse import urlsplit
 
-from bettercompute.capacity.backup_store import NAME_BYTES, file_name
+from bettercompute.capacity.backup_store import CONFIGURED, NAME_BYTES, file_name
 from bettercompute.errors import BetterComputeError
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
 from bettercompute.services.instances import store_checks
 from bettercompute.services.store_client import StoreClient
-from bettercompute.store import doctor, images, store_files
+from bettercompute.store import backup_plans, backups, doctor, images, store_files, stores
+from bettercompute.store.backups import Backup
 from bettercompute.text.quoting import printable
+from bettercompute.transport.proxy import is_this_machine
 
-__all__ = ["check_backups", "check_deletions", "check_drains", "check_left_over", "check_moves", "check_stored"]
+__all__ = [
+    "check_backups",
+    "check_damaged",
+    "check_deletions",
+    "check_drains",
+    "check_left_over",
+    "check_moves",
+    "check_overdue",
+    "check_protection",
+    "check_stored",
+]
 
 _DAY_MS: Final = 86_400_000
 # A failed move leaves the instance as it was, so it matters only while somebody may be waiting for it.
@@ -22,6 +35,7 @@ _BACKUPS_WITHIN_MS: Final = 90 * _DAY_MS
 # A drain begins its next move within seconds.
 _DRAIN_IDLE_MS: Final = 2 * 60_000
 _SAMPLED_FILES: Final = 20
+_NAMED_MAX: Final = 5
 
 
 async def check_backups(context: DoctorContext) -> Finding:
@@ -34,6 +48,47 @@ async def check_backups(context: DoctorContext) -> Finding:
         cure="fix what the reason names (see docs/vms/backups.md), and run `instances backup NAME --wait 1h` again",
         nodes=hosts,
     )
+
+
+async def check_overdue(context: DoctorContext) -> Finding:
+    """Whether the plans have backed up each of their instances within six hours of its time."""
+    if not (hosts := await backup_plans.overdue(context.database)):
+        return ok("no planned backup is overdue")
+    return warning(
+        f"{count_of(hosts)} with instances whose planned backup is overdue",
+        cure="fix what the reason names (see docs/vms/backup-plans.md); the plan tries again within an hour",
+        nodes=hosts,
+    )
+
+
+async def check_damaged(context: DoctorContext) -> Finding:
+    """Whether a verification or a scan has found backups that cannot be restored."""
+    if not (names := await backups.damaged(context.database, page_size=_NAMED_MAX + 1)):
+        return ok("no backup is known to be damaged")
+    return warning(
+        f"these backups are damaged: {', '.join(names[:_NAMED_MAX])}{' and more' if names[_NAMED_MAX:] else ''}",
+        cure="put their files back and run `images verify NAME`, or make new backups and run `images remove NAME`",
+    )
+
+
+async def check_protection(context: DoctorContext) -> Finding:
+    """Whether the stores that get new backups keep them from other hosts, and from whoever runs the store."""
+    found = await stores.every(context.database, configured=context.backup_store)
+    planned = {plan.store for plan in (await backup_plans.every(context.database)).values()}
+    for store in found:
+        # One on this machine serves a trial, such as that of `dev`.
+        if (store is found[0] or store.name in planned) and not is_this_machine(urlsplit(store.url).hostname or ""):
+            if not store.recovery_key:
+                return warning(
+                    f"store {store.name} has no recovery key, so its backups are not encrypted",
+                    cure="set `store_recovery_key` under [instances], or run `stores add NAME --default`",
+                )
+            if not store.is_signed:
+                return warning(
+                    f"hosts share the password of store {store.name}, and only secret names keep them apart",
+                    cure="add a store on S3 or with signed addresses (see docs/vms/stores.md), and give it --default",
+                )
+    return ok("no store in use has a shared password or lacks a recovery key")
 
 
 async def check_moves(context: DoctorContext) -> Finding:
@@ -74,15 +129,27 @@ async def check_left_over(context: DoctorContext) -> Finding:
 
 
 async def check_stored(context: DoctorContext) -> Finding:
-    """Whether the backup store works, and has a random sample of the listed backups at their full length."""
-    if (client := context.store_client) is None:
+    """Whether the backup stores work, and have a random sample of the listed backups at their full length."""
+    database, clients = context.database, dict[str, StoreClient]()
+    if context.open_store is not None:
+        clients = {one.name: context.open_store(one) for one in await stores.every(database, configured=None)}
+    if context.store_client is not None:
+        clients[CONFIGURED] = context.store_client
+    if not clients:
         return ok("this process has no backup store to ask")
     start = file_name(context.world.ids.random_bytes(NAME_BYTES))
-    names = await store_files.sample_backups(context.database, start=start, files=_SAMPLED_FILES)
-    sample = [image for name in names if (image := await images.get(context.database, name))]
+    names = (
+        await store_files.sample_backups(database, start=start, files=_SAMPLED_FILES) if CONFIGURED in clients else []
+    )
+    plain = [image for name in names if (image := await images.get(database, name))]
+    streamed = [
+        one for one in await backups.sample(database, start=start, count=_SAMPLED_FILES) if one.store in clients
+    ]
+    sample = [*plain, *streamed]
     answers = await asyncio.gather(
-        store_checks.probe(client, world=context.world),
-        *(_damage(context, client, image) for image in sample),
+        *(store_checks.probe(client, world=context.world) for client in clients.values()),
+        *(_damage(context, clients[CONFIGURED], image) for image in plain),
+        *(_streamed_damage(context, clients[backup.store], backup) for backup in streamed),
         return_exceptions=True,
     )
     for answer in answers:
@@ -107,13 +174,24 @@ async def _damage(context: DoctorContext, client: StoreClient, image: images.Ima
     return f"{image.name} ({fault})" if fault and await images.get(context.database, image.name) == image else ""
 
 
+async def _streamed_damage(context: DoctorContext, client: StoreClient, backup: Backup) -> str:
+    fault = await store_checks.damage_of(client, backup)
+    is_listed = bool(fault) and bool(await backups.of_images(context.database, [backup.image or ""]))
+    return f"{backup.image} ({fault})" if is_listed else ""
+
+
 async def check_deletions(context: DoctorContext) -> Finding:
-    """Whether the backup store deletes what nothing needs."""
+    """Whether the backup stores delete what nothing needs."""
+    if names := await stores.due_for_scan(context.database):
+        return warning(
+            f"the database was restored, so nothing is deleted from store {names[0]} until it was scanned",
+            cure=f"`stores scan {names[0]} --recovery-key FILE` adopts the backups that the database has forgotten",
+        )
     backlog = await store_files.backlog(context.database)
-    if not backlog.files:
+    if not backlog.files and not (backlog := await backups.backlog(context.database)).files:
         return ok("no file waits to be deleted from the backup store")
     files = "1 file" if backlog.files == 1 else f"{backlog.files} files"
     return warning(
         f"{files} with customers' disks could not be deleted from the backup store: {printable(backlog.error)}",
-        cure="let the store take DELETE with `[instances] store_authorization`; it is tried again by itself",
+        cure="let the store take DELETE with its login; it is tried again by itself",
     )

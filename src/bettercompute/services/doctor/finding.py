@@ -11,6 +11,7 @@ from enum import IntEnum
 
 from cryptography import x509
 
+from bettercompute.capacity.backup_store import Store
 from bettercompute.services.store_client import StoreClient
 from bettercompute.store.database import Database
 from bettercompute.store.doctor import NAMED_MAX, AffectedNode
@@ -72,6 +73,10 @@ class DoctorContext:
     """None: there is no backup store, or this process cannot read secrets."""
     unsaved: Callable[[], Unsaved | None] = lambda: None
     """Returns None for a database that its own administrator backs up."""
+    open_store: Callable[[Store], StoreClient] | None = None
+    """Returns the client of any store. None: this process cannot read secrets."""
+    backup_store: Store | None = None
+    """The store of the configuration."""
 
 
 @dataclass(frozen=True, slots=True)

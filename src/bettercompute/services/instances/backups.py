@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from bettercompute.capacity.backup_store import file_of, not_kept, origin_of
+from bettercompute.capacity import backup_chains
+from bettercompute.capacity.backup_store import file_of, not_kept
 from bettercompute.capacity.images import check_name
 from bettercompute.delivery.interruptions import NODE_REVOKED, Cancel, Wait
 from bettercompute.errors import Refused, Unavailable
@@ -14,16 +16,17 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import copies, rows, store_checks, workflows
-from bettercompute.store import controller_runs, images, instance_workflows, instances, store_files
+from bettercompute.services.instances import chains, copies, damage, rows, store_checks, workflows
+from bettercompute.store import backup_plans, controller_runs, images, instance_workflows, instances, store_files
+from bettercompute.store import backups as streamed
 from bettercompute.store.database import Transaction
-from bettercompute.store.images import NewImage
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.workflows import backup
+from bettercompute.workflows.backup_plans import Plan
 from bettercompute.workflows.copying import Copied, Failed
 
-__all__ = ["TYPE", "begin", "confirm", "take_step"]
+__all__ = ["TYPE", "begin", "confirm", "remove_surplus", "take_step"]
 
 TYPE: Final = "backup"
 
@@ -36,9 +39,19 @@ async def begin(
     asked_by: str,
     name: str | None = None,
     keep: int | None = None,
+    store: str | None = None,
+    whole: bool = False,
+    plan: Plan | None = None,
 ) -> Workflow:
-    """Begin a backup. When it has succeeded, only the newest `keep` of the instance's backups stay."""
-    workflows.store_of(context)
+    """Begin a backup. When it has succeeded, only the newest `keep` stay of those that no plan has made.
+
+    Without `store` it goes to that of the instance's plan, or else to the default one. `plan` has asked for it.
+    """
+    if store is None and (
+        member := (await backup_plans.members(transaction, [instance.instance_id])).get(instance.instance_id)
+    ):
+        store = (await backup_plans.every(transaction))[member.plan].store
+    chosen = await chains.choose_store(context, transaction, [instance.node_id], name=store)
     held = await rows.hold(transaction, instance)
     entry = held.entry
     backups = len(await images.backups(transaction, entry.instance_id))
@@ -48,9 +61,11 @@ async def begin(
     check_name(name)
     if await images.get(transaction, name) is not None:
         raise refuse(Reason.CONFLICT, f"an image is already named {name}: choose another --name, or leave it out")
-    data = {"image": name, "keep": keep, "allocation_id": entry.allocation_id}
+    data = {"image": name, "keep": keep, "allocation_id": entry.allocation_id, "whole": whole}
+    if plan is not None:
+        data |= {"plan": plan.name, "bits_per_second": plan.bits_per_second}
     workflow = await workflows.begin(
-        context, transaction, held, workflow_type=TYPE, asked_by=asked_by, step="copying", data=data
+        context, transaction, held, workflow_type=TYPE, asked_by=asked_by, step="copying", data=data, store=chosen
     )
     await context.record(
         transaction,
@@ -115,19 +130,46 @@ async def take_step(
 async def confirm(context: ServiceContext, workflow_id: str) -> bool:
     """Ask the store for an uploaded backup, and take its last step. A `bcd` before 0.3.0 believes any answer to PUT."""
     workflow = await instance_workflows.get(context.database, workflow_id)
-    if workflow is None or workflow.state is not WorkflowState.RUNNING or context.store_client is None:
+    if workflow is None or workflow.state is not WorkflowState.RUNNING:
         return False
-    made = copies.of(workflow)
-    urls, size_bytes = [copy.url for copy in made], sum(copy.size_bytes for copy in made)
     try:
-        fault = await store_checks.fault_of(context.store_client, urls, size_bytes=size_bytes)
-        answer = Failed("store-failed", not_kept(fault)) if fault else backup.Stored()
+        fault = await _fault_in_store(context, workflow)
+        answer = Failed("store-failed", fault) if fault else backup.Stored()
     except Refused as refused:
         answer = Failed("store-failed", f"the control plane cannot read the backup back, because {refused.message}")
     except Unavailable as error:  # hours of copying are not thrown away for that
         answer = backup.Stored(doubt=error.message)
     types = {TYPE: partial(take_step, answer=answer)}
     return await context.database.retrying(partial(workflows.take_step, context, workflow_id=workflow_id, types=types))
+
+
+async def remove_surplus(
+    context: ServiceContext, transaction: Transaction, names: Sequence[str], *, asked_by: str, why: str
+) -> None:
+    """Remove those of these backups that nothing is being made from. A parent's files stay while they are needed."""
+    for removed in await images.delete_unused(transaction, names):
+        await context.record(transaction, actor=asked_by, action="image.remove", target=f"image/{removed}", why=why)
+
+
+async def _fault_in_store(context: ServiceContext, workflow: Workflow) -> str:
+    """Say what the store lacks of a backup. If nothing, a streamed one gets its manifest."""
+    made, database = copies.of(workflow), context.database
+    chain = await streamed.lineage(database, backup_chains.id_in(made[0].url))
+    if not chain and context.store_client is not None:
+        size_bytes = sum(copy.size_bytes for copy in made)
+        fault = await store_checks.fault_of(context.store_client, [copy.url for copy in made], size_bytes=size_bytes)
+        return fault and not_kept(fault)
+    if not chain or context.open_store is None:
+        raise Unavailable("this api process has no such store: give it the `[instances] store_url` of the others")
+    client = context.open_store(await chains.store_named(context, database, chain[-1].store))
+    # A restored database may list a parent that was deleted since.
+    for parent in chain[-2:-1]:
+        if fault := await store_checks.damage_of(client, parent):
+            await database.retrying(partial(damage.mark, context, backup=parent, problem=f"in the store, {fault}"))
+            return f"the backup before it is damaged in the store ({fault}): back up again, which makes a whole copy"
+    if not (fault := await store_checks.damage_of(client, chain[-1])):
+        await store_checks.write_manifest(database, client, chain[-1])
+    return fault and not_kept(fault)
 
 
 async def _finish(
@@ -139,47 +181,37 @@ async def _finish(
     stored: backup.Stored,
 ) -> None:
     others = [image.name for image in await images.backups(transaction, entry.instance_id)]
-    name, message = workflow.data["image"], ""
-    # Hours of copying are not thrown away because somebody has taken the name meanwhile.
-    while not await images.insert(transaction, _image(name, workflow, entry, copied)):
-        name = await _default_name(context, transaction, entry)
+    planned = {name for name, one in (await streamed.of_images(transaction, others)).items() if one.order.plan}
+    name, message = await _list(context, transaction, workflow, entry, copied), ""
+    if name != workflow.data["image"]:
         message = f"another image has taken the name {workflow.data['image']}, so the backup is named {name}"
-    await store_files.give_to_image(transaction, [file_of(copy.url) for copy in copied.copies], image=name)
     if stored.doubt:
         unconfirmed = f"only the host vouches for this backup, so no older one was removed; {stored.doubt}"
         others, message = [], "; ".join(filter(None, (message, unconfirmed)))
-    for removed in await images.delete_unused(transaction, backup.surplus(others, keep=workflow.data["keep"])):
-        await context.record(
-            transaction,
-            actor=workflow.asked_by,
-            action="image.remove",
-            target=f"image/{removed}",
-            why=f"backup {name} keeps {workflow.data['keep']}",
-        )
-    named = replace(workflow, data={**workflow.data, "image": name})
+    keep = workflow.data["keep"]
+    surplus = backup.surplus([one for one in others if one not in {name, *planned}], keep=keep)
+    await remove_surplus(context, transaction, surplus, asked_by=workflow.asked_by, why=f"backup {name} keeps {keep}")
+    named = replace(workflow, data={**workflow.data, "image": name, "doubted": bool(stored.doubt)})
     await workflows.end(context, transaction, named, WorkflowState.SUCCEEDED, message=message)
 
 
-def _image(name: str, workflow: Workflow, entry: messages.InstanceSpec, copied: Copied) -> NewImage:
-    root, *volumes = copied.copies
-    return NewImage(
-        name=name,
-        url=root.url,
-        sha256=bytes.fromhex(root.sha256),
-        format=root.format,
-        # An instance with GPUs has booted by UEFI, whatever its image says.
-        firmware="uefi" if entry.device_ids or entry.image.firmware == "uefi" else "bios",
-        owner=entry.owner,
-        disk_bytes=root.disk_bytes,
-        created_by=workflow.asked_by,
-        backup_of=entry.instance_id,
-        origin_sha256=origin_of(entry.image),
-        size_bytes=sum(copy.size_bytes for copy in copied.copies),
-        volumes=[
-            messages.InstanceVolume(volume_id=copy.volume_id, size_bytes=copy.disk_bytes, image=copy.image(name=name))
-            for copy in volumes
-        ],
-    )
+async def _list(
+    context: ServiceContext, transaction: Transaction, workflow: Workflow, entry: messages.InstanceSpec, copied: Copied
+) -> str:
+    """Make an image of the copies, and return its name."""
+    name: str = workflow.data["image"]
+    row = await streamed.lock(transaction, backup_chains.id_in(copied.copies[0].url))
+    if row is not None and row.image is not None:  # a scan has found it after a restore of the database
+        return row.image
+    image = partial(chains.image_of, copies=copied.copies, order=chains.facts_of(entry), created_by=workflow.asked_by)
+    # Hours of copying are not thrown away because somebody has taken the name meanwhile.
+    while not await images.insert(transaction, image(name)):
+        name = await _default_name(context, transaction, entry)
+    if row is None:
+        await store_files.give_to_image(transaction, [file_of(copy.url) for copy in copied.copies], image=name)
+    else:
+        await streamed.give_to_image(transaction, row.backup_id, image=name)
+    return name
 
 
 async def _default_name(context: ServiceContext, transaction: Transaction, entry: messages.InstanceSpec) -> str:

@@ -25,7 +25,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.capacity import hosts, room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import moves, relocation, workflows
+from bettercompute.services.instances import chains, moves, relocation
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import capacity, drains, instance_workflows, instances
@@ -86,7 +86,7 @@ async def begin(
     await hosts.disable(context, transaction, [node_id], asked_by=asked_by)
     staying = await _residents(transaction, node_id)
     if staying:
-        workflows.store_of(context)
+        await chains.store_named(context, transaction, None)
     await drains.begin(transaction, node_id, asked_by=asked_by, selector=text)
     await context.record(
         transaction,
@@ -122,7 +122,7 @@ async def forecast(
             leaving = replace(leaving, reason=halt)
         if not (leaving.is_moving or leaving.reason):
             try:
-                workflows.store_of(context)
+                await chains.choose_store(context, queries, [node_id])
                 await moves.check_movable(queries, one)
                 demands[one.instance_id] = await relocation.demand(queries, one.entry, destination, avoid=[node_id])
             except Refused as refused:

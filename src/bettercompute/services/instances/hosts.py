@@ -114,7 +114,7 @@ async def _take_report(
     reading = _read(body, before, now_ms=host.now_ms)
     refused += reading.refused
     for item in reading.learned:
-        if item.adopted and not await room.adopt(transaction, node_id, item.entry):
+        if (item.adopted or item.shrunk) and not await room.adopt(transaction, node_id, item.entry):
             raise Bug(f"allocation {item.entry.allocation_id} is another node's, although no instance has it")
     if reading.departed:
         await _forget(transaction, reading.departed)

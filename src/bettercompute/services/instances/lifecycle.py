@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
-from bettercompute.capacity import backup_store, changes, entries, sections
+from bettercompute.capacity import backup_chains, backup_store, changes, entries, sections, snapshots
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.placement import Demand, demand_of
 from bettercompute.capacity.sections import Learned
@@ -22,7 +22,7 @@ from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import booked, images, moves, networks, relocation, rows, workflows
+from bettercompute.services.instances import booked, chains, images, moves, networks, relocation, rows, workflows
 from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.store import controller_runs, instance_workflows, instances, rebuilds
@@ -39,8 +39,11 @@ __all__ = [
     "create",
     "demand",
     "rebuild",
+    "remove_snapshot",
     "rescue",
+    "revert",
     "set_password",
+    "snapshot",
     "update",
 ]
 
@@ -145,6 +148,7 @@ async def create(
         needed = replace(needed, node_id=node_id, capabilities=(*needed.capabilities, capabilities.DEVICES_INSTANCES))
     placed = await room.place(transaction, needed, allocation_id=entry.allocation_id)
     entry.runtime = placed.runtime
+    await chains.admit(transaction, entry.image, node_id=placed.node_id)
     entry.device_ids.extend(placed.device_ids)
     _set_placement(entry, placed)
     entry.networks.append(await networks.lease(transaction, placing.network, instance_id=entry.instance_id))
@@ -194,8 +198,12 @@ async def rebuild(
     ssh_keys: Sequence[str] | None = None,
     user_data: bytes | None = None,
     volumes: bool = False,
+    erase_first: bool = False,
 ) -> Instance:
-    """Make the root disk again. None keeps the instance's image, keys or user data. `volumes` restores a backup's."""
+    """Make the root disk again. None keeps the instance's image, keys or user data. `volumes` restores a backup's.
+
+    With `erase_first`, a host that has no room for a backup beside the old disks gives those up.
+    """
     entries.check_user_data(user_data or b"")
     source = None if image is None else await _image(asker, transaction, image, owner=instance.entry.owner)
     if volumes and (source is None or not source.backup_of):
@@ -218,6 +226,12 @@ async def rebuild(
                 "`instances password`",
             )
         await room.check_firmware(transaction, node_id=held.node_id, runtime=entry.runtime, image=entry.image)
+        if backup_chains.id_in(entry.image.url):
+            await _check_host(asker, transaction, held, capabilities.INSTANCE_BACKUP_CHAINS, "restore this backup")
+            await chains.admit(transaction, entry.image, node_id=held.node_id)
+        elif erase_first:
+            raise refuse(Reason.BAD_REQUEST, f"{entry.image.name} is no streamed backup: leave --erase-first out")
+        entry.erases_for = entry.rebuilds if erase_first else 0
         if source is not None and volumes:
             changes.restore_volumes(entry, source.volumes)
             if asker.is_customer and _takes_other_room(entry, held.entry):
@@ -240,6 +254,7 @@ async def rebuild(
 
     details = {"image": image or instance.entry.image.name, "new_ssh_keys": ssh_keys is not None}
     details |= {"volumes": True} if volumes else {}
+    details |= {"erase_first": True} if erase_first else {}
     return await _change(asker, transaction, instance, edit, verb="rebuild", details=details)
 
 
@@ -251,6 +266,39 @@ async def cancel_rebuild(asker: Asker, transaction: Transaction, instance: Insta
         changes.cancel_rebuild(entry, held.state, reason=held.reason, before=before)
 
     return await _change(asker, transaction, instance, edit, verb="rebuild-cancel")
+
+
+async def snapshot(asker: Asker, transaction: Transaction, instance: Instance, *, name: str | None) -> Instance:
+    """Take a snapshot of all disks. It reserves their size on the host."""
+
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        if held.host_away_since_ms is not None:  # it would show the moment of the host's return
+            raise refuse(Reason.CONFLICT, f"instance {entry.name} is on a host that is away: try when it is connected")
+        snapshots.add(entry, held.state, name=name)
+        await _check_host(asker, transaction, held, capabilities.INSTANCE_SNAPSHOTS, "take snapshots")
+        await _resize(transaction, entry, held)
+
+    return await _change(asker, transaction, instance, edit, verb="snapshot", details={"snapshot": name})
+
+
+async def remove_snapshot(asker: Asker, transaction: Transaction, instance: Instance, *, name: str) -> Instance:
+    """Remove a snapshot. Its room is free when the host has signed that."""
+
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        snapshots.remove(entry, held.state, name=name)
+        await _check_host(asker, transaction, held, capabilities.INSTANCE_SNAPSHOTS, "remove snapshots")
+
+    return await _change(asker, transaction, instance, edit, verb="snapshot-remove", details={"snapshot": name})
+
+
+async def revert(asker: Asker, transaction: Transaction, instance: Instance, *, name: str) -> Instance:
+    """Let the disks return to a snapshot, which stays."""
+
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        changes.revert(entry, held.state, snapshot=name)
+        await _check_host(asker, transaction, held, capabilities.INSTANCE_SNAPSHOTS, "revert")
+
+    return await _change(asker, transaction, instance, edit, verb="revert", details={"snapshot": name})
 
 
 async def set_password(asker: Asker, transaction: Transaction, instance: Instance, *, shadow_hash: str) -> Instance:
@@ -362,7 +410,7 @@ async def _store(
     free_bytes = 0 if verb == "rebuild" else _GROWTH_BYTES_FREE  # a customer could add keys a few bytes at a time
     grows = before is None or (verb not in _SIMPLE and entry.ByteSize() > before.entry.ByteSize() + free_bytes)
     bytes_max = sections.HOST_BYTES_MAX - (
-        0 if verb in {"password", "rescue", "rebuild-cancel"} else _KEPT_FOR_ACCESS_BYTES
+        0 if verb in {"password", "rescue", "rebuild-cancel", "revert", "snapshot-remove"} else _KEPT_FOR_ACCESS_BYTES
     )
     if grows and await instances.weight_of_host(transaction, node_id) > bytes_max:
         raise refuse(
@@ -397,16 +445,25 @@ async def _record(
 async def _image(asker: Asker, transaction: Transaction, name: str, *, owner: str) -> Image:
     store = asker.context.backup_store
     image = await images.usable(transaction, name, owner=owner, store=store, labels=asker.labels)
-    if image.backup_of:
+    if image.backup_of and not backup_chains.id_in(image.url):
         workflows.store_of(asker.context)
     return image
+
+
+async def _check_host(asker: Asker, queries: Queries, held: Instance, capability: str, what: str) -> None:
+    if not await relocation.claims(queries, held.node_id, capability):
+        cure = f"install age, zstd and libnbd-bin on {held.node_id}, and upgrade or restart its bcd"
+        cure = "ask your provider" if asker.is_customer else cure
+        raise refuse(Reason.CONFLICT, f"the host of instance {held.entry.name} cannot {what}: {cure}")
 
 
 async def _own_backup(asker: Asker, transaction: Transaction, entry: messages.InstanceSpec) -> Image:
     """Return the backup that an instance was made from. Unlike an image's file, its files go with its name."""
     with contextlib.suppress(Refused):
         found = await images.usable(transaction, entry.image.name, owner=entry.owner, store=asker.context.backup_store)
-        if backup_store.file_of(found.url) == backup_store.file_of(entry.image.url):
+        if found.url == entry.image.url or "" != backup_store.file_of(found.url) == backup_store.file_of(
+            entry.image.url
+        ):
             return found
     raise refuse(
         Reason.CONFLICT,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from bettercompute.capacity import changes, handover, hardware
+from bettercompute.capacity import changes, handover, hardware, snapshots
 from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import POWER_CUT, State, is_paused
 from bettercompute.delivery.interruptions import CALLER_REVOKED, PAUSED, Verdict
@@ -16,7 +16,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import copies, relocation, rows, workflows
+from bettercompute.services.instances import chains, copies, relocation, rows, workflows
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.store import capacity, controller_runs, instance_workflows, instances
 from bettercompute.store.database import Queries, Transaction
@@ -36,26 +36,35 @@ _STOPPED: Final = messages.INSTANCE_STATE_STOPPED
 
 
 async def begin(
-    context: ServiceContext, transaction: Transaction, instance: Instance, destination: Destination, *, asked_by: str
+    context: ServiceContext,
+    transaction: Transaction,
+    instance: Instance,
+    destination: Destination,
+    *,
+    asked_by: str,
+    drop_snapshots: bool = False,
 ) -> Workflow:
     """Take room on another host, and stop the guest. The transaction must hold no host's lock yet."""
-    workflows.store_of(context)
+    await chains.store_named(context, transaction, None)
     if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
         raise workflows.busy(instance, other)
-    await check_movable(transaction, instance)
-    entry = instance.entry
+    await check_movable(transaction, instance, drop_snapshots=drop_snapshots)
+    entry = messages.InstanceSpec.FromString(instance.entry.SerializeToString())
+    entry.ClearField("snapshots")
     if verdict := await may_continue(transaction, actor=asked_by, kinds=[SNAPSHOT_KIND], restored=False):
         raise refuse(Reason.CONFLICT, f"{entry.name} would stay off, because {verdict.message}: move it afterwards")
     if destination.node_id == instance.node_id:
         raise refuse(Reason.CONFLICT, f"instance {entry.name} is on {instance.node_id} already: choose another host")
     needed = await relocation.demand(transaction, entry, destination, avoid=[instance.node_id])
     target = await relocation.choose(transaction, entry, needed)
+    store = await chains.choose_store(context, transaction, [instance.node_id, target])
     held = await relocation.hold(transaction, instance, target)
     there = await relocation.take_room(
         transaction, entry, needed, node_id=target, allocation_id=context.world.ids.uuid7()
     )
     # Also a stopped guest gets a new entry, so that what the host signs about it is from after this request.
     stopped = handover.later(held.entry, now_ms=await controller_runs.now_ms(transaction), state=_STOPPED)
+    snapshots.drop_all(stopped)
     data = {
         "source_allocation_id": entry.allocation_id,
         "target_allocation_id": there.allocation_id,
@@ -73,7 +82,10 @@ async def begin(
         step=Phase.STOPPING,
         data=data,
         other_node_ids=[target],
+        store=store,
     )
+    if not entry.made:  # the new host makes the disks from the instance's own image
+        await chains.admit_like(transaction, entry.image, node_id=target, like=held.node_id)
     await _write(context, transaction, workflow, stopped, node_id=held.node_id, before=held)
     await context.record(
         transaction,
@@ -86,7 +98,7 @@ async def begin(
     return workflow
 
 
-async def check_movable(queries: Queries, instance: Instance) -> None:
+async def check_movable(queries: Queries, instance: Instance, *, drop_snapshots: bool = False) -> None:
     """Refuse an instance whose host cannot hand it over."""
     name = instance.entry.name
     repair = f"`better-compute instances repair {name} --dry-run`"
@@ -110,6 +122,14 @@ async def check_movable(queries: Queries, instance: Instance) -> None:
             Reason.CONFLICT,
             f"{name} has the GPUs of booking {instance.entry.booking_id}, which would stay behind: first end or "
             "repair that booking",
+        )
+    if instance.entry.revert_to_ms:
+        raise refuse(Reason.CONFLICT, f"instance {name} is returning to a snapshot: move it when that has ended")
+    if snapshots.kept(instance.entry) and not drop_snapshots:
+        raise refuse(
+            Reason.CONFLICT,
+            f"{name} has snapshots, which cannot move with it: `better-compute instances move {name} --drop-snapshots` "
+            "removes them",
         )
     if await relocation.is_old(queries, instance.node_id):
         raise relocation.too_old(instance.node_id)
@@ -260,6 +280,7 @@ class _Move:
             handover.make_from(entry, {copy.volume_id: copy.image(name=name) for copy in outcome.copies})
             entry.image.firmware = firmware
             target = self.workflow.node_ids[1]
+            await chains.admit(transaction, entry.image, node_id=target)
             await _write(self.context, transaction, self.workflow, entry, node_id=target, before=None)
             await self.enter(transaction, Phase.ARRIVING, second_id=entry.instance_id)
         return False

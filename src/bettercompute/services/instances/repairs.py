@@ -19,9 +19,10 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.validation import validate_message
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import images, networks, relocation, rows, workflows
+from bettercompute.services.instances import chains, images, networks, relocation, rows, workflows
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
+from bettercompute.store import backups as streamed
 from bettercompute.store import controller_runs, instance_workflows, instances
 from bettercompute.store import images as stored_images
 from bettercompute.store.database import Queries, Transaction
@@ -128,6 +129,7 @@ async def carry_out(
             transaction, entry, planned.demand, node_id=node_id, allocation_id=allocation_id
         )
         await relocation.keep_uuid(transaction, entry, hardware.machine_uuid(held.entry), node_id=node_id)
+        await chains.admit(transaction, entry.image, node_id=node_id)
     elif await room.adopt(transaction, node_id, entry):
         await room.set_state(transaction, entry.allocation_id, "active")
     else:
@@ -175,10 +177,12 @@ async def carry_out(
 async def _source(
     context: ServiceContext, transaction: Transaction, instance: Instance, name: str | None, destination: Destination
 ) -> Image | None:
-    """Return the named image, or else the newest backup. None: the image that the instance was made from."""
+    """Return the named image, or else the newest sound backup. None: the image that the instance was made from."""
     entry, labels = instance.entry, () if name is None else destination.scope
     if name is None and (backups := await stored_images.backups(transaction, instance.instance_id)):
-        newest, name = backups[0], backups[0].name
+        known = await streamed.of_images(transaction, [one.name for one in backups])
+        newest = next((one for one in backups if one.name not in known or not known[one.name].damage), backups[0])
+        name = newest.name
         # A rebuild may have been meant to wipe the disk, but the backup may be all that is left of the volumes.
         if newest.created_at_ms < changes.rebuilt_at_ms(entry) and newest.sha256 != entry.image.sha256:
             raise refuse(

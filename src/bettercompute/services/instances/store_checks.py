@@ -7,35 +7,44 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
-from bettercompute.capacity.backup_store import NAME_BYTES, file_name, file_of
+from bettercompute.capacity import backup_chains, backup_manifests
+from bettercompute.capacity.backup_store import file_of
 from bettercompute.errors import Unavailable
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.store_client import StoreClient
+from bettercompute.store import backups, stores
+from bettercompute.store.backups import Backup
+from bettercompute.store.database import Database
 from bettercompute.world import World
 
-__all__ = ["check_store", "fault_of", "probe"]
+__all__ = ["check_store", "damage_of", "fault_of", "probe", "write_manifest"]
 
 # Less than a check of `doctor` may take.
 _ANSWER_S: Final = 8.0
 
 
 async def check_store(context: ServiceContext) -> None:
-    """Raise `Unavailable` if the store is down, and `Refused` if it refuses the password or is no store.
+    """Raise `Unavailable` if the default store is down, and `Refused` if it refuses the password or is no store.
 
     It does nothing without a store, and in a process that cannot read secrets, such as a worker on its own.
     """
-    if context.store_client is not None:
-        await probe(context.store_client, world=context.world)
+    client = context.store_client
+    if context.open_store is not None and (
+        found := await stores.every(context.database, configured=context.backup_store)
+    ):
+        client = context.open_store(found[0])
+    if client is not None:
+        await probe(client, world=context.world)
 
 
 async def probe(client: StoreClient, *, world: World) -> None:
     """Ask for a file that cannot exist. It raises like `check_store`."""
     async with _in_time():
-        await client.check_lacks(file_name(world.ids.random_bytes(NAME_BYTES)))
+        await client.check_lacks(client.store.part_name(world.ids.random_bytes(backup_chains.ID_BYTES).hex(), 0, 0))
 
 
 async def fault_of(client: StoreClient, urls: Sequence[str], *, size_bytes: int) -> str:
-    """Return what is wrong with the files of a backup, which have `size_bytes` together. Empty: nothing.
+    """Return what is wrong with the files of a plain backup, which have `size_bytes` together. Empty: nothing.
 
     It raises like `check_store` if the store does not say.
     """
@@ -46,6 +55,31 @@ async def fault_of(client: StoreClient, urls: Sequence[str], *, size_bytes: int)
                 return "a file is missing"
             found_bytes += length
     return "" if found_bytes == size_bytes else f"{found_bytes:,} bytes instead of {size_bytes:,}"
+
+
+async def damage_of(client: StoreClient, backup: Backup) -> str:
+    """Like `fault_of`, for a streamed backup. It asks for the last part of each file, which is deleted first."""
+    for number, file in enumerate(backup.manifest.files):
+        last = backup_chains.part_count(file) - 1
+        async with _in_time():
+            length = await client.length(client.store.part_name(backup.backup_id, number, last))
+        if length != (wanted := file.size_bytes - last * backup_chains.PART_BYTES):
+            return "a file is missing" if length is None else f"{length:,} bytes instead of {wanted:,}"
+    return ""
+
+
+async def write_manifest(database: Database, client: StoreClient, backup: Backup) -> None:
+    """Put beside a backup what a scan, or a person, needs in order to restore it without the database."""
+    whole = await backups.get(database, backup_chains.chain_of(backup.manifest))
+    stored = backup_manifests.Stored(
+        node_id=backup.node_id,
+        command_id=backup.command_id,
+        result=backup.result,
+        signature=backup.signature,
+        sealed_key="" if whole is None else whole.sealed_key,
+    )
+    async with _in_time():
+        await client.write(client.store.manifest_name(backup.backup_id), backup_manifests.write(stored))
 
 
 @contextlib.asynccontextmanager

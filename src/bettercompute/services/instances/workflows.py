@@ -35,12 +35,12 @@ _STUCK: Final = "controller-failed"
 
 
 def store_of(context: ServiceContext) -> Store:
-    """Return the store, or refuse what needs one."""
+    """Return the configured store, or refuse a plain copy, which needs it."""
     if context.backup_store is None:
         raise refuse(
             Reason.CONFLICT,
-            "backups and moves need a store, and this installation has none: set `store_url` under [instances] in "
-            "the control plane's configuration, and restart it",
+            "plain copies of disks are in the configured store, and this installation has none: set `store_url` under "
+            "[instances] in the control plane's configuration, and restart it",
         )
     return context.backup_store
 
@@ -55,10 +55,15 @@ async def begin(
     step: str,
     data: Mapping[str, Any],
     other_node_ids: Sequence[str] = (),
+    store: Store | None = None,
 ) -> Workflow:
-    """Store a running workflow, under the host's lock. Refuses if the instance has one, or if there is no store."""
+    """Store a running workflow, under the host's lock. Refuses if the instance has one.
+
+    It streams into `store`. Without one, it makes plain copies in the configured store.
+    """
     node_ids = [instance.node_id, *other_node_ids]
-    if secret := store_of(context).authorization:
+    data, store = (data, store_of(context)) if store is None else ({**data, "store": store.name}, store)
+    if not store.is_signed and (secret := store.authorization):
         # The broker would refuse too, but only after a move has stopped its guest.
         await check_node_access(transaction, [secret], node_ids=node_ids, allowed=[secret])
     if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:

@@ -12,6 +12,7 @@ from typing import Final
 
 import structlog
 
+from bettercompute.capacity import backup_chains
 from bettercompute.capacity import backup_store as stores
 from bettercompute.delivery.commands import IN_FLIGHT
 from bettercompute.errors import BetterComputeError, Refused
@@ -22,9 +23,16 @@ from bettercompute.protocol.envelopes import secret_request_input
 from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.kinds import KINDS, CommandKind, unpack_payload
 from bettercompute.protocol.limits import MAX_COMMAND_BODY_BYTES
-from bettercompute.protocol.references import DISCOVERY_REF, DISCOVERY_STEP, HOST_SECRET_FIELDS, references_in
+from bettercompute.protocol.references import (
+    BACKUP_PREFIX,
+    DISCOVERY_REF,
+    DISCOVERY_STEP,
+    HOST_SECRET_FIELDS,
+    references_in,
+)
 from bettercompute.protocol.statuses import Reason
 from bettercompute.services.node_signatures import check_node_signature
+from bettercompute.services.secrets.backups import BackupSecrets
 from bettercompute.services.secrets.errors import NoSecret, SecretError
 from bettercompute.services.secrets.references import (
     MACHINE_PREFIX,
@@ -36,11 +44,13 @@ from bettercompute.services.secrets.references import (
     instance_prefix,
     parse_reference,
 )
-from bettercompute.services.secrets.rules import check_node_access, check_not_of_store
+from bettercompute.services.secrets.rules import check_no_login_of_store, check_node_access, check_not_of_store
 from bettercompute.services.secrets.stored import VALUE_BYTES_MAX, SecretStore
 from bettercompute.services.secrets.vault import Vault
 from bettercompute.services.signed_specs import verified_spec
-from bettercompute.store import commands, controller_runs, store_files
+from bettercompute.services.store_addresses import Signer
+from bettercompute.store import backups, commands, controller_runs, store_files
+from bettercompute.store import stores as added_stores
 from bettercompute.store import trust as stored_trust
 from bettercompute.store.database import Database
 from bettercompute.store.signing import Signing
@@ -102,6 +112,10 @@ class SecretBroker:
             raise NoSecret(SecretError.UNAVAILABLE, f"{text} must be one line: USER:PASSWORD, or `Bearer TOKEN`")
         return header
 
+    async def store_login(self, store: stores.Store) -> bytes:
+        """Return the value of a store's secret. Empty: it has none. Raises `NoSecret`."""
+        return await self._value(parse_reference(store.authorization)) if store.authorization else b""
+
     async def _entitled_value(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> bytes:
         """Return the value, if its reference is in the node's signed spec or in one of its signed, running commands."""
         try:
@@ -113,15 +127,53 @@ class SecretBroker:
         if request.ref == stores.AUTHORIZATION_REF:
             await self._check_needs_store(request, node_id=node_id, now_ms=now_ms)
             return await self.store_authorization()
+        if request.ref.startswith(BACKUP_PREFIX):
+            return (await self._backup_access(request, node_id=node_id, now_ms=now_ms)).SerializeToString()
         if request.step_id == DISCOVERY_STEP:
             return await self._join_string(request, node_id=node_id, now_ms=now_ms)
         reference = await self._entitled(request, node_id=node_id, now_ms=now_ms)
         try:
             # A spec or a command may have named the secret before it became the store's.
             check_not_of_store([request.ref], self._backup_store)
+            await check_no_login_of_store(self._database, [request.ref])
         except Refused as refused:
             raise NoSecret(SecretError.ACCESS_DENIED, refused.message) from refused
         return await self._value(reference)
+
+    async def _backup_access(
+        self, request: messages.SecretRequest, *, node_id: str, now_ms: int
+    ) -> messages.BackupAccess:
+        async def signer_of(name: str) -> tuple[stores.Store, Signer]:
+            if (store := await added_stores.named(self._database, name, configured=self._backup_store)) is None:
+                raise NoSecret(SecretError.NOT_FOUND, "this process has no `[instances] store_url`")
+            if store.authorization and not store.is_signed:  # the host gets the password itself
+                await self._check_access(store.authorization, node_id=node_id, allowed=[store.authorization])
+            return store, Signer(store, await self.store_login(store), now_ms=now_ms)
+
+        answers = BackupSecrets(self._database, keys=self._store, signer_of=signer_of)
+        if request.allocation_id:
+            named = map(backup_chains.id_in, await self._backups_in_spec(request, node_id=node_id, now_ms=now_ms))
+            # The controller adopts the entries that a host reports, so an entry alone proves nothing.
+            found = await backups.get_many(self._database, sorted(set(named)))
+            return await answers.for_reader(request.ref, [key for key, one in found.items() if node_id in one.readers])
+        _, payload = await self._check_command(request, node_id=node_id, now_ms=now_ms, ref=stores.AUTHORIZATION_REF)
+        if isinstance(payload, messages.InstanceVerifyPayload):
+            return await answers.for_reader(request.ref, [payload.backup_id])
+        if isinstance(payload, messages.InstanceSnapshotPayload):
+            return await answers.for_writer(request.ref, payload.backup)
+        raise NoSecret(SecretError.NOT_BOUND, f"command {request.step_id} is about no backup")
+
+    async def _backups_in_spec(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> list[str]:
+        """Return the addresses of the backups that the request's allocation is made from."""
+        return [
+            image.url
+            for entry in (await self._spec(node_id=node_id, now_ms=now_ms)).instances.instances
+            if entry.allocation_id == request.allocation_id
+            and entry.changed_at_ms > 0
+            and entry.state != messages.INSTANCE_STATE_DELETED
+            for image in stores.images_of(entry)
+            if image.authorization_ref == stores.AUTHORIZATION_REF
+        ]
 
     async def _join_string(self, request: messages.SecretRequest, *, node_id: str, now_ms: int) -> bytes:
         """Return a new join string for a ramdisk, if the agent's spec has an unexpired boot entry of the workflow."""
@@ -162,15 +214,7 @@ class SecretBroker:
         does, because nobody can guess it.
         """
         if request.allocation_id:
-            urls = [
-                image.url
-                for entry in (await self._spec(node_id=node_id, now_ms=now_ms)).instances.instances
-                if entry.allocation_id == request.allocation_id
-                and entry.changed_at_ms > 0
-                and entry.state != messages.INSTANCE_STATE_DELETED
-                for image in stores.images_of(entry)
-                if image.authorization_ref == request.ref
-            ]
+            urls = await self._backups_in_spec(request, node_id=node_id, now_ms=now_ms)
         else:
             _, payload = await self._check_command(request, node_id=node_id, now_ms=now_ms)
             urls = [payload.url] if isinstance(payload, messages.InstanceSnapshotPayload) else []
@@ -203,9 +247,9 @@ class SecretBroker:
             raise NoSecret(error, refused.message) from refused
 
     async def _check_command(
-        self, request: messages.SecretRequest, *, node_id: str, now_ms: int
+        self, request: messages.SecretRequest, *, node_id: str, now_ms: int, ref: str = ""
     ) -> tuple[CommandKind, messages.ProtoMessage]:
-        """Return the kind and payload of the request's command, if that is running and names the reference."""
+        """Return the kind and payload of the request's command, if that runs and names its reference, or `ref`."""
         command = await commands.get(self._database, command_id=request.step_id)
         signed = await commands.signed_body(self._database, command_id=request.step_id)
         if command is None or signed is None or signed.node_id != node_id or command.batch_id != request.workflow_id:
@@ -218,7 +262,7 @@ class SecretBroker:
         if now_ms > body.not_after_ms + body.timeout_ms:
             raise NoSecret(SecretError.NOT_BOUND, f"command {request.step_id} is past its deadline")
         payload = unpack_payload(KINDS[body.kind], body)
-        if request.ref not in references_in(payload):
+        if (ref or request.ref) not in references_in(payload):
             raise NoSecret(SecretError.NOT_BOUND, f"command {request.step_id} does not name this reference")
         return KINDS[body.kind], payload
 

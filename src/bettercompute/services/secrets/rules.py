@@ -13,7 +13,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.access import Caller, check_login
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.secrets.references import StoredReference, check_allowed, parse_reference
-from bettercompute.store import bmcs, nodes, secrets
+from bettercompute.store import bmcs, nodes, secrets, stores
 from bettercompute.store.database import Queries
 from bettercompute.text.quoting import shown
 
@@ -37,6 +37,7 @@ async def check_references(
         return
     check_login(caller, root=False)
     check_not_of_store(references, context.backup_store)
+    await check_no_login_of_store(queries, references)
     if context.signing is None:
         raise refuse(
             Reason.CONFLICT,
@@ -53,6 +54,12 @@ def check_not_of_store(references: Collection[str], store: Store | None) -> None
             f"{store.authorization} opens every customer's backups, so only backups and moves use it: "
             "store another secret",
         )
+
+
+async def check_no_login_of_store(queries: Queries, references: Collection[str]) -> None:
+    """Refuse the secret of any store that was added."""
+    for store in await stores.every(queries, configured=None):
+        check_not_of_store(references, store)
 
 
 async def check_host_units(

@@ -1,15 +1,16 @@
-"""Give the control plane's client of the backup store its password."""
+"""Give the control plane's clients of backup stores their logins."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import lru_cache, partial
 
 from bettercompute.capacity.backup_store import Store
 from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.services.secrets.errors import NoSecret
 from bettercompute.services.store_client import StoreClient
 
-__all__ = ["client_of"]
+__all__ = ["client_of", "opener"]
 
 
 def client_of(store: Store, authorization: Callable[[], Awaitable[bytes]]) -> StoreClient:
@@ -22,3 +23,13 @@ def client_of(store: Store, authorization: Callable[[], Awaitable[bytes]]) -> St
             raise Unavailable(f"the store's secret cannot be read: {error}") from None
 
     return StoreClient(store, header)
+
+
+def opener(login: Callable[[Store], Awaitable[bytes]]) -> Callable[[Store], StoreClient]:
+    """Return a function that gives the client of any store. `login` is the broker's `store_login`."""
+
+    @lru_cache(maxsize=128)  # a client reads the system's CAs once
+    def open_store(store: Store) -> StoreClient:
+        return client_of(store, partial(login, store))
+
+    return open_store

@@ -11,9 +11,9 @@ from bettercompute.delivery.selectors import check_label
 from bettercompute.protocol.limits import KIB
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.secrets.references import NAME_FORM, OWN_PREFIX
+from bettercompute.services.secrets.references import NAME_FORM, OWN_PREFIX, STORED_SCHEME
 from bettercompute.services.secrets.sealing import EncryptedSecret, SecretKeyFile, key_ids
-from bettercompute.store import secrets
+from bettercompute.store import secrets, stores
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.text.quoting import shown
 
@@ -66,6 +66,10 @@ class SecretStore:
         """Delete a secret. References to it get `not-found` from now on."""
         _check_name_and_size(name, b"")
         async with context.database.transaction() as transaction:
+            for store in await stores.every(transaction, configured=None):
+                if store.authorization == STORED_SCHEME + name:
+                    cure = "set another value, or first give the store another --login"
+                    raise refuse(Reason.CONFLICT, f"secret {name} is the login of store {store.name}: {cure}")
             if not await secrets.delete(transaction, name=name):
                 raise refuse(Reason.NOT_FOUND, f"there is no secret {shown(name)}")
             await context.record(transaction, actor=deleted_by, action="secret.delete", target=f"secret/{name}")

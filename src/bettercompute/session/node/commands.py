@@ -277,7 +277,7 @@ def _find_fault(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> Co
         role = messages.AgentRole.Name(messages.AgentRole.ValueType(state.facts.role))
         message = f"{body.kind} is not allowed for role {role.removeprefix('AGENT_ROLE_').lower()}"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_KIND_NOT_ALLOWED, message)
-    if body.lane != kind.lane or body.lane not in state.lanes:
+    if body.lane not in (kind.lane, kind.urgent_lane) or body.lane not in state.lanes:
         message = f"{body.kind} belongs to lane {int(kind.lane)}, the body says {int(body.lane)}"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_INVALID, message)
     if body.timeout_ms == 0 or body.not_after_ms <= 0:

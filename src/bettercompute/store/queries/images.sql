@@ -8,6 +8,10 @@ VALUES (:name, :owner, :url, :sha256, :format, :firmware, :disk_bytes, :created_
         :volumes::bytea[], :mdadm, :origin_sha256)
 ON CONFLICT (name) DO NOTHING RETURNING name;
 
+-- name: images.backdate
+-- other: in the transaction that inserts it
+UPDATE images SET created_at = at_ms(:created_at_ms) WHERE name = :name;
+
 -- name: images.get
 -- other: read
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
@@ -44,6 +48,8 @@ DELETE FROM images m
  WHERE m.name = ANY (:names::text[])
    AND NOT EXISTS (SELECT FROM store_files f JOIN instances i ON position(convert_to(f.name, 'UTF8') IN i.entry) > 0
                     WHERE f.image = m.name AND i.state IN ('starting', 'stopping', 'failed'))
+   AND NOT EXISTS (SELECT FROM backups b JOIN instances i ON position(convert_to(b.backup_id, 'UTF8') IN i.entry) > 0
+                    WHERE b.image = m.name AND i.state IN ('starting', 'stopping', 'failed'))
 RETURNING m.name;
 
 -- name: images.delete

@@ -46,9 +46,11 @@ SELECT w.workflow_id FROM workflows w
  WHERE w.rollout_id IS NULL AND w.ended_at IS NULL AND w.state = 'running' AND w.type = ANY (:types::text[])
    -- A whole fleet may be backed up at night. For hours, each of these backups only waits for its host.
    AND NOT EXISTS (
-         SELECT FROM store_files f JOIN commands c ON c.id = f.command_id
+         SELECT FROM (SELECT workflow_id, command_id FROM store_files WHERE image IS NULL
+                      UNION ALL SELECT workflow_id, command_id FROM backups WHERE result = '') f
+           JOIN commands c ON c.id = f.command_id
            JOIN instances i ON i.instance_id = substr(w.subject, length('instance/') + 1)
-          WHERE f.workflow_id = w.workflow_id AND f.image IS NULL
+          WHERE f.workflow_id = w.workflow_id
             AND w.type = 'backup' AND w.data ->> 'cancelled_by' = '' AND w.reason = ''
             AND NOT w.restored AND still_allowed(w.data ->> 'asked_by', NULL)
             AND c.kind NOT IN (SELECT kind FROM dispatch_pauses)

@@ -25,10 +25,11 @@ UPDATE capacity c SET drain_restored = true FROM locked WHERE c.node_id = locked
 -- other: at a restore; also those in flight, which a gateway would send again
 WITH locked AS MATERIALIZED (
   SELECT id FROM commands WHERE state < 5 AND kind <> ALL (:harmless_kinds::text[]) ORDER BY id FOR NO KEY UPDATE)
-UPDATE commands c SET restored_with = coalesce(w.rollout_id, f.workflow_id, c.batch_id, c.id)
+UPDATE commands c SET restored_with = coalesce(w.rollout_id, f.workflow_id, b.workflow_id, c.batch_id, c.id)
   FROM locked
   LEFT JOIN workflows w ON w.command_id = locked.id AND w.state = 'running'
   LEFT JOIN store_files f ON f.command_id = locked.id
+  LEFT JOIN backups b ON b.command_id = locked.id AND b.result = ''
  WHERE c.id = locked.id;
 
 -- name: recovery.mark_doubts

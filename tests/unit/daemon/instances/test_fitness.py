@@ -37,6 +37,7 @@ def fails(text):
         ("dev/kvm", SOUND, [("no-kvm", "", "instances")]),
         ("bin/nft", SOUND, [("no-program", "", "instances")]),
         ("bin/tc", SOUND, [("no-tc", "", "")]),
+        ("bin/nbdcopy", SOUND, [("no-backup-programs", "", "")]),
         ("bin/systemd-run", SOUND, [("no-program", BOTH[1], "instances")]),
         ("CLOUDHV.fd", SOUND, [("no-firmware", BOTH[1], "instances")]),
         (f"sys/bus/pci/devices/{GPU}/iommu_group", SOUND, [("no-iommu", "", "gpus")]),
@@ -53,6 +54,7 @@ async def test_each_lack_is_found_and_closes_only_what_needs_it(tmp_path, monkey
     bus = PciBus(tmp_path)
     bus.add(GPU, COMPUTE, group=7)
     contents = {f"bin/{name}": "" for name in ("qemu-img", "nft", "ip", "tc", "cloud-hypervisor", "systemd-run")}
+    contents |= {f"bin/{name}": "" for name in ("age", "zstd", "nbdcopy", "qemu-nbd", "qemu-storage-daemon")}
     contents |= {"bin/virsh": f"#!/bin/sh\n{virsh}\n", "dev/kvm": "", "CLOUDHV.fd": "", "landlock": ""}
     contents |= {"sys/devices/system/cpu/online": "0-1\n", "proc/meminfo": "MemTotal: 8388608 kB\n"}
     contents |= {"sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages": "8\n"}

@@ -36,10 +36,15 @@ async def test_the_room_is_that_of_the_machine_and_of_the_file_system_that_will_
     assert not (tmp_path / "not").exists()
 
 
-def test_a_driver_lists_its_runtime_itself_and_pins_no_processors():
+def test_a_driver_lists_its_runtime_itself_and_pins_no_processors(monkeypatch):
+    monkeypatch.setattr("shutil.which", lambda program: program)
     served = hosting("libvirt-kvm", DaemonConfig(drivers={"libvirt-kvm": Path("/run/s")}))
     assert served.manifests() == []
-    assert set(CAPABILITIES) - set(served.capabilities()) == {"instance.placement", "instance.cpu-limit"}
+    assert set(CAPABILITIES) - set(served.capabilities()) == {
+        "instance.placement",
+        "instance.cpu-limit",
+        "instance.snapshots",
+    }
 
 
 async def test_a_node_becomes_a_host_when_virsh_is_found_and_signs_its_room_in_each_session(tmp_path):

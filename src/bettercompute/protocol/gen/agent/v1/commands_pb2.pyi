@@ -729,7 +729,9 @@ Global___GpuResetOutcome: _TypeAlias = GpuResetOutcome  # noqa: Y015
 
 @_typing.final
 class InstanceSnapshotPayload(_message.Message):
-    """Payload of `instance.snapshot`: copy one disk of an instance as it is at one moment, and upload the copy."""
+    """Payload of `instance.snapshot`: upload all disks of an instance as they are at one moment. Without `backup`, upload a
+    plain copy of one disk.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -738,6 +740,7 @@ class InstanceSnapshotPayload(_message.Message):
     URL_FIELD_NUMBER: _builtins.int
     AUTHORIZATION_REF_FIELD_NUMBER: _builtins.int
     STOPPED_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     allocation_id: _builtins.str
     """The instance's allocation on this host."""
     volume_id: _builtins.str
@@ -748,6 +751,10 @@ class InstanceSnapshotPayload(_message.Message):
     """Reference of the value of the header `Authorization`; empty: none."""
     stopped: _builtins.bool
     """Fail unless the guest is stopped from the start of the copy to its end."""
+    @_builtins.property
+    def backup(self) -> Global___BackupOrder:
+        """Needs `instance.backup-chains`. `url` is then `backup:ID`, and the host asks for the addresses: see `BackupAccess`."""
+
     def __init__(
         self,
         *,
@@ -756,14 +763,245 @@ class InstanceSnapshotPayload(_message.Message):
         url: _builtins.str = ...,
         authorization_ref: _builtins.str = ...,
         stopped: _builtins.bool = ...,
+        backup: Global___BackupOrder | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "authorization_ref", b"authorization_ref", "stopped", b"stopped", "url", b"url", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "authorization_ref", b"authorization_ref", "backup", b"backup", "stopped", b"stopped", "url", b"url", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InstanceSnapshotPayload: _TypeAlias = InstanceSnapshotPayload  # noqa: Y015
+
+@_typing.final
+class BackupOrder(_message.Message):
+    """A backup that a host is to make. It signs all of this in its manifest, so the store can tell a restored database."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_ID_FIELD_NUMBER: _builtins.int
+    PARENT_ID_FIELD_NUMBER: _builtins.int
+    CHAIN_ID_FIELD_NUMBER: _builtins.int
+    WHY_WHOLE_FIELD_NUMBER: _builtins.int
+    RECOVERY_KEY_FIELD_NUMBER: _builtins.int
+    BITS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    PLAN_FIELD_NUMBER: _builtins.int
+    ASKED_AT_MS_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    INSTANCE_NAME_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    FIRMWARE_FIELD_NUMBER: _builtins.int
+    ORIGIN_SHA256_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_FIELD_NUMBER: _builtins.int
+    backup_id: _builtins.str
+    """24 hexadecimal digits."""
+    parent_id: _builtins.str
+    """Store only what has changed since this backup, if the host still knows that; empty: store everything."""
+    chain_id: _builtins.str
+    """The whole copy from which the parent descends."""
+    why_whole: _builtins.str
+    """Why there is no parent, as a sentence."""
+    recovery_key: _builtins.str
+    """An age recipient. The backup is encrypted to it and to the key of its chain; empty: it is not encrypted."""
+    bits_per_second: _builtins.int
+    """What all backups of the plan may send together; 0: no limit."""
+    plan: _builtins.str
+    """The plan that has asked for it; empty: none."""
+    asked_at_ms: _builtins.int
+    """When it was asked for."""
+    image: _builtins.str
+    """The name that it gets as an image; empty: it is for a move."""
+    instance_id: _builtins.str
+    """The instance."""
+    instance_name: _builtins.str
+    """Its name."""
+    owner: _builtins.str
+    """Its customer; empty: none."""
+    firmware: _builtins.str
+    """`bios` or `uefi`."""
+    origin_sha256: _builtins.bytes
+    """As in `InstanceImage`."""
+    @_builtins.property
+    def disk_bytes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The sizes of the root disk and the volumes. The host gets no addresses for much more."""
+
+    def __init__(
+        self,
+        *,
+        backup_id: _builtins.str = ...,
+        parent_id: _builtins.str = ...,
+        chain_id: _builtins.str = ...,
+        why_whole: _builtins.str = ...,
+        recovery_key: _builtins.str = ...,
+        bits_per_second: _builtins.int = ...,
+        plan: _builtins.str = ...,
+        asked_at_ms: _builtins.int = ...,
+        image: _builtins.str = ...,
+        instance_id: _builtins.str = ...,
+        instance_name: _builtins.str = ...,
+        owner: _builtins.str = ...,
+        firmware: _builtins.str = ...,
+        origin_sha256: _builtins.bytes = ...,
+        disk_bytes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_at_ms", b"asked_at_ms", "backup_id", b"backup_id", "bits_per_second", b"bits_per_second", "chain_id", b"chain_id", "disk_bytes", b"disk_bytes", "firmware", b"firmware", "image", b"image", "instance_id", b"instance_id", "instance_name", b"instance_name", "origin_sha256", b"origin_sha256", "owner", b"owner", "parent_id", b"parent_id", "plan", b"plan", "recovery_key", b"recovery_key", "why_whole", b"why_whole"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupOrder: _TypeAlias = BackupOrder  # noqa: Y015
+
+@_typing.final
+class BackupManifest(_message.Message):
+    """What a host has stored for a backup."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ORDER_FIELD_NUMBER: _builtins.int
+    INCREMENTAL_FIELD_NUMBER: _builtins.int
+    WHY_WHOLE_FIELD_NUMBER: _builtins.int
+    QUIESCED_FIELD_NUMBER: _builtins.int
+    COMPRESSED_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    RECIPIENT_FIELD_NUMBER: _builtins.int
+    incremental: _builtins.bool
+    """It holds what has changed since the order's parent. False: it is a whole copy, and begins a chain."""
+    why_whole: _builtins.str
+    """Why it is a whole copy, as a sentence."""
+    quiesced: _builtins.bool
+    """The guest was off, or its agent had frozen its file systems. False: the disks are as after a power cut."""
+    compressed: _builtins.bool
+    """The files are compressed with zstd before they are encrypted."""
+    recipient: _builtins.str
+    """The age recipient of its chain; empty: it is not encrypted."""
+    @_builtins.property
+    def order(self) -> Global___BackupOrder:
+        """As in its command."""
+
+    @_builtins.property
+    def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupFile]:
+        """The root disk, the volumes, and the UEFI variables if there are any. A file's position is its number in the store."""
+
+    def __init__(
+        self,
+        *,
+        order: Global___BackupOrder | None = ...,
+        incremental: _builtins.bool = ...,
+        why_whole: _builtins.str = ...,
+        quiesced: _builtins.bool = ...,
+        compressed: _builtins.bool = ...,
+        files: _abc.Iterable[Global___BackupFile] | None = ...,
+        recipient: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["order", b"order"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "files", b"files", "incremental", b"incremental", "order", b"order", "quiesced", b"quiesced", "recipient", b"recipient", "why_whole", b"why_whole"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupManifest: _TypeAlias = BackupManifest  # noqa: Y015
+
+@_typing.final
+class BackupFile(_message.Message):
+    """One file of a backup. The store has it in parts of 32 MiB."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    FORMAT_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_FIELD_NUMBER: _builtins.int
+    USED_BYTES_FIELD_NUMBER: _builtins.int
+    UNPACKED_BYTES_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.str
+    """The volume; empty: the root disk, or its UEFI variables."""
+    format: _builtins.str
+    """`raw`, `qcow2` or `uefi`. In an incremental backup, a qcow2 file has the parent's disk as its backing file."""
+    disk_bytes: _builtins.int
+    """Size of the disk."""
+    used_bytes: _builtins.int
+    """What the disk took on its host."""
+    unpacked_bytes: _builtins.int
+    """What the file takes on a host when it is unpacked; 0 for `raw`."""
+    size_bytes: _builtins.int
+    """Size of its parts together."""
+    sha256: _builtins.bytes
+    """SHA-256 of its parts together."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.str = ...,
+        format: _builtins.str = ...,
+        disk_bytes: _builtins.int = ...,
+        used_bytes: _builtins.int = ...,
+        unpacked_bytes: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        sha256: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_bytes", b"disk_bytes", "format", b"format", "sha256", b"sha256", "size_bytes", b"size_bytes", "unpacked_bytes", b"unpacked_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupFile: _TypeAlias = BackupFile  # noqa: Y015
+
+@_typing.final
+class BackupAccess(_message.Message):
+    """The value of a secret below `secret://system.store/`. A host gets it only for a backup that it is told to make,
+    restore or verify. `ID/recipient`, `ID/chain` and `ID/FILE/PART` each fill in their own fields.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECIPIENT_FIELD_NUMBER: _builtins.int
+    CHAIN_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
+    GET_URLS_FIELD_NUMBER: _builtins.int
+    PUT_URLS_FIELD_NUMBER: _builtins.int
+    CONDITIONAL_FIELD_NUMBER: _builtins.int
+    AUTHORIZATION_FIELD_NUMBER: _builtins.int
+    recipient: _builtins.str
+    """The age recipient of the chain ID."""
+    identity: _builtins.str
+    """The age identity that opens them; empty: they are not encrypted."""
+    conditional: _builtins.bool
+    """A PUT must have the header `If-None-Match: *`."""
+    authorization: _builtins.bytes
+    """The value of the header `Authorization`; empty: the addresses are signed, or the store needs none."""
+    @_builtins.property
+    def chain(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupManifest]:
+        """The backup ID and those that it needs, the whole copy first."""
+
+    @_builtins.property
+    def get_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Where some parts of a file are read, from PART on. Each address is good for 15 minutes."""
+
+    @_builtins.property
+    def put_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Where they are written; empty: the host may only read."""
+
+    def __init__(
+        self,
+        *,
+        recipient: _builtins.str = ...,
+        chain: _abc.Iterable[Global___BackupManifest] | None = ...,
+        identity: _builtins.str = ...,
+        get_urls: _abc.Iterable[_builtins.str] | None = ...,
+        put_urls: _abc.Iterable[_builtins.str] | None = ...,
+        conditional: _builtins.bool = ...,
+        authorization: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization", b"authorization", "chain", b"chain", "conditional", b"conditional", "get_urls", b"get_urls", "identity", b"identity", "put_urls", b"put_urls", "recipient", b"recipient"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupAccess: _TypeAlias = BackupAccess  # noqa: Y015
 
 @_typing.final
 class InstanceSnapshotResult(_message.Message):
@@ -776,6 +1014,7 @@ class InstanceSnapshotResult(_message.Message):
     FORMAT_FIELD_NUMBER: _builtins.int
     DISK_BYTES_FIELD_NUMBER: _builtins.int
     URL_FIELD_NUMBER: _builtins.int
+    MANIFEST_FIELD_NUMBER: _builtins.int
     sha256: _builtins.bytes
     """SHA-256 of the file."""
     size_bytes: _builtins.int
@@ -786,6 +1025,8 @@ class InstanceSnapshotResult(_message.Message):
     """Size of the disk in it."""
     url: _builtins.str
     """The address that it was uploaded to, so that the signature covers it."""
+    manifest: _builtins.bytes
+    """For a payload with `backup`: a `BackupManifest`, of which `sha256` is the hash."""
     def __init__(
         self,
         *,
@@ -794,14 +1035,79 @@ class InstanceSnapshotResult(_message.Message):
         format: _builtins.str = ...,
         disk_bytes: _builtins.int = ...,
         url: _builtins.str = ...,
+        manifest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_bytes", b"disk_bytes", "format", b"format", "sha256", b"sha256", "size_bytes", b"size_bytes", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_bytes", b"disk_bytes", "format", b"format", "manifest", b"manifest", "sha256", b"sha256", "size_bytes", b"size_bytes", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InstanceSnapshotResult: _TypeAlias = InstanceSnapshotResult  # noqa: Y015
+
+@_typing.final
+class InstanceVerifyPayload(_message.Message):
+    """Payload of `instance.verify`: restore a backup into scratch space, and remove it again."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_ID_FIELD_NUMBER: _builtins.int
+    AUTHORIZATION_REF_FIELD_NUMBER: _builtins.int
+    BITS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    PLAN_FIELD_NUMBER: _builtins.int
+    backup_id: _builtins.str
+    """The backup."""
+    authorization_ref: _builtins.str
+    """The reference below which the host asks for a `BackupAccess`."""
+    bits_per_second: _builtins.int
+    """As in `BackupOrder`."""
+    plan: _builtins.str
+    """As in `BackupOrder`."""
+    def __init__(
+        self,
+        *,
+        backup_id: _builtins.str = ...,
+        authorization_ref: _builtins.str = ...,
+        bits_per_second: _builtins.int = ...,
+        plan: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization_ref", b"authorization_ref", "backup_id", b"backup_id", "bits_per_second", b"bits_per_second", "plan", b"plan"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InstanceVerifyPayload: _TypeAlias = InstanceVerifyPayload  # noqa: Y015
+
+@_typing.final
+class InstanceVerifyResult(_message.Message):
+    """Result of `instance.verify`. The command fails only if it could not judge the backup."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DAMAGED_ID_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
+    damaged_id: _builtins.str
+    """The first backup of the chain that is damaged; empty: all is well."""
+    message: _builtins.str
+    """What is wrong with it."""
+    restored: _builtins.bool
+    """Its disks were made and checked. False: the host had no room, and has only read, decrypted and unpacked it."""
+    def __init__(
+        self,
+        *,
+        damaged_id: _builtins.str = ...,
+        message: _builtins.str = ...,
+        restored: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["damaged_id", b"damaged_id", "message", b"message", "restored", b"restored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InstanceVerifyResult: _TypeAlias = InstanceVerifyResult  # noqa: Y015
 
 @_typing.final
 class CapacityCheckPayload(_message.Message):

@@ -1881,6 +1881,10 @@ class InstanceSpec(_message.Message):
     SHUTDOWN_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORCED_AT_MS_FIELD_NUMBER: _builtins.int
     BOOKING_ID_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    REVERT_TO_MS_FIELD_NUMBER: _builtins.int
+    REVERTED_AT_MS_FIELD_NUMBER: _builtins.int
+    ERASES_FOR_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Names the instance."""
     allocation_id: _builtins.str
@@ -1929,6 +1933,12 @@ class InstanceSpec(_message.Message):
     """`changed_at_ms` of the last stop or restart that cuts the power at once; 0: none. Needs `instance.shutdown`."""
     booking_id: _builtins.str
     """The booking that it was made in; empty: none. Its `device_ids` are that booking's. Needs `devices.instances`."""
+    revert_to_ms: _builtins.int
+    """`taken_at_ms` of the snapshot to which the disks return before the next boot; 0: none."""
+    reverted_at_ms: _builtins.int
+    """`changed_at_ms` of the entry that asked for that. A host that has carried that entry out does not revert again."""
+    erases_for: _builtins.int
+    """The `rebuilds` for which a host without room may erase the old disks, once it has read the whole backup; 0: none."""
     @_builtins.property
     def image(self) -> Global___InstanceImage:
         """The image."""
@@ -1965,6 +1975,10 @@ class InstanceSpec(_message.Message):
     def limits(self) -> Global___InstanceLimits:
         """Absent: none."""
 
+    @_builtins.property
+    def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceSnapshot]:
+        """Needs `instance.snapshots`."""
+
     def __init__(
         self,
         *,
@@ -2000,14 +2014,62 @@ class InstanceSpec(_message.Message):
         shutdown_timeout_ms: _builtins.int = ...,
         forced_at_ms: _builtins.int = ...,
         booking_id: _builtins.str = ...,
+        snapshots: _abc.Iterable[Global___InstanceSnapshot] | None = ...,
+        revert_to_ms: _builtins.int = ...,
+        reverted_at_ms: _builtins.int = ...,
+        erases_for: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "limits", b"limits", "network_policy", b"network_policy", "placement", b"placement", "rescue_image", b"rescue_image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "forced_at_ms", b"forced_at_ms", "image", b"image", "instance_id", b"instance_id", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "protected", b"protected", "rebuilds", b"rebuilds", "rescue_image", b"rescue_image", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "state", b"state", "suspended", b"suspended", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "erases_for", b"erases_for", "forced_at_ms", b"forced_at_ms", "image", b"image", "instance_id", b"instance_id", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "protected", b"protected", "rebuilds", b"rebuilds", "rescue_image", b"rescue_image", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "snapshots", b"snapshots", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "state", b"state", "suspended", b"suspended", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InstanceSpec: _TypeAlias = InstanceSpec  # noqa: Y015
+
+@_typing.final
+class InstanceSnapshot(_message.Message):
+    """The disks of an instance at one moment, within their own files."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    TAKEN_AT_MS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    VOLUME_IDS_FIELD_NUMBER: _builtins.int
+    TAKEN_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """For people."""
+    taken_at_ms: _builtins.int
+    """`changed_at_ms` of the entry that asked for it. It names the snapshot on the host."""
+    size_bytes: _builtins.int
+    """The room that it reserves: the sizes that its disks had."""
+    taken: _builtins.bool
+    """The host has signed that it has it."""
+    deleted: _builtins.bool
+    """True to remove it. A snapshot that is only left out stays."""
+    @_builtins.property
+    def volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes that it has besides the root disk."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        taken_at_ms: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        volume_ids: _abc.Iterable[_builtins.str] | None = ...,
+        taken: _builtins.bool = ...,
+        deleted: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "name", b"name", "size_bytes", b"size_bytes", "taken", b"taken", "taken_at_ms", b"taken_at_ms", "volume_ids", b"volume_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InstanceSnapshot: _TypeAlias = InstanceSnapshot  # noqa: Y015
 
 @_typing.final
 class InstanceLimits(_message.Message):
@@ -2061,9 +2123,9 @@ class InstanceImage(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     ORIGIN_SHA256_FIELD_NUMBER: _builtins.int
     url: _builtins.str
-    """Its address."""
+    """Its address. `backup:ID` and `backup:ID/VOLUME` name a disk of a backup, and need `instance.backup-chains`."""
     sha256: _builtins.bytes
-    """Its SHA-256."""
+    """Its SHA-256, or that of the backup's manifest."""
     format: _builtins.str
     """For example `qcow2` or `raw`."""
     firmware: _builtins.str

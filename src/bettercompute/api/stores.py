@@ -1,0 +1,141 @@
+"""`/v1/stores`: the buckets and web servers that hold backups. See docs/vms/stores.md.
+
+Whoever adds a store and holds its recovery key can read every disk, so all changes need an administrator.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from typing import Annotated
+
+from fastapi import APIRouter, Depends, Path, Query
+
+from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.context import ApiContext, Context
+from bettercompute.api.idempotent import Once
+from bettercompute.api.paging import PAGE_ROWS, Limit, Page
+from bettercompute.capacity.backup_store import Store, StoreKind
+from bettercompute.errors import Unavailable
+from bettercompute.models.backups import ScanRequest, ScanShape, StoreChange, StoreRequest, StoreShape
+from bettercompute.models.fields import Id
+from bettercompute.services.backups import scan, stores
+from bettercompute.services.instances import chains
+from bettercompute.store import stores as stored
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.stores import Contents
+
+__all__ = ["router"]
+
+router = APIRouter(prefix="/v1/stores", tags=["backups"])
+
+_Name = Annotated[Id, Path(description="The name that the store was added with, or `configured`.")]
+_Viewer = Annotated[Principal, Depends(require(Role.VIEWER))]
+_Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
+
+
+@router.get("")
+async def list_stores(
+    context: Context,
+    _: _Viewer,
+    after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
+    limit: Limit = PAGE_ROWS,
+) -> Page[StoreShape]:
+    """List stores by name."""
+    page = [shape for name, shape in (await _shapes(context, context.database)).items() if name > (after or "")][:limit]
+    return Page(items=page, next=page[-1].name if len(page) == limit else None)
+
+
+@router.post("", status_code=201)
+async def add_store(request: StoreRequest, context: Context, caller: _Admin, once: Once) -> StoreShape:
+    """Try a store with a small file, and add it. Adding the same one again changes nothing."""
+    kind = StoreKind(request.kind)
+    store = Store(
+        name=request.name,
+        kind=kind,
+        url=request.url.strip().rstrip("/"),
+        authorization=request.login.strip(),
+        region=request.region.strip() if kind is StoreKind.S3 else "",
+        recovery_key=request.recovery_key.strip(),
+        conditional=kind is not StoreKind.HTTP and not request.allow_overwrites,
+    )
+    await stores.try_out(context, store)
+
+    async def work(transaction: Transaction) -> StoreShape:
+        await stores.save(context, transaction, store, is_new=True, asked_by=caller.name)
+        if request.default:
+            await stores.make_default(context, transaction, store.name, asked_by=caller.name)
+        return (await _shapes(context, transaction))[store.name]
+
+    return await once(StoreShape, work)
+
+
+@router.get("/{name}")
+async def get_store(name: _Name, context: Context, _: _Viewer) -> StoreShape:
+    """Show a store, and what it holds."""
+    await chains.store_named(context, context.database, name)
+    return (await _shapes(context, context.database))[name]
+
+
+@router.patch("/{name}")
+async def change_store(name: _Name, request: StoreChange, context: Context, caller: _Admin, once: Once) -> StoreShape:
+    """Change a store's address, login or recovery key after a new trial, or make it the default."""
+    before = await chains.store_named(context, context.database, name)
+    store = replace(
+        before,
+        url=(request.url or "").strip().rstrip("/") or before.url,
+        authorization=before.authorization if request.login is None else request.login.strip(),
+        region=(request.region or "").strip() or before.region,
+        recovery_key=(request.recovery_key or "").strip() or before.recovery_key,
+    )
+    if request.allow_overwrites is not None and store.is_signed:
+        store = replace(store, conditional=not request.allow_overwrites)
+    if store != before:
+        await stores.try_out(context, store)
+
+    async def work(transaction: Transaction) -> StoreShape:
+        await chains.store_named(context, transaction, name)
+        if store != before:
+            await stores.save(context, transaction, store, is_new=False, asked_by=caller.name)
+        if request.default:
+            await stores.make_default(context, transaction, name, asked_by=caller.name)
+        return (await _shapes(context, transaction))[name]
+
+    return await once(StoreShape, work)
+
+
+@router.delete("/{name}", status_code=204)
+async def remove_store(name: _Name, context: Context, caller: _Admin) -> None:
+    """Forget a store that holds no backup, and that no plan uses."""
+    async with context.database.transaction() as transaction:
+        await stores.remove(context, transaction, name, asked_by=caller.name)
+
+
+@router.post("/{name}/scan")
+async def scan_store(name: _Name, context: Context, caller: _Admin, request: ScanRequest | None = None) -> ScanShape:
+    """Adopt backups that the database has forgotten, and mark those that are gone. A page may be repeated."""
+    asked, store = request or ScanRequest(), await chains.store_named(context, context.database, name)
+    if context.secrets is None:
+        raise Unavailable("this api process stores no secrets, which the keys of backups are: use another")
+    findings = await scan.scan(
+        context, store, secrets=context.secrets, after=asked.after, keys=asked.keys, asked_by=caller.name
+    )
+    return ScanShape(**asdict(findings))
+
+
+async def _shapes(context: ApiContext, queries: Queries) -> dict[str, StoreShape]:
+    found, contents = await stored.every(queries, configured=context.backup_store), await stored.contents(queries)
+    return {
+        store.name: StoreShape(
+            name=store.name,
+            kind=store.kind,
+            url=store.url,
+            login=store.authorization,
+            region=store.region,
+            recovery_key=store.recovery_key,
+            allow_overwrites=not store.conditional,
+            default=store is found[0],
+            backups=contents.get(store.name, Contents()).backups,
+            size_bytes=contents.get(store.name, Contents()).size_bytes,
+        )
+        for store in sorted(found, key=lambda store: store.name)
+    }

@@ -1,0 +1,133 @@
+"""Streamed backups: a whole copy, and increments that each hold what has changed since their parent.
+
+Hosts and the control plane share these names and rules. See docs/internals/backup-format.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_BIGINT, MIB, SHA256_BYTES
+
+__all__ = [
+    "ADDRESSES_AT_ONCE",
+    "ADDRESS_LIFETIME_S",
+    "AFTER_ALL_IDS",
+    "ID_BYTES",
+    "ID_FORM",
+    "INCREMENTS_MAX",
+    "PARTS_MAX",
+    "PART_BYTES",
+    "UEFI",
+    "chain_of",
+    "disks_of",
+    "fits",
+    "id_in",
+    "part_count",
+    "result_of",
+    "size_of",
+    "url_of",
+    "volume_in",
+    "why_new_chain",
+]
+
+ID_BYTES: Final = 12
+ID_FORM: Final = f"[0-9a-f]{{{2 * ID_BYTES}}}"
+AFTER_ALL_IDS: Final = "g"
+# A host keeps two parts of each transfer in memory.
+PART_BYTES: Final = 32 * MIB
+PARTS_MAX: Final = 1 << 24
+ADDRESSES_AT_ONCE: Final = 16
+ADDRESS_LIFETIME_S: Final = 900
+INCREMENTS_MAX: Final = 30
+UEFI: Final = "uefi"
+
+_URL: Final = re.compile(rf"backup:({ID_FORM})(?:/([a-z0-9][a-z0-9-]{{0,63}}))?")
+# Besides its order. The manifests of a whole chain must fit into one secret.
+_MANIFEST_BYTES_MAX: Final = 1_700
+# Increments of this size never outweigh a whole copy: a nearly empty disk would begin a chain each night.
+_TRIFLE_BYTES: Final = 64 * MIB
+
+
+def url_of(backup_id: str, volume_id: str = "") -> str:
+    """Return how an entry names a volume of a backup, or without `volume_id` its root disk."""
+    return f"backup:{backup_id}" + (volume_id and f"/{volume_id}")
+
+
+def id_in(url: str) -> str:
+    """Return the backup that `url_of` names. Empty: it is another kind of address."""
+    return found[1] if (found := _URL.fullmatch(url)) else ""
+
+
+def volume_in(url: str) -> str:
+    """Return the volume that `url_of` names."""
+    return url.partition("/")[2]
+
+
+def chain_of(manifest: messages.BackupManifest) -> str:
+    """Return the id of the whole copy from which a backup descends."""
+    return manifest.order.chain_id if manifest.incremental else manifest.order.backup_id
+
+
+def disks_of(manifest: messages.BackupManifest) -> dict[str, int]:
+    """Return the sizes of a backup's disks by volume id. That of the root disk is empty."""
+    return {file.volume_id: file.disk_bytes for file in manifest.files if file.format != UEFI}
+
+
+def size_of(manifest: messages.BackupManifest) -> int:
+    """Return what a backup takes in its store."""
+    return sum(file.size_bytes for file in manifest.files)
+
+
+def part_count(file: messages.BackupFile) -> int:
+    """Return in how many parts a file is stored."""
+    return -(-file.size_bytes // PART_BYTES)
+
+
+def result_of(manifest: messages.BackupManifest) -> messages.InstanceSnapshotResult:
+    """Return the result of the command that has made a backup."""
+    encoded = manifest.SerializeToString(deterministic=True)
+    return messages.InstanceSnapshotResult(
+        url=url_of(manifest.order.backup_id),
+        sha256=hashlib.sha256(encoded).digest(),
+        size_bytes=size_of(manifest),
+        format="qcow2",
+        disk_bytes=manifest.files[0].disk_bytes,
+        manifest=encoded,
+    )
+
+
+def fits(manifest: messages.BackupManifest, order: messages.BackupOrder, disks: Mapping[str, int]) -> bool:
+    """Return whether a host's manifest is that of its order, with these disks and no larger ones."""
+    files = list(manifest.files)
+    stored = files[:-1] if files and files[-1].format == UEFI else files
+    formats = ("qcow2",) if manifest.incremental else ("qcow2", "raw")
+    return (
+        manifest.order == order
+        and bool(order.parent_id or not manifest.incremental)
+        and bool(manifest.recipient) == bool(order.recovery_key)
+        and manifest.ByteSize() <= order.ByteSize() + _MANIFEST_BYTES_MAX
+        and manifest.why_whole.isprintable()
+        and [file.volume_id for file in stored] == list(disks)
+        and all(file.format in formats and 0 < file.disk_bytes <= disks[file.volume_id] for file in stored)
+        and all(len(file.sha256) == SHA256_BYTES and 0 < part_count(file) <= PARTS_MAX for file in files)
+        and all(max(file.used_bytes, file.unpacked_bytes) <= MAX_BIGINT for file in files)
+    )
+
+
+def why_new_chain(chain: Sequence[messages.BackupManifest], *, disks: Mapping[str, int], recovery_key: str) -> str:
+    """Return why the next backup does not go on from a chain, whose whole copy is first. Empty: it does."""
+    whole, *increments = chain
+    if disks_of(chain[-1]) != disks:
+        return "a disk was added, grown or removed"
+    if whole.order.recovery_key != recovery_key:
+        return "the store has another recovery key"
+    if len(increments) >= INCREMENTS_MAX:
+        return f"the last chain has {INCREMENTS_MAX} increments"
+    if sum(map(size_of, increments)) > max(size_of(whole), _TRIFLE_BYTES):
+        return "the increments of the last chain outweigh its whole copy"
+    return ""

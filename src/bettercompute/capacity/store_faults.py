@@ -1,0 +1,95 @@
+"""What a store's answer means, for hosts and the control plane alike.
+
+No sentence shows an address, a login or the store's own text, because customers read some of them.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Final
+
+__all__ = ["BODY_BYTES_MAX", "MISSING", "Fault", "fault_of"]
+
+BODY_BYTES_MAX: Final = 8 << 10
+"""Of an error's body, no more is read."""
+MISSING: Final = "store-missing"
+"""The store works, and lacks the file."""
+
+_KEYS: Final = "set the secret of its login to ACCESS_KEY:SECRET_KEY"
+_CLOCK: Final = "set the clocks of the store and of the control plane"
+_FULL: Final = ("store-full", "is full", "remove old backups, or enlarge it")
+# By S3's error code. Those that begin with XMinio are MinIO's own, and QuotaExceeded is Ceph's.
+_CODES: Final = {
+    "InvalidAccessKeyId": ("store-unauthorized", "does not know the access key", _KEYS),
+    "SignatureDoesNotMatch": (
+        "store-unauthorized",
+        "refuses the signature",
+        f"{_KEYS}; a proxy in front of it must keep the header Host",
+    ),
+    "NoSuchBucket": ("store-failed", "has no such bucket", "create it, or correct the store's address"),
+    "PermanentRedirect": ("store-failed", "has the bucket in another region", "use that region's address"),
+    "RequestTimeTooSkewed": ("store-clock", "has another time", _CLOCK),
+    "NotImplemented": (
+        "store-failed",
+        "does not know conditional writes",
+        "choose another store, or add it with --allow-overwrites",
+    ),
+    "MissingFields": ("store-failed", "refuses the request", "MinIO does so for a wrong region, so correct --region"),
+    "IncompleteBody": (
+        "store-failed",
+        "took only a part of the file",
+        "MinIO does so when it is full, so look at that",
+    ),
+    "XMinioStorageFull": _FULL,
+    "XMinioAdminBucketQuotaExceeded": _FULL,
+    "QuotaExceeded": _FULL,
+}
+_STATUSES: Final = {
+    401: ("store-unauthorized", "refuses the password", "correct the secret of its login"),
+    403: (
+        "store-unauthorized",
+        "refuses the password or the signature",
+        "correct its login or link key, its policy or its clock",
+    ),
+    404: (MISSING, "lacks a file", "put the file back, or use another backup"),
+    410: (MISSING, "lacks a file", "put the file back, or use another backup"),
+    413: ("store-failed", "refuses large files", "in nginx, set `client_max_body_size 0`"),
+    500: ("store-failed", "has failed", "nginx does so when its disk is full, so look at its space and its log"),
+    507: _FULL,
+}
+# 409: two conditional writes of one object have met, as when a PUT is tried again.
+_PASSING: Final = (408, 409, 429, 500, 502, 503, 504)
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """An answer that is no success."""
+
+    reason: str
+    message: str
+    passes: bool = False
+    """The same request may succeed later."""
+
+
+def fault_of(method: str, status: int, body: bytes) -> Fault:
+    """Return what an answer means, and its cure."""
+    text = body[:BODY_BYTES_MAX].decode("ascii", "replace")
+    code = found[1] if (found := re.search(r"<Code>([A-Za-z0-9]{1,64})</Code>", text)) else ""
+    general = ("store-failed", "refuses the request", "correct its address, or let it take PUT, GET and DELETE there")
+    if status >= 500 or status in _PASSING:
+        general = ("store-failed", "cannot serve the request", "see its log, and try again")
+    if not (method == "PUT" and status in (404, 410)):
+        general = _STATUSES.get(status, general)
+    reason, problem, cure = _CODES.get(code, general)
+    if code.startswith("Authorization") and "region" in text.lower():
+        region = re.search(r"(?:<Region>|expecting (?:'|&#39;|&apos;))([a-z0-9-]{1,40})", text)
+        reason, problem = "store-failed", "is in another region"
+        cure = f"give --region {region[1]}" if region else "give its region with --region"
+    elif code == "AccessDenied" and re.search("expired|not (yet valid|valid yet)", text):
+        reason, problem, cure = "store-clock", "has another time", _CLOCK
+    elif code == "InternalError" and "no space left" in text:
+        reason, problem, cure = _FULL
+    passes = code == "IncompleteBody" or (status in _PASSING and code not in _CODES and reason != _FULL[0])
+    answer = " ".join(filter(None, (f"{method}: status {status}", code)))
+    return Fault(reason, f"the backup store {problem} ({answer}): {cure}", passes)

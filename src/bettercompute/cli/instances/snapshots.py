@@ -1,0 +1,73 @@
+"""`better-compute instances snapshot` and `revert`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.confirmation import Yes
+from bettercompute.cli.instances.changes import SETTLED, change, confirmed, post
+from bettercompute.cli.instances.options import Instance, Instances, Wait, expand, given
+from bettercompute.cli.options import Api, Json
+
+__all__ = ["revert", "snapshot"]
+
+
+def snapshot(
+    instance: Instances,
+    name: Annotated[str | None, typer.Option(help="The name of the snapshot. Default: DATE-TIME in UTC.")] = None,
+    remove: Annotated[str | None, typer.Option(metavar="NAME", help="Remove this snapshot, and take none.")] = None,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Take a snapshot of an instance's disks, or remove one. The guest goes on running.
+
+    A snapshot stays on the host, and reserves the size of the disks there. `instances show` lists up to three.
+
+    \b
+    Examples:
+      better-compute instances snapshot web-1 --name before-upgrade --wait 1m
+      better-compute instances snapshot web-1 --remove before-upgrade
+    """
+    if name is not None and remove is not None:
+        raise typer.BadParameter("give either --name to take a snapshot, or --remove to remove one")
+    client = ApiClient.from_environment(api)
+
+    def send(one: str) -> Any:
+        if remove is not None:
+            return client.delete(path_of("instances", one, "snapshots", remove))
+        return post(client, path_of("instances", one, "snapshots"), given({"name": name}))
+
+    for found in change(client, expand(instance), send, wanted=SETTLED, wait_ms=wait, json=json):
+        if not json:
+            listed = ", ".join(f"{one['name']} ({one['state']})" for one in found["snapshots"])
+            output.note(f"{found['name']} has the snapshots: {listed or 'none'}")
+
+
+def revert(
+    instance: Instance,
+    snapshot: Annotated[str, typer.Argument(help="As `instances show` lists it.")],
+    yes: Yes = False,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Let an instance's disks return to a snapshot, which stays. A guest that runs is restarted.
+
+    \b
+    Example:
+      better-compute instances revert web-1 before-upgrade --wait 5m
+    """
+    client = ApiClient.from_environment(api)
+    change(
+        client,
+        confirmed(client, [instance], f"This erases what was written since snapshot {snapshot} in", yes=yes),
+        lambda one: post(client, path_of("instances", one, "revert"), {"snapshot": snapshot}),
+        wanted=SETTLED,
+        wait_ms=wait,
+        json=json,
+    )

@@ -1,0 +1,259 @@
+"""`better-compute stores`: the buckets and web servers that hold backups."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.host_choices import read_option_file
+from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.options import NoWait, given
+from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.text.quantities import format_size
+
+__all__ = ["app"]
+
+app = typer.Typer(no_args_is_help=True, help="The buckets and web servers that hold backups.")
+
+_KINDS: Final = {"s3": "S3", "signed-http": "HTTP with signed addresses", "http": "HTTP with a shared password"}
+
+_Name = Annotated[str, typer.Argument(help="As `stores list` shows it.")]
+_Region = Annotated[str | None, typer.Option(help="The bucket's region, such as eu-central-1.")]
+_Default = Annotated[bool, typer.Option("--default", help="Let moves, and backups without a plan, go there.")]
+_OVERWRITES: Final = "Accept a store that ignores conditional writes."
+_RECOVERY: Final = "An age public key, age1..., from `age-keygen`. Keep its secret half offline."
+
+
+@app.command()
+def add(
+    name: Annotated[str, typer.Argument(help="The name for --store, such as offsite.")],
+    recovery_key: Annotated[str, typer.Option(metavar="KEY", help=_RECOVERY)],
+    s3: Annotated[str | None, typer.Option("--s3", metavar="URL", help="A bucket: https://SERVER/BUCKET.")] = None,
+    http: Annotated[str | None, typer.Option(metavar="URL", help="A folder that takes PUT, GET and DELETE.")] = None,
+    region: _Region = None,
+    login: Annotated[
+        str | None, typer.Option(metavar="SECRET", help="secret://NAME, with ACCESS_KEY:SECRET_KEY or USER:PASSWORD.")
+    ] = None,
+    link_key: Annotated[
+        str | None,
+        typer.Option(metavar="SECRET", help="With --http: secret://NAME, with the key of nginx's secure_link."),
+    ] = None,
+    allow_overwrites: Annotated[bool, typer.Option("--allow-overwrites", help=_OVERWRITES)] = False,
+    default: _Default = False,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Try a store with a small file, and add it.
+
+    \b
+    Examples:
+      better-compute stores add offsite --s3 https://s3.example.com/backups --login secret://s3 --recovery-key age1...
+      better-compute stores add nas --http https://nas.example.com/b --link-key secret://nas --recovery-key age1...
+    """
+    if (s3 is None) == (http is None):
+        raise typer.BadParameter("give either --s3 URL for a bucket, or --http URL for a web server")
+    if link_key is not None and (s3 is not None or login is not None):
+        raise typer.BadParameter("--link-key goes with --http, in place of --login")
+    if region is not None and s3 is None:
+        raise typer.BadParameter("only a bucket has a region: leave --region out")
+    request = {
+        "name": name,
+        "kind": "s3" if s3 is not None else "http" if link_key is None else "signed-http",
+        "url": http if s3 is None else s3,
+        "region": region,
+        "login": _reference(login or link_key),
+        "recovery_key": _public(recovery_key),
+        "allow_overwrites": allow_overwrites,
+        "default": default,
+    }
+    store = post(ApiClient.from_environment(api), "/v1/stores", given(request))
+    _show(store, json=json)
+    if store["url"].startswith("http:"):
+        output.note("warning: a host uses http only with `allow_http = true` under [logs] of its configuration")
+    if not json:
+        output.note(f"next: better-compute backup-plans add nightly --store {name}")
+
+
+@app.command("set")
+def set_store(
+    name: _Name,
+    url: Annotated[
+        str | None, typer.Option("--url", metavar="URL", help="Where its files have been copied to.")
+    ] = None,
+    region: _Region = None,
+    login: Annotated[
+        str | None, typer.Option(metavar="SECRET", help="Another secret for its login or its links.")
+    ] = None,
+    recovery_key: Annotated[str | None, typer.Option(metavar="KEY", help="The key for new chains, age1....")] = None,
+    allow_overwrites: Annotated[bool | None, typer.Option(help=_OVERWRITES)] = None,
+    default: _Default = False,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Change a store after a new trial, or make it the default.
+
+    \b
+    Example:
+      better-compute stores set offsite --default
+    """
+    request = {"url": url, "region": region, "login": _reference(login), "allow_overwrites": allow_overwrites}
+    request = given(request | {"recovery_key": recovery_key and _public(recovery_key), "default": default or None})
+    if not request:
+        raise typer.BadParameter("nothing to change: give an option, such as --default; --help lists them")
+    _show(ApiClient.from_environment(api).patch(path_of("stores", name), request), json=json)
+
+
+@app.command("list")
+def list_stores(api: Api = None, json: Json = False, wide: Wide = False) -> None:
+    """List stores, and what they hold."""
+    found = ApiClient.from_environment(api).pages("/v1/stores")
+    if json:
+        for store in found:
+            output.print_json(store)
+        return
+    columns = ["name", "default", "backups", "stored", "kind", "url"]
+    rows = ([_facts(store)[column] for column in columns] for store in found)
+    output.print_table(columns, rows, wide=wide, empty="no stores: `better-compute stores add` adds one")
+
+
+@app.command()
+def show(name: _Name, api: Api = None, json: Json = False) -> None:
+    """Show a store."""
+    _show(ApiClient.from_environment(api).get(path_of("stores", name)), json=json)
+
+
+@app.command()
+def scan(
+    name: _Name,
+    recovery_key: Annotated[
+        list[Path] | None,
+        typer.Option(metavar="FILE", help="The file of `age-keygen`; may be repeated. It does not leave this machine."),
+    ] = None,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Adopt the backups that a restored database has forgotten, and mark those that are gone from the store.
+
+    It exits with 1 if it leaves a backup out.
+
+    \b
+    Example:
+      better-compute stores scan offsite --recovery-key recovery.key
+    """
+    identities = [identity for path in recovery_key or () for identity in _identities(path)]
+    client, path = ApiClient.from_environment(api), path_of("stores", name, "scan")
+    found: dict[str, Any] = {"adopted": [], "damaged": [], "skipped": {}, "locked": []}
+    request: dict[str, Any] = {"after": "", "keys": {}}
+    while request["after"] is not None:
+        page = post(client, path, request)
+        found["adopted"] += page["adopted"]
+        found["damaged"] += page["damaged"]
+        found["skipped"] |= page["skipped"]
+        if keys := _opened(page["sealed_keys"], identities):
+            request["keys"] = keys
+        else:
+            found["locked"] = sorted({*found["locked"], *page["sealed_keys"]})
+            request = {"after": page["next"], "keys": {}}
+    _report(found, name=name, has_key=bool(identities), json=json)
+
+
+@app.command()
+def remove(
+    name: Annotated[list[str], typer.Argument(help="As `stores list` shows it; one or several.")],
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Forget stores that hold no backup, and that no plan uses."""
+    remove_each(ApiClient.from_environment(api), "stores", name, json=json)
+
+
+def _reference(text: str | None) -> str | None:
+    if text is not None and "://" not in text:  # it may be the login itself, so it is neither sent nor shown
+        raise typer.BadParameter("give the login as secret://NAME: `better-compute secrets set NAME` stores it")
+    return text
+
+
+def _public(text: str) -> str:
+    """Return the key in a text, which may be the whole line that `age-keygen` prints."""
+    if "SECRET-KEY" in text.upper():
+        raise typer.BadParameter(
+            "--recovery-key has the secret key, which must stay offline: give the public one, age1..."
+        )
+    return found[0] if (found := re.search(r"\bage1[a-z0-9]+", text.lower())) else text
+
+
+def _identities(path: Path) -> list[Any]:
+    import pyrage  # only a scan needs it
+
+    lines = re.findall(r"AGE-SECRET-KEY-1[A-Z0-9]+", read_option_file(path, option="--recovery-key").upper())
+    with contextlib.suppress(pyrage.IdentityError):
+        if lines:
+            return [pyrage.x25519.Identity.from_str(line) for line in lines]
+    raise typer.BadParameter(
+        f"--recovery-key: {path} has no whole line AGE-SECRET-KEY-1...: give the file that `age-keygen -o` has written"
+    )
+
+
+def _opened(sealed_keys: Mapping[str, str], identities: Sequence[Any]) -> dict[str, str]:
+    import pyrage
+
+    keys = {}
+    for chain_id, sealed in sealed_keys.items() if identities else ():
+        with contextlib.suppress(pyrage.DecryptError, UnicodeDecodeError):
+            # The store may have put any file there, and no other plain text must leave this machine.
+            if re.fullmatch(
+                r"AGE-SECRET-KEY-1[A-Z0-9]{58}", key := pyrage.decrypt(sealed.encode(), identities).decode()
+            ):
+                keys[chain_id] = key
+    return keys
+
+
+def _report(found: Mapping[str, Any], *, name: str, has_key: bool, json: bool) -> None:
+    if json:
+        output.print_json(found)
+    else:
+        for outcome in ("adopted", "damaged"):
+            for backup in found[outcome]:
+                output.console.print(f"{backup}: {outcome}", markup=False)
+        adopted = output.pluralize(len(found["adopted"]), "backup")
+        output.console.print(f"{name}: {adopted} adopted, {len(found['damaged'])} found damaged", markup=False)
+    for backup_id, why in found["skipped"].items():
+        output.print_error(f"backup {backup_id} was not adopted: {why}")
+    if found["locked"]:
+        cure = "give the recovery key that the store had then" if has_key else "give --recovery-key FILE"
+        output.print_error(f"the database lacks the keys of {output.pluralize(len(found['locked']), 'chain')}: {cure}")
+    if found["skipped"] or found["locked"]:
+        raise typer.Exit(output.EXIT_FAILED)
+
+
+def _show(store: Mapping[str, Any], *, json: bool) -> None:
+    if json:
+        output.print_json(store)
+    else:
+        output.print_facts(_facts(store))
+
+
+def _facts(store: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "name": store["name"],
+        "kind": _KINDS.get(store["kind"], store["kind"]),
+        "url": store["url"],
+        "region": store["region"],
+        "login": store["login"],
+        "recovery key": store["recovery_key"] or "none, so its backups are not encrypted",
+        "overwrites": "allowed" if store["allow_overwrites"] else "refused",
+        "default": "yes" if store["default"] else "",
+        "backups": store["backups"],
+        "stored": format_size(store["size_bytes"]),
+    }

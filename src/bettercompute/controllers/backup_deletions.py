@@ -1,0 +1,73 @@
+"""The controller that deletes streamed backups which nothing needs. See docs/vms/backups.md, "Deleting backups".
+
+It runs in the api role, which alone can read the logins of stores. Several of them take different backups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import islice
+from typing import Final
+
+import structlog
+
+from bettercompute.errors import BetterComputeError
+from bettercompute.services.backups.stores import client_of
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import chains
+from bettercompute.services.secrets.backups import forget_key
+from bettercompute.store import backups
+from bettercompute.store.backups import Backup
+
+__all__ = ["BackupDeletionsController"]
+
+_log = structlog.get_logger("bettercompute.controllers.backup_deletions")
+
+# All requests of a run go at once, so it ends within its time limit even if the store answers nothing.
+_BACKUPS: Final = 4
+_PARTS: Final = 16
+
+
+class BackupDeletionsController:
+    """Deletes some parts of a few backups in each run, and tries again later if the store refuses."""
+
+    name = "backup-deletions"
+    interval_ms = 2_000
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._context = context
+
+    async def reconcile(self) -> bool:
+        """Delete a batch. Return whether there may be more."""
+        claimed = await backups.claim_unwanted(self._context.database, page_size=_BACKUPS)
+        return any(await asyncio.gather(*map(self._try, claimed)))
+
+    async def _try(self, backup: Backup) -> bool:
+        try:
+            await self._delete_some(backup)
+        except BetterComputeError as error:
+            _log.warning("a backup cannot be deleted from its store", store=backup.store, error=error.message)
+            await backups.set_error(self._context.database, backup.backup_id, error.message)
+            return False
+        return True
+
+    async def _delete_some(self, backup: Backup) -> None:
+        database = self._context.database
+        store = await chains.store_named(self._context, database, backup.store)
+        client, left = client_of(self._context, store), list(backup.parts)
+        # First, so that no scan adopts what is half deleted.
+        await client.delete(store.manifest_name(backup.backup_id))
+        places = ((number, part) for number, count in enumerate(backup.parts) for part in reversed(range(count)))
+        names = []
+        for number, part in islice(places, _PARTS):
+            names.append(store.part_name(backup.backup_id, number, part))
+            left[number] = part
+        for outcome in await asyncio.gather(*map(client.delete, names), return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+        if any(left):
+            await backups.set_parts_left(database, backup.backup_id, left)
+            return
+        async with database.transaction() as transaction:
+            await backups.forget(transaction, backup.backup_id)
+            await forget_key(transaction, backup.backup_id)

@@ -1,0 +1,53 @@
+"""The controller of backup plans and of verifications. See docs/vms/backup-plans.md."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from bettercompute.controllers.subjects import SubjectLoop
+from bettercompute.protocol.limits import BULK_CREDITS
+from bettercompute.services.backups import schedule, verification
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import backup_plans, backups
+
+__all__ = ["BackupPlansController"]
+
+_PAGE: Final = 200
+
+
+class BackupPlansController:
+    """Begins the backups that are due, and follows the ends of those and of verifications."""
+
+    name = "backup-plans"
+    interval_ms = 5_000
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._context = context
+        self._loop = SubjectLoop(self.name, step=self._step, report=self._report, world=context.world)
+
+    async def reconcile(self) -> bool:
+        """Take the steps that are due. Return whether there may be more."""
+        database = self._context.database
+        # A backup that only waited for its turn on the host would keep its instance from other work.
+        subjects = {
+            "verified": await backups.verified_lately(database, page_size=_PAGE),
+            "ended": await backup_plans.to_finish(database, page_size=_PAGE),
+            "due": await backup_plans.to_begin(database, places=BULK_CREDITS, page_size=_PAGE),
+        }
+        more = await self._loop.run([f"{what}/{key}" for what, keys in subjects.items() for key in keys])
+        overdue = await database.retrying(partial(schedule.announce_overdue, self._context, page_size=_PAGE))
+        return overdue == _PAGE or (more and any(len(keys) == _PAGE for keys in subjects.values()))
+
+    async def _step(self, subject: str) -> bool:
+        what, _, key = subject.partition("/")
+        if what == "due":
+            await schedule.begin(self._context, key)
+        elif what == "ended":
+            await self._context.database.retrying(partial(schedule.finish, self._context, instance_id=key))
+        else:
+            await self._context.database.retrying(partial(verification.finish, self._context, backup_id=key))
+        return True
+
+    async def _report(self, subject: str, error: str) -> None:
+        """Do nothing: the loop has logged it, and an instance whose steps keep failing becomes overdue."""

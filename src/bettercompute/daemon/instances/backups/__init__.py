@@ -1,0 +1,1 @@
+"""Streamed backups and snapshots on a host. See docs/internals/backup-format.md."""

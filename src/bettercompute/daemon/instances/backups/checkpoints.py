@@ -1,0 +1,89 @@
+"""Backup jobs of libvirt for all disks of a running guest, each of which begins a checkpoint.
+
+A checkpoint is a dirty bitmap in each disk. libvirt knows of ours only while a job begins, because it would refuse to
+undefine or migrate a domain that has one.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+from xml.sax.saxutils import escape, quoteattr
+
+from bettercompute.daemon.instances.backups.freezing import frozen
+from bettercompute.daemon.instances.backups.monitors import PREFIX, Monitor
+from bettercompute.daemon.instances.backups.pipes import Argv, in_memory
+from bettercompute.daemon.instances.domain import NAME_PREFIX
+from bettercompute.daemon.instances.libvirt_copies import begin_job, devices_of, interrupted
+from bettercompute.daemon.instances.virsh import virsh
+
+__all__ = ["begin_pull", "begin_push", "survives_pull"]
+
+_PULLS_FROM_QEMU: Final = 9
+
+
+async def survives_pull(monitor: Monitor) -> bool:
+    """An older QEMU, such as Debian 12's, aborts when an NBD client leaves a disk that has an I/O thread."""
+    return bool((await monitor.ask("query-version", {}))["qemu"]["major"] >= _PULLS_FROM_QEMU)
+
+
+async def begin_pull(disks: Sequence[Path], scratch: Sequence[Path], *, checkpoint: str) -> tuple[bool, list[Argv]]:
+    """Return whether the guest was frozen, and for each disk a program that prints it as it is now.
+
+    Until the job is aborted, QEMU saves each block into `scratch` before the guest overwrites it.
+    """
+    domain = NAME_PREFIX + disks[0].parent.name
+    devices = await devices_of(domain, disks)
+    # Only in the domain's own folder do AppArmor and SELinux let QEMU listen.
+    if (screen := re.search(r"<listen type='socket' socket='([^']+)'", await virsh("dumpxml", domain))) is None:
+        raise interrupted()
+    socket = Path(screen[1]).with_name("nbd.sock")
+    server = f"<server transport='unix' socket={quoteattr(os.fspath(socket))}/>"
+    xml = f"<domainbackup mode='pull'>{server}{_disks(devices, 'scratch', scratch)}</domainbackup>"
+    was_frozen = await _begin(disks[0].parent, xml, devices, parent="", checkpoint=checkpoint)
+    return was_frozen, [("nbdcopy", f"nbd+unix:///{device}?socket={socket}", "-") for device in devices]
+
+
+async def begin_push(disks: Sequence[Path], targets: Sequence[Path], *, parent: str, checkpoint: str) -> bool:
+    """Begin to write what has changed since `parent`, or without one all data. Return whether the guest was frozen."""
+    devices = await devices_of(NAME_PREFIX + disks[0].parent.name, disks)
+    since = parent and f"<incremental>{escape(parent)}</incremental>"
+    xml = f"<domainbackup mode='push'>{since}{_disks(devices, 'target', targets)}</domainbackup>"
+    return await _begin(disks[0].parent, xml, devices, parent=parent, checkpoint=checkpoint)
+
+
+async def _begin(folder: Path, xml: str, devices: Sequence[str], *, parent: str, checkpoint: str) -> bool:
+    domain = NAME_PREFIX + folder.name
+    listed = (await virsh("checkpoint-list", domain, "--name")).split()
+    await _forget(domain, [name for name in listed if name.startswith(PREFIX)])
+    if parent:
+        redefine = ("checkpoint-create", domain, "/dev/stdin", "--redefine", "--redefine-validate")
+        await virsh(*redefine, stdin=_checkpoint(parent, devices).encode())
+    with in_memory(_checkpoint(checkpoint, devices).encode()) as described:
+        async with frozen(folder) as freeze:
+            await begin_job(domain, xml, checkpoint=described)
+    await _forget(domain, [checkpoint, parent] if parent else [checkpoint])
+    return freeze.has_held
+
+
+async def _forget(domain: str, checkpoints: Sequence[str]) -> None:
+    for name in checkpoints:
+        await virsh("checkpoint-delete", domain, name, "--metadata")
+
+
+def _disks(devices: Sequence[str], element: str, files: Sequence[Path]) -> str:
+    rows = (
+        f"<disk name={quoteattr(device)} type='file'><driver type='qcow2'/>"
+        f"<{element} file={quoteattr(os.fspath(path))}/></disk>"
+        for device, path in zip(devices, files, strict=True)
+    )
+    return f"<disks>{''.join(rows)}</disks>"
+
+
+def _checkpoint(name: str, devices: Sequence[str]) -> str:
+    rows = "".join(f"<disk name={quoteattr(one)} checkpoint='bitmap' bitmap={quoteattr(name)}/>" for one in devices)
+    head = f"<name>{escape(name)}</name><creationTime>1</creationTime>"
+    return f"<domaincheckpoint>{head}<disks>{rows}</disks></domaincheckpoint>"

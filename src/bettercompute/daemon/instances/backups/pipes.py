@@ -1,0 +1,163 @@
+"""Chains of programs, such as `nbdcopy | zstd | age`, and the threads that feed or drain them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import fcntl
+import os
+import resource
+import shutil
+import signal
+from asyncio.subprocess import DEVNULL, PIPE, Process
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import BinaryIO, Final, TypeAlias, TypeVar
+
+from bettercompute.daemon.instances.folders import disk_full
+from bettercompute.daemon.instances.programs import ProgramFailed, yield_memory_first
+from bettercompute.daemon.tasks import run_all
+
+__all__ = ["Argv", "drain", "feed", "in_memory", "in_thread", "launch", "pack", "unpack"]
+
+Argv: TypeAlias = Sequence[str | os.PathLike[str]]
+
+# With the default of 64 KiB, the programs would spend more time on waking each other than on their work.
+_PIPE_BYTES: Final = 1 << 20
+_SHOWN_CHARS_MAX: Final = 500
+_END_S: Final = 10
+_MFD_CLOEXEC: Final = 1
+
+_T = TypeVar("_T")
+
+
+def pack(*, compressed: bool, recipients: Sequence[str]) -> list[Argv]:
+    """Return the programs that turn a disk into a file of the store."""
+    zstd: list[Argv] = [("zstd", "-q", "-1", "--threads=2")] if compressed else []
+    return [*zstd, ("age", "-e", *(f"--recipient={one}" for one in recipients))] if recipients else zstd
+
+
+def unpack(*, compressed: bool, identity: Path | None, sparse: bool) -> list[Argv]:
+    """Return the programs that undo `pack`. `sparse` leaves holes for zeros, which only a file can have."""
+    age: list[Argv] = [] if identity is None else [("age", "-d", "-i", identity)]
+    return [*age, ("zstd", "-q", "-d", "-c", "--sparse" if sparse else "--no-sparse")] if compressed else age
+
+
+async def drain(programs: Sequence[Argv], take: Callable[[BinaryIO], Awaitable[_T]], *, source: BinaryIO | None) -> _T:
+    """Let `take` read what the programs make of `source`. Without a source, the first program needs none."""
+    if not programs and source is not None:
+        return await take(source)
+    reader, writer = _pipe()
+    taken: list[_T] = []
+
+    async def read() -> None:
+        taken.append(await take(reader))
+
+    with reader, writer:
+        await run_all(_run(programs, source, writer), read())
+    return taken[0]
+
+
+async def feed(
+    programs: Sequence[Argv], give: Callable[[BinaryIO], Awaitable[None]], *, sink: BinaryIO | None, bytes_max: int = 0
+) -> None:
+    """Let `give` write to programs, whose output goes to `sink`. No file that they write grows past `bytes_max`."""
+    if not programs and sink is not None:
+        return await give(sink)
+    reader, writer = _pipe()
+
+    async def write() -> None:
+        # The program that has closed the pipe says why.
+        with contextlib.suppress(BrokenPipeError), writer:
+            await give(writer)
+
+    with reader:
+        return await run_all(write(), _run(programs, reader, sink, bytes_max=bytes_max))
+
+
+@contextlib.contextmanager
+def in_memory(content: bytes) -> Iterator[Path]:
+    """Yield the path of a file that is on no disk. Our own programs can open it."""
+    # The Python of bcd's packages was built for an old C library, and lacks os.memfd_create.
+    if (descriptor := ctypes.CDLL(None, use_errno=True).memfd_create(b"file", _MFD_CLOEXEC)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    with os.fdopen(descriptor, "wb") as file:
+        file.write(content)
+        file.flush()
+        yield Path(f"/proc/{os.getpid()}/fd/{file.fileno()}")
+
+
+async def in_thread(work: Callable[[], _T], *, interrupt: Callable[[], None] = lambda: None) -> _T:
+    """Run work that may block for long, apart from the loop's few threads. A cancel waits for its end."""
+    threads = ThreadPoolExecutor(1)
+    future = asyncio.get_running_loop().run_in_executor(threads, work)
+    threads.shutdown(wait=False)
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        interrupt()
+        await asyncio.gather(future, return_exceptions=True)
+        raise
+
+
+@contextlib.asynccontextmanager
+async def launch(argv: Argv, *, stdin: BinaryIO | int, stdout: BinaryIO | int) -> AsyncIterator[Process]:
+    """Run a program until the block ends. It ends with bcd too, because its locks would keep a guest from starting."""
+    if shutil.which(argv[0]) is None:
+        raise ProgramFailed(os.fspath(argv[0]), "it is not installed on the host: install it")
+    launcher = ("setpriv", "--pdeathsig", "TERM") if shutil.which("setpriv") else ()
+    process = await asyncio.create_subprocess_exec(
+        *launcher, *argv, stdin=stdin, stdout=stdout, stderr=PIPE, env={**os.environ, "LC_ALL": "C"}, limit=_PIPE_BYTES
+    )
+    try:
+        yield_memory_first(process.pid)
+        yield process
+    finally:
+        # QEMU's programs store the bitmaps of their disks when they are asked to end.
+        with contextlib.suppress(ProcessLookupError, TimeoutError):
+            process.terminate()
+            await asyncio.wait_for(process.wait(), _END_S)
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+
+
+async def _run(programs: Sequence[Argv], source: BinaryIO | None, sink: BinaryIO | None, *, bytes_max: int = 0) -> None:
+    """Close our ends of `source` and `sink`, so that each side notices the end of the other."""
+    async with contextlib.AsyncExitStack() as stack:
+        processes = []
+        for position, argv in enumerate(programs, 1):
+            following, output = (None, sink) if position == len(programs) else _pipe()
+            with source or contextlib.nullcontext(), output or contextlib.nullcontext():
+                stack.enter_context(following or contextlib.nullcontext())
+                process = await stack.enter_async_context(
+                    launch(argv, stdin=source or DEVNULL, stdout=output or DEVNULL)
+                )
+            if bytes_max:
+                with contextlib.suppress(ProcessLookupError):
+                    resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (bytes_max, bytes_max))
+            processes.append(process)
+            source = following
+        errors = [said for _, said in await asyncio.gather(*(process.communicate() for process in processes))]
+    failed = [
+        (process.returncode == -signal.SIGPIPE or b"roken pipe" in said, position)
+        for position, (process, said) in enumerate(zip(processes, errors, strict=True))
+        if process.returncode
+    ]
+    if any(b"No space left on device" in said for said in errors):
+        raise disk_full()
+    if failed:
+        _, first = min(failed)  # those before the cause have lost their reader, and those after it their input
+        said = " ".join(errors[first].decode(errors="replace").split())[-_SHOWN_CHARS_MAX:]
+        raise ProgramFailed(
+            os.fspath(programs[first][0]), said or f"it ended with the status {processes[first].returncode}"
+        )
+
+
+def _pipe() -> tuple[BinaryIO, BinaryIO]:
+    reader, writer = os.pipe()
+    with contextlib.suppress(OSError):
+        fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+    return os.fdopen(reader, "rb"), os.fdopen(writer, "wb")

@@ -1,0 +1,90 @@
+"""Backups and snapshots of the runtime `files`, whose disks are a few lines of text.
+
+The store, its addresses and the encryption are real. Nothing is compressed, so it needs no program unless the store
+has a recovery key. An increment holds the whole text again.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from bettercompute.daemon.instances.backups.transfer import Damaged, Transfer
+from bettercompute.daemon.instances.ports import Progress, Secret
+from bettercompute.daemon.instances.runtime import no_such_disk
+from bettercompute.daemon.log_sources import LogsSettings
+from bettercompute.protocol import messages
+
+__all__ = ["PretendedBackups", "forget_checkpoints"]
+
+
+class PretendedBackups:
+    """See `Chains` and `DiskSnapshots`. `disks_of` returns an instance's files by volume id."""
+
+    def __init__(
+        self, disks_of: Callable[[messages.InstanceSpec], Mapping[str, Path]], settings: Callable[[], LogsSettings]
+    ) -> None:
+        self._disks_of = disks_of
+        self._settings = settings
+
+    async def back_up(
+        self,
+        entry: messages.InstanceSpec,
+        order: messages.BackupOrder,
+        *,
+        running: bool,
+        secret: Secret,
+        progress: Progress,
+    ) -> messages.BackupManifest:
+        """Store all disks."""
+        disks, transfer = self._disks_of(entry), Transfer(secret, self._settings(), progress=progress)
+        if not disks[""].exists():
+            raise no_such_disk("")
+        contents = {key: path.read_bytes() if path.exists() else b"A pretended disk.\n" for key, path in disks.items()}
+        sizes = {"": entry.root_disk_bytes} | {volume.volume_id: volume.size_bytes for volume in entry.volumes}
+        parent = disks[""].with_name(f"checkpoint-{order.parent_id}")
+        manifest = messages.BackupManifest(order=order, incremental=parent.exists(), quiesced=not running)
+        if not manifest.incremental:
+            manifest.why_whole = order.why_whole or "the host does not know what has changed"
+        forget_checkpoints(parent.parent, but=parent)
+        parent.with_name(f"checkpoint-{order.backup_id}").touch()
+        for key, content in contents.items():
+            file = messages.BackupFile(
+                volume_id=key, format="qcow2", disk_bytes=sizes[key], unpacked_bytes=len(content)
+            )
+            await transfer.write(manifest, file, content)
+        return manifest
+
+    async def verify(
+        self, payload: messages.InstanceVerifyPayload, *, secret: Secret, progress: Progress
+    ) -> messages.InstanceVerifyResult:
+        """Read a backup."""
+        transfer = Transfer(secret, self._settings(), progress=progress)
+        try:
+            await transfer.read_through(await transfer.chain(payload.backup_id))
+        except Damaged as damage:
+            return messages.InstanceVerifyResult(damaged_id=damage.backup_id, message=damage.problem)
+        return messages.InstanceVerifyResult(restored=True)
+
+    async def settle(self, entry: messages.InstanceSpec, *, running: bool) -> None:
+        """Keep each snapshot as copies beside the disks."""
+        for snapshot in entry.snapshots:
+            for volume_id, disk in self._disks_of(entry).items():
+                copy = disk.with_suffix(f".snapshot-{snapshot.taken_at_ms}")
+                if snapshot.deleted:
+                    copy.unlink(missing_ok=True)
+                elif snapshot.taken_at_ms == entry.revert_to_ms and copy.exists() and not running:
+                    forget_checkpoints(disk.parent)
+                    shutil.copyfile(copy, disk)
+                elif (
+                    volume_id in ("", *snapshot.volume_ids) and disk.exists() and not (snapshot.taken or copy.exists())
+                ):
+                    shutil.copyfile(disk, copy)
+
+
+def forget_checkpoints(folder: Path, *, but: Path | None = None) -> None:
+    """Let the next backup of an allocation be a whole copy, unless it goes on from `but`."""
+    for path in folder.glob("checkpoint-*"):
+        if path != but:
+            path.unlink()

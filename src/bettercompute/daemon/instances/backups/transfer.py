@@ -1,0 +1,281 @@
+"""Move the files of backups between a host and a store, in parts that are each tried again alone.
+
+The control plane gives the addresses and keys as secrets. No message shows one, because customers read these messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import mmap
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from typing import BinaryIO, Final, TypeVar
+
+from bettercompute.capacity import backup_chains
+from bettercompute.capacity.backup_chains import ADDRESS_LIFETIME_S, ADDRESSES_AT_ONCE, PART_BYTES
+from bettercompute.capacity.backup_store import length_of, not_kept
+from bettercompute.capacity.store_faults import MISSING, fault_of
+from bettercompute.daemon.instances.backups import pipes
+from bettercompute.daemon.instances.backups.pipes import Argv, in_thread
+from bettercompute.daemon.instances.backups.requests import Answer, ConnectionFailed, Pace, Requests
+from bettercompute.daemon.instances.ports import Progress, Secret
+from bettercompute.daemon.instances.programs import ProgramFailed
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.daemon.instances.store import authorization_headers
+from bettercompute.daemon.log_sources import LogsSettings
+from bettercompute.daemon.tasks import cancel_all, run_all
+from bettercompute.protocol import messages
+from bettercompute.protocol.references import BACKUP_PREFIX
+from bettercompute.text.quantities import format_size
+
+__all__ = ["Chain", "Damaged", "Transfer"]
+
+_TAIL_BYTES: Final = 64 << 10
+# A store that has not taken or given anything yet is not waited for: the guest of a move is off meanwhile.
+_FIRST_PAUSES_S: Final = (0, 0, 1, 2)
+_PAUSES_S: Final = (*_FIRST_PAUSES_S, 4, 8, 15, 30, *[60] * 9)
+
+_CHANGED: Final = "a file of the backup was changed in the store"
+
+_T = TypeVar("_T")
+
+
+class Damaged(InstanceFailed):
+    """A file of a backup is missing from the store, or is not what its host has signed."""
+
+    def __init__(self, backup_id: str, reason: str, problem: str) -> None:
+        super().__init__(reason, f"{problem}: put the file back, or use another backup")
+        self.backup_id = backup_id
+        self.problem = problem
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Chain:
+    """A backup with those that it needs, the whole copy first."""
+
+    manifests: Sequence[messages.BackupManifest]
+    identity: str
+
+    @staticmethod
+    def number_of(manifest: messages.BackupManifest, volume_id: str) -> int:
+        """Return which file of a manifest has a volume, or without `volume_id` the root disk."""
+        for number, file in enumerate(manifest.files):
+            if file.volume_id == volume_id:
+                return number
+        raise InstanceFailed("download-failed", f"the backup has no volume {volume_id}: use another backup")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Address:
+    get_url: str
+    put_url: str
+    headers: Sequence[tuple[str, str]]
+    conditional: bool
+
+
+class _Passing(InstanceFailed):
+    """The store may answer differently in a moment."""
+
+
+async def _unreported(_stage: str, _percent: int | None) -> None:
+    pass
+
+
+class Transfer:
+    """One backup, restore or verification. Its methods raise `InstanceFailed`."""
+
+    def __init__(
+        self, secret: Secret, settings: LogsSettings, *, pace: Pace | None = None, progress: Progress = _unreported
+    ) -> None:
+        self._secret = secret
+        self._requests = Requests(settings, pace or Pace())
+        self._progress = progress
+        self._granted: dict[str, tuple[float, messages.BackupAccess]] = {}
+        self._moved_bytes = 0
+
+    async def chain(self, backup_id: str) -> Chain:
+        """Return what a restore of a backup reads."""
+        access = await self._with_tries(partial(self._access, f"{backup_id}/chain"))
+        return Chain(manifests=access.chain, identity=access.identity)
+
+    async def upload(
+        self, manifest: messages.BackupManifest, file: messages.BackupFile, source: BinaryIO | Argv
+    ) -> None:
+        """Pack and store an open file or a program's output, and add it to the manifest."""
+        if manifest.order.recovery_key and not manifest.recipient:
+            ask = partial(self._access, f"{backup_chains.chain_of(manifest)}/recipient")
+            manifest.recipient = (await self._with_tries(ask)).recipient
+        recipients = [manifest.recipient, manifest.order.recovery_key] if manifest.order.recovery_key else []
+        programs = pipes.pack(compressed=manifest.compressed, recipients=recipients)
+        store = partial(self._store, f"{manifest.order.backup_id}/{len(manifest.files)}")
+        if isinstance(source, Sequence):
+            file.size_bytes, file.sha256 = await pipes.drain([source, *programs], store, source=None)
+        else:
+            file.size_bytes, file.sha256 = await pipes.drain(programs, store, source=source)
+        manifest.files.append(file)
+
+    async def write(self, manifest: messages.BackupManifest, file: messages.BackupFile, content: bytes) -> None:
+        """Like `upload`, for a small file."""
+        with pipes.in_memory(content) as path, path.open("rb") as source:
+            await self.upload(manifest, file, source)
+
+    async def download(
+        self, chain: Chain, manifest: messages.BackupManifest, number: int, sink: BinaryIO | Argv | None
+    ) -> None:
+        """Unpack a file into an open one, a program or nowhere. What that has got counts only if this returns."""
+        file, backup_id = manifest.files[number], manifest.order.backup_id
+        load = partial(self._load, backup_id, number, file)
+        with pipes.in_memory(chain.identity.encode()) as identity:
+            programs = pipes.unpack(
+                compressed=manifest.compressed,
+                identity=identity if chain.identity else None,
+                sparse=not (sink is None or isinstance(sink, Sequence)),
+            )
+            try:
+                if isinstance(sink, Sequence):
+                    await pipes.feed([*programs, sink], load, sink=None)
+                else:
+                    await pipes.feed(programs or [("cat",)], load, sink=sink, bytes_max=file.unpacked_bytes)
+            except ProgramFailed as failure:
+                if not failure.message.startswith(("age:", "zstd:")) or "not installed" in failure.problem:
+                    raise
+                raise Damaged(backup_id, "image-hash", f"{_CHANGED} ({failure.message})") from None
+
+    async def read(self, chain: Chain, manifest: messages.BackupManifest, number: int) -> bytes:
+        """Return a small file."""
+        with pipes.in_memory(b"") as path:
+            with path.open("wb") as sink:
+                await self.download(chain, manifest, number, sink)
+            return path.read_bytes()
+
+    async def read_through(self, chain: Chain) -> None:
+        """Fail unless every file of a chain is whole, and can be decrypted and unpacked. It needs no room."""
+        for manifest in chain.manifests:
+            for number in range(len(manifest.files)):
+                await self.download(chain, manifest, number, None)
+
+    async def _store(self, path: str, source: BinaryIO) -> tuple[int, bytes]:
+        digest, buffers, size_bytes = hashlib.sha256(), (_buffer(), _buffer()), 0
+
+        def read(buffer: memoryview) -> memoryview:
+            digest.update(part := buffer[: source.readinto(buffer[:PART_BYTES])])  # type: ignore[attr-defined]
+            return part
+
+        sending = asyncio.ensure_future(asyncio.sleep(0))
+        try:
+            for index in count():
+                part = await in_thread(partial(read, buffers[index % 2]))
+                await sending
+                if not part:
+                    break
+                size_bytes += len(part)
+                sending = asyncio.ensure_future(self._with_tries(partial(self._put, path, index, part)))
+        finally:
+            await cancel_all(sending)
+        return size_bytes, digest.digest()
+
+    async def _load(self, backup_id: str, number: int, file: messages.BackupFile, sink: BinaryIO) -> None:
+        digest, buffers = hashlib.sha256(), (_buffer(), _buffer())
+        parts = [memoryview(b""), memoryview(b"")]
+
+        async def fetch(index: int) -> None:
+            if (wanted_bytes := min(file.size_bytes - index * PART_BYTES, PART_BYTES)) > 0:
+                get = partial(self._get, backup_id, number, index, buffers[index % 2][: wanted_bytes + 1])
+                parts[index % 2] = await self._with_tries(get)
+
+        def write(part: memoryview) -> None:
+            digest.update(part)
+            sink.write(part)
+            sink.flush()
+
+        await fetch(0)
+        for index in range(backup_chains.part_count(file)):
+            await run_all(in_thread(partial(write, parts[index % 2])), fetch(index + 1))
+        if digest.digest() != file.sha256:
+            raise Damaged(backup_id, "image-hash", _CHANGED)
+
+    async def _put(self, path: str, index: int, part: memoryview) -> None:
+        """Upload a part, and believe only what the store gives back."""
+        address = await self._address(path, index)
+        condition = [("if-none-match", "*")] if address.conditional else []
+        answer = await self._requests.put(address.put_url, [*address.headers, *condition], part)
+        # An earlier try has arrived after all, or a killed daemon has left other bytes under this name.
+        exists = answer.status == 412
+        if not (exists or answer.is_success):
+            raise _refusal("PUT", answer)
+        tail = part if exists else part[-_TAIL_BYTES:]
+        wanted = [("range", f"bytes={len(part) - len(tail)}-")] if len(tail) < len(part) else []
+        address = await self._address(path, index)
+        found = await self._requests.get(address.get_url, [*address.headers, *wanted], into=_buffer())
+        if not found.is_success and (refusal := _refusal("GET", found)).reason != MISSING:
+            raise refusal
+        has_length = length_of(found.status, found.headers) in (None, len(part))
+        # A server may ignore the range, and send the whole part.
+        if not (found.is_success and has_length and bytes(found.body[-len(tail) :]) == bytes(tail)):
+            if exists:
+                raise InstanceFailed("interrupted", "the host's bcd was restarted during the upload: try again")
+            fault = "it has other bytes" if found.is_success else f"status {found.status}"
+            raise InstanceFailed("store-failed", not_kept(fault))
+        await self._count("uploading", len(part))
+
+    async def _get(self, backup_id: str, number: int, index: int, into: memoryview) -> memoryview:
+        """Download a part that is one byte shorter than the buffer."""
+        address = await self._address(f"{backup_id}/{number}", index)
+        answer = await self._requests.get(address.get_url, address.headers, into=into)
+        if not answer.is_success:
+            if (refusal := _refusal("GET", answer)).reason == MISSING:
+                raise Damaged(backup_id, "download-failed", "a file of the backup is missing from the store")
+            raise refusal
+        if len(answer.body) != len(into) - 1:
+            if length_of(answer.status, answer.headers) is None and "transfer-encoding" not in answer.headers:
+                raise ConnectionFailed("download-failed", "the store's answer was cut off")
+            raise Damaged(backup_id, "image-hash", _CHANGED)
+        await self._count("downloading", len(answer.body))
+        return answer.body
+
+    async def _count(self, stage: str, size_bytes: int) -> None:
+        self._moved_bytes += size_bytes
+        await self._progress(f"{stage}, {format_size(self._moved_bytes)} so far", None)
+
+    async def _address(self, path: str, index: int) -> _Address:
+        place = index % ADDRESSES_AT_ONCE
+        ref = f"{path}/{index - place}"
+        if ref not in self._granted or time.monotonic() - self._granted[ref][0] > ADDRESS_LIFETIME_S / 3:
+            self._granted = {ref: (time.monotonic(), await self._access(ref))}
+        access = self._granted[ref][1]
+        return _Address(
+            get_url=access.get_urls[place],
+            put_url=access.put_urls[place] if access.put_urls else "",
+            headers=authorization_headers(access.authorization),
+            conditional=access.conditional,
+        )
+
+    async def _access(self, path: str) -> messages.BackupAccess:
+        try:
+            return messages.BackupAccess.FromString(await self._secret(BACKUP_PREFIX + path))
+        except InstanceFailed as failure:
+            message = failure.message.replace(BACKUP_PREFIX + path, "for the backup store")
+            kind = _Passing if failure.reason == "secret-unavailable" else InstanceFailed
+            raise kind(failure.reason, message) from None
+
+    async def _with_tries(self, work: Callable[[], Awaitable[_T]]) -> _T:
+        for pause_s in _PAUSES_S if self._moved_bytes else _FIRST_PAUSES_S:
+            with contextlib.suppress(ConnectionFailed, _Passing):
+                return await work()
+            await asyncio.sleep(pause_s)
+        return await work()
+
+
+def _refusal(method: str, answer: Answer) -> InstanceFailed:
+    fault = fault_of(method, answer.status, bytes(answer.body))
+    return (_Passing if fault.passes else InstanceFailed)(fault.reason, fault.message)
+
+
+def _buffer() -> memoryview:
+    """Return room for a part and one more byte. Only the pages that are written take memory."""
+    return memoryview(mmap.mmap(-1, PART_BYTES + 1, flags=mmap.MAP_PRIVATE))

@@ -1,0 +1,258 @@
+"""Make and verify streamed backups of real disks. See `Chains`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from bettercompute.capacity.backup_chains import UEFI, disks_of
+from bettercompute.daemon.instance_settings import LIBVIRT_KVM
+from bettercompute.daemon.instances import uefi_variables
+from bettercompute.daemon.instances.backups import checkpoints, restoring
+from bettercompute.daemon.instances.backups.monitors import (
+    PREFIX,
+    GuestMonitor,
+    Monitor,
+    Node,
+    keep_bitmaps,
+    nodes_of,
+    storage_daemon,
+)
+from bettercompute.daemon.instances.backups.pipes import Argv
+from bettercompute.daemon.instances.backups.requests import Pace
+from bettercompute.daemon.instances.backups.transfer import Chain, Damaged, Transfer
+from bettercompute.daemon.instances.disks import FileDisks
+from bettercompute.daemon.instances.domain import NAME_PREFIX
+from bettercompute.daemon.instances.folders import COPY_PREFIX, SCRATCH, file_errors, make_folder
+from bettercompute.daemon.instances.libvirt_copies import finish_job, guest_ended, interrupted, is_idle, require_idle
+from bettercompute.daemon.instances.ports import Progress, Secret
+from bettercompute.daemon.instances.programs import ProgramFailed
+from bettercompute.daemon.instances.qcow2 import check_tables, file_bytes_max, qemu_img
+from bettercompute.daemon.instances.runtime import InstanceFailed, copies_only_stopped
+from bettercompute.daemon.instances.space import Space, size_of
+from bettercompute.daemon.log_sources import LogsSettings
+from bettercompute.daemon.tasks import run_with_background
+from bettercompute.protocol import messages
+
+__all__ = ["FileChains"]
+
+_NO_BITMAP: Final = "the host does not know what has changed, as after a crash, a restore or a revert"
+_NO_ROOM: Final = "the host had no room for the changes"
+_NO_TRACKING: Final = "the instance's runtime does not track changes"
+
+
+class FileChains:
+    """Backs up the disks of `FileDisks`. `with_libvirt`: the runtime `libvirt-kvm` is the built-in one."""
+
+    def __init__(self, disks: FileDisks, *, settings: Callable[[], LogsSettings], with_libvirt: bool) -> None:
+        self._disks = disks
+        self._settings = settings
+        self._with_libvirt = with_libvirt
+        self._paces: dict[str, Pace] = {}
+
+    async def back_up(
+        self,
+        entry: messages.InstanceSpec,
+        order: messages.BackupOrder,
+        *,
+        running: bool,
+        secret: Secret,
+        progress: Progress,
+    ) -> messages.BackupManifest:
+        """Store all disks as they are at one moment."""
+        is_libvirts = self._with_libvirt and entry.runtime == LIBVIRT_KVM
+        if running and not is_libvirts:
+            raise copies_only_stopped()
+        disks = await self._disks.own(entry, running=running)
+        backup = _Backup(
+            manifest=messages.BackupManifest(order=order, why_whole=order.why_whole, compressed=True, quiesced=True),
+            volume_ids=list(disks),
+            disks=list(disks.values()),
+            transfer=self._transfer(order.plan, order.bits_per_second, secret, progress),
+            space=self._disks.space,
+            progress=progress,
+        )
+        work = backup.of_running() if running else backup.of_stopped() if is_libvirts else backup.of_untracked()
+        with file_errors():
+            await run_with_background(work, self._disks.space.give_way(lambda: backup.copies))
+        return backup.manifest
+
+    async def verify(
+        self, payload: messages.InstanceVerifyPayload, *, secret: Secret, progress: Progress
+    ) -> messages.InstanceVerifyResult:
+        """Make each disk of a backup in scratch space. Without room for that, only read it."""
+        transfer = self._transfer(payload.plan, payload.bits_per_second, secret, progress)
+        chain = await transfer.chain(payload.backup_id)
+        try:
+            try:
+                with file_errors():
+                    for volume_id in disks_of(chain.manifests[-1]):
+                        await self._make_in_scratch(transfer, chain, volume_id)
+                await restoring.variables_of(transfer, chain)
+            except InstanceFailed as failure:
+                if failure.reason != "no-disk":
+                    raise
+                await transfer.read_through(chain)
+                return messages.InstanceVerifyResult()
+        except Damaged as damage:
+            return messages.InstanceVerifyResult(damaged_id=damage.backup_id, message=damage.problem)
+        return messages.InstanceVerifyResult(restored=True)
+
+    async def _make_in_scratch(self, transfer: Transfer, chain: Chain, volume_id: str) -> None:
+        folder, space = self._disks.folder / SCRATCH, self._disks.space
+        async with space.borrow(restoring.room_for(chain, [volume_id])):
+            make_folder(folder, 0o700)
+            (target := folder / f"{COPY_PREFIX}disk").touch(0o600)
+            try:
+                await run_with_background(
+                    restoring.make_disk(transfer, chain, volume_id, target), space.give_way(folder.iterdir)
+                )
+                await check_tables(target)
+            finally:
+                await self._disks.remove_copies(SCRATCH)
+
+    def _transfer(self, plan: str, bits_per_second: int, secret: Secret, progress: Progress) -> Transfer:
+        pace = self._paces.setdefault(plan, Pace())
+        pace.bits_per_second = bits_per_second
+        return Transfer(secret, self._settings(), pace=pace, progress=progress)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Backup:
+    """One backup under way. The worker ends its job and removes its copies."""
+
+    manifest: messages.BackupManifest
+    volume_ids: Sequence[str]
+    disks: Sequence[Path]
+    transfer: Transfer
+    space: Space
+    progress: Progress
+
+    @property
+    def copies(self) -> list[Path]:
+        """Return a file beside each disk, for its changes or for the blocks that its guest overwrites meanwhile."""
+        name = f"{COPY_PREFIX}{self.manifest.order.backup_id}"
+        return [disk.with_name(f"{name}-{number}.qcow2") for number, disk in enumerate(self.disks)]
+
+    async def of_running(self) -> None:
+        manifest, domain = self.manifest, NAME_PREFIX + self.disks[0].parent.name
+        sources: Sequence[Path | Argv] = self.copies
+        with guest_ended():
+            await require_idle(domain)
+            monitor = GuestMonitor(domain)
+            nodes = await nodes_of(monitor, self.disks)
+            async with self._room_for_changes(monitor, nodes):
+                if manifest.incremental:
+                    await self._push(domain, parent=self._parent)
+                elif await checkpoints.survives_pull(monitor):
+                    manifest.quiesced, sources = await checkpoints.begin_pull(
+                        self.disks, self.copies, checkpoint=self._checkpoint
+                    )
+                else:
+                    async with self._room_for_whole_copies():
+                        await self._push(domain, parent="")
+        try:
+            await self._upload(sources)
+        except ProgramFailed:
+            if not isinstance(sources[0], Path) and await is_idle(domain):
+                raise interrupted() from None
+            raise
+
+    async def of_stopped(self) -> None:
+        async with storage_daemon(self.disks) as daemon:
+            nodes = await nodes_of(daemon, self.disks)
+            async with self._room_for_changes(daemon, nodes):
+                for node, disk, copy in zip(nodes, self.disks, self.copies, strict=True):
+                    if self.manifest.incremental:
+                        # With a backing file, QEMU records zeros and does not leave them out.
+                        backing = ("-u", "-F", "qcow2", "-b", disk.name)
+                        copy.touch(0o600)
+                        await qemu_img("create", "-f", "qcow2", *backing, copy, str(size_of(disk)))
+                        await daemon.copy_changes(node, bitmap=self._parent, target=copy)
+        if self.manifest.incremental:
+            await self._upload(self.copies)
+        else:
+            pairs = zip(self.disks, nodes, strict=True)
+            await self._upload([await _whole(disk, has_snapshots=bool(node.snapshots)) for disk, node in pairs])
+        if self.manifest.order.image:  # after a move, the disks go
+            async with storage_daemon(self.disks) as daemon:
+                for node in await nodes_of(daemon, self.disks):
+                    bitmap = {"node": node.name, "name": self._checkpoint, "persistent": True}
+                    await daemon.ask("block-dirty-bitmap-add", bitmap)
+
+    async def of_untracked(self) -> None:
+        """Another runtime would write to the disks without marking their bitmaps."""
+        self.manifest.why_whole = self.manifest.why_whole or _NO_TRACKING
+        await self._upload([await _whole(disk, has_snapshots=False) for disk in self.disks])
+
+    @property
+    def _parent(self) -> str:
+        return PREFIX + self.manifest.order.parent_id
+
+    @property
+    def _checkpoint(self) -> str:
+        return PREFIX + self.manifest.order.backup_id
+
+    async def _push(self, domain: str, *, parent: str) -> None:
+        self.manifest.quiesced = await checkpoints.begin_push(
+            self.disks, self.copies, parent=parent, checkpoint=self._checkpoint
+        )
+        await finish_job(domain, lambda percent: self.progress("copying the disks", percent))
+
+    @contextlib.asynccontextmanager
+    async def _room_for_whole_copies(self) -> AsyncIterator[None]:
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                await stack.enter_async_context(self.space.borrow(sum(map(_used_bytes, self.disks))))
+            except InstanceFailed as failure:
+                cure = "or stop the instance, because only QEMU 9 streams a running guest without a copy"
+                raise InstanceFailed(failure.reason, f"{failure.message}, {cure}") from None
+            yield
+
+    @contextlib.asynccontextmanager
+    async def _room_for_changes(self, monitor: Monitor, nodes: Sequence[Node]) -> AsyncIterator[None]:
+        """Decide whether the backup is incremental. Only then the parent's bitmap stays, in case the result is lost."""
+        manifest, changed = self.manifest, [node.bitmaps.get(self._parent) for node in nodes]
+        async with contextlib.AsyncExitStack() as stack:
+            if manifest.order.parent_id and None in changed:
+                manifest.why_whole = _NO_BITMAP
+            elif manifest.order.parent_id:
+                try:
+                    await stack.enter_async_context(self.space.borrow(file_bytes_max(sum(filter(None, changed)))))
+                    manifest.incremental = True
+                except InstanceFailed:
+                    manifest.why_whole = _NO_ROOM
+            await keep_bitmaps(monitor, nodes, only=self._parent if manifest.incremental else "")
+            yield
+
+    async def _upload(self, sources: Sequence[Path | Argv]) -> None:
+        """Store qcow2 files, or the raw disks that programs print."""
+        manifest, transfer = self.manifest, self.transfer
+        variables = uefi_variables.of_disk(self.disks[0])
+        for volume_id, disk, source in zip(self.volume_ids, self.disks, sources, strict=True):
+            disk_bytes, used_bytes = size_of(disk) or 0, _used_bytes(disk)
+            file = messages.BackupFile(volume_id=volume_id, format="raw", disk_bytes=disk_bytes, used_bytes=used_bytes)
+            if isinstance(source, Path):
+                file.format, file.unpacked_bytes = "qcow2", source.stat().st_size
+            with source.open("rb") if isinstance(source, Path) else contextlib.nullcontext(source) as opened:
+                await transfer.upload(manifest, file, opened)
+        if variables:
+            file = messages.BackupFile(format=UEFI, unpacked_bytes=len(variables))
+            await transfer.write(manifest, file, variables)
+
+
+def _used_bytes(disk: Path) -> int:
+    """A file with snapshots may be larger than its disk."""
+    return min(disk.stat().st_blocks * 512, file_bytes_max(size_of(disk) or 0))
+
+
+async def _whole(disk: Path, *, has_snapshots: bool) -> Path | Argv:
+    """Return a stopped disk's own file if it has nothing else in it, because then its holes cost no time."""
+    if not has_snapshots and disk.stat().st_size <= file_bytes_max(size_of(disk) or 0):  # noqa: ASYNC240 - it is quick
+        with contextlib.suppress(InstanceFailed):
+            await check_tables(disk)
+            return disk
+    return ("nbdcopy", "--", "[", "qemu-nbd", "--read-only", "--format=qcow2", disk, "]", "-")

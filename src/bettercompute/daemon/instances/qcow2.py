@@ -1,0 +1,71 @@
+"""Check qcow2 files that others have written, and run qemu-img on them."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from bettercompute.capacity.image_header import HEADER_BYTES, Header, check_fits, read_header
+from bettercompute.daemon.instances.folders import disk_full
+from bettercompute.daemon.instances.programs import ProgramFailed, run_program
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.errors import Refused
+
+__all__ = ["check_tables", "checked_header", "drop_bitmaps", "file_bytes_max", "qemu_img", "without_backing"]
+
+_COPY_TIMEOUT_S = 2 * 3600
+
+
+def checked_header(image: Path, stated_format: str, disk_bytes: int | None = None) -> Header:
+    """Return the header of an image that QEMU may open, and that fits a disk. Raises `InstanceFailed`."""
+    if not stated_format:
+        raise InstanceFailed("image-unreadable", "the image has no format: add it again with `--format`")
+    with image.open("rb") as file:
+        try:
+            header = read_header(file.read(HEADER_BYTES), file_bytes=image.stat().st_size, stated_format=stated_format)
+            if disk_bytes is not None:
+                check_fits(header.disk_bytes, disk_bytes=disk_bytes)
+        except Refused as refusal:
+            raise InstanceFailed(refusal.reason, refusal.message) from None
+    return header
+
+
+async def check_tables(image: Path) -> None:
+    """Fail for a damaged file. `qemu-img convert` would read what is missing of a truncated one as zeros."""
+    try:
+        await run_program("qemu-img", "check", "-f", "qcow2", image, timeout_s=600)
+    except ProgramFailed as failure:
+        if "ERROR" not in failure.problem and "Leaked cluster" in failure.problem:
+            return  # They only waste space.
+        if "not installed" in failure.problem:
+            raise
+        raise InstanceFailed(
+            "image-unreadable", f"the image is damaged or truncated: build or copy it again ({failure.problem[-200:]})"
+        ) from None
+
+
+async def drop_bitmaps(disk: Path) -> None:
+    """Remove the dirty bitmaps of a stopped guest's disk. QEMU neither reverts nor grows one that has missed writes."""
+    facts = json.loads(await qemu_img("info", "--output=json", without_backing(disk)))
+    for bitmap in facts["format-specific"]["data"].get("bitmaps", ()):
+        await qemu_img("bitmap", "--remove", without_backing(disk), bitmap["name"])
+
+
+def file_bytes_max(disk_bytes: int) -> int:
+    """Return how large the file of a full disk is, with its tables."""
+    return disk_bytes + disk_bytes // 50 + HEADER_BYTES
+
+
+def without_backing(disk: Path) -> str:
+    """Return a name by which QEMU opens a file, but no backing file that is named in it."""
+    return "json:" + json.dumps({"driver": "qcow2", "backing": None, "file": {"driver": "file", "filename": str(disk)}})
+
+
+async def qemu_img(*arguments: str | Path, launcher: tuple[str, ...] = ()) -> str:
+    """Run qemu-img, and return its output."""
+    try:
+        return await run_program(*launcher, "qemu-img", *arguments, timeout_s=_COPY_TIMEOUT_S)
+    except ProgramFailed as failure:
+        if "No space left on device" in failure.problem:
+            raise disk_full() from None
+        raise

@@ -1,0 +1,168 @@
+"""Stores and backup plans. See docs/vms/stores.md and docs/vms/backup-plans.md."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from bettercompute.models.fields import AnyCase, Body, Storable, Text
+from bettercompute.models.model import Model, OneOf
+from bettercompute.protocol.limits import MAX_BIGINT, MAX_REFERENCE_CHARS
+
+__all__ = [
+    "BackupPlanChange",
+    "BackupPlanRequest",
+    "BackupPlanShape",
+    "ScanRequest",
+    "ScanShape",
+    "StoreChange",
+    "StoreRequest",
+    "StoreShape",
+]
+
+# The rules of plans refuse what is out of range, and name the option and the cure.
+_Number = Annotated[int, Field(ge=0, le=MAX_BIGINT, strict=True)]
+_Long = Annotated[str, Field(max_length=MAX_REFERENCE_CHARS), Storable]
+
+
+class StoreRequest(Body):
+    """A new store. It is tried first, which takes a few seconds."""
+
+    name: Text
+    """Up to 63 lower-case letters, digits, dots, hyphens and underscores."""
+    kind: Annotated[Literal["s3", "signed-http", "http"], AnyCase]
+    """`signed-http` is nginx with `secure_link`. With `http`, all hosts share one password."""
+    url: _Long
+    """The bucket or the folder, such as `https://s3.example.com/backups`."""
+    recovery_key: Text
+    """An age public key. Every backup is encrypted to it too, so keep its secret half offline."""
+    login: _Long = ""
+    """A secret reference. Its value is `ACCESS_KEY:SECRET_KEY`, the key of the links, or `USER:PASSWORD`."""
+    region: Text = "us-east-1"
+    """Of a bucket on S3."""
+    allow_overwrites: bool = False
+    """Accept a store that does not refuse a PUT for a file that exists."""
+    default: bool = False
+    """Let moves, and backups without a plan, go there. The first store is the default anyway."""
+
+
+class StoreChange(Body):
+    """A change of a store, which is tried again. Null: it stays as it is."""
+
+    url: _Long | None = None
+    """Where the store is now. Its files must have been copied there."""
+    login: _Long | None = None
+    """Another secret reference. A new value of the same secret needs no change."""
+    region: Text | None = None
+    """Of a bucket on S3."""
+    recovery_key: Text | None = None
+    """For new chains. Earlier backups still need the earlier key."""
+    allow_overwrites: bool | None = None
+    """Accept a store that does not refuse a PUT for a file that exists."""
+    default: bool = False
+    """Let moves, and backups without a plan, go there."""
+
+
+class StoreShape(Model):
+    """A bucket or a web server that holds backups."""
+
+    name: str
+    """`configured` is the store of the control plane's configuration."""
+    kind: Annotated[str, OneOf("capacity.backup_store:StoreKind")]
+    """How hosts get in: by signed addresses, or with `http` by a shared password."""
+    url: str
+    """The bucket or the folder."""
+    login: str
+    """The reference of its secret. Empty: it needs none."""
+    region: str
+    """Of a bucket on S3."""
+    recovery_key: str
+    """The age public key to which all its backups are encrypted. Empty: they are not encrypted."""
+    allow_overwrites: bool
+    """It does not refuse a PUT for a file that exists."""
+    default: bool
+    """Moves, and backups without a plan, go there."""
+    backups: int
+    """How many streamed backups it has."""
+    size_bytes: int
+    """What they take, with the earlier ones that they need."""
+
+
+class ScanRequest(Body):
+    """One page of a scan."""
+
+    after: Annotated[str, Field(pattern="^[0-9a-f]{0,64}$")] = ""
+    """The previous page's `next`."""
+    keys: Annotated[dict[Text, Text], Field(max_length=1_000)] = Field(default_factory=dict)
+    """What the recovery key has opened of `sealed_keys`, by the same ids. Send the same page again with them."""
+
+
+class ScanShape(Model):
+    """What a page of a scan has found."""
+
+    adopted: list[str]
+    """The names of the backups that the database did not know."""
+    damaged: list[str]
+    """The names of listed backups that are gone from the store."""
+    sealed_keys: dict[str, str]
+    """The keys that the database lacks, by the ids of their chains, as `age --decrypt` opens them."""
+    skipped: dict[str, str]
+    """Why a manifest was not adopted, by the id of its backup."""
+    next: str | None
+    """Pass it as `after` for the next page. Null: the scan has ended."""
+
+
+class BackupPlanChange(Body):
+    """A change of a plan. Null: it stays as it is."""
+
+    store: Text | None = None
+    """Where its backups go. For a new plan, the default is the default store."""
+    at: Text | None = None
+    """The time of day, such as `02:00` in UTC, or `02:00 Europe/Berlin`. For a new plan, the default is `02:00`."""
+    spread_ms: _Number | None = None
+    """Each instance has its own time within so long after `at`. For a new plan, the default is two hours."""
+    keep_daily: _Number | None = None
+    """Keep the newest backup of so many days that have one. A new plan without any of the three keeps 7."""
+    keep_weekly: _Number | None = None
+    """The same for weeks, which begin on Monday."""
+    keep_monthly: _Number | None = None
+    """The same for months."""
+    verify_every_ms: _Number | None = None
+    """Verify each instance's newest backup so often. 0: never, which is the default of a new plan."""
+    bandwidth_bits_per_second: _Number | None = None
+    """What its backups and verifications may transfer on each host. 0: no limit."""
+
+
+class BackupPlanRequest(BackupPlanChange):
+    """A new plan."""
+
+    name: Text
+    """Up to 63 lower-case letters, digits, dots, hyphens and underscores."""
+
+
+class BackupPlanShape(Model):
+    """Daily backups into one store."""
+
+    name: str
+    """What an instance names as its `backup_plan`."""
+    store: str
+    """Where its backups go."""
+    at: str
+    """The time of day with its zone."""
+    spread_ms: int
+    """Each instance has its own time within so long after `at`."""
+    keep_daily: int
+    """The newest backup of so many days stays."""
+    keep_weekly: int
+    """The same for weeks."""
+    keep_monthly: int
+    """The same for months."""
+    verify_every_ms: int
+    """How often each instance's newest backup is verified. 0: never."""
+    bandwidth_bits_per_second: int
+    """What it may transfer on each host. 0: no limit."""
+    instances: int
+    """How many instances follow it."""
+    overdue: int
+    """How many of them lack a backup six hours after their time."""

@@ -1,0 +1,110 @@
+"""Add, change and remove backup plans, and let instances follow them. See docs/vms/backup-plans.md."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from typing import Any, Final
+
+from bettercompute.capacity.states import State
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.backups.stores import check_name
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import chains
+from bettercompute.store import backup_plans, controller_runs
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.instances import Instance
+from bettercompute.text.quoting import shown
+from bettercompute.workflows import backup_plans as rules
+from bettercompute.workflows.backup_plans import Plan
+
+__all__ = ["add", "assign", "find", "remove", "update"]
+
+_PLANS_MAX: Final = 500
+
+
+async def find(queries: Queries, name: str) -> Plan:
+    """Return a plan, or refuse its name."""
+    if (plan := (await backup_plans.every(queries)).get(name)) is None:
+        raise refuse(
+            Reason.NOT_FOUND, f"there is no backup plan {shown(name)}: `better-compute backup-plans list` shows them"
+        )
+    return plan
+
+
+async def add(context: ServiceContext, transaction: Transaction, plan: Plan, *, asked_by: str) -> Plan:
+    """Store a plan. One without a store gets the default one. Adding the same plan again changes nothing."""
+    check_name(plan.name, noun="plan")
+    rules.check(plan)
+    plan = replace(plan, store=(await chains.store_named(context, transaction, plan.store or None)).name)
+    others = await backup_plans.every(transaction)
+    if others.get(plan.name) == plan:
+        return plan
+    if len(others) >= _PLANS_MAX:
+        raise refuse(Reason.CONFLICT, f"there are {_PLANS_MAX} backup plans, which is the limit: remove one")
+    if not await backup_plans.insert(transaction, plan):
+        cure = f"choose another name, or run `better-compute backup-plans set {plan.name}`"
+        raise refuse(Reason.CONFLICT, f"a different plan is already named {plan.name}: {cure}")
+    await _record(context, transaction, "add", plan, asked_by=asked_by)
+    return plan
+
+
+async def update(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str, **values: Any) -> Plan:
+    """Change a plan. Other rules for keeping apply to each instance after its next backup."""
+    await backup_plans.lock(transaction, name)
+    before = await find(transaction, name)
+    rules.check(plan := replace(before, **values))
+    await chains.store_named(context, transaction, plan.store)
+    await backup_plans.update(transaction, plan)
+    if (plan.at, plan.spread_ms) != (before.at, before.spread_ms):
+        now_ms, waiting = (
+            await controller_runs.now_ms(transaction),
+            await backup_plans.waiting_members(transaction, name),
+        )
+        await backup_plans.set_due(transaction, {one: rules.next_due_ms(plan, one, after_ms=now_ms) for one in waiting})
+    await _record(context, transaction, "set", plan, asked_by=asked_by)
+    return plan
+
+
+async def remove(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
+    """Remove a plan that no instance follows. Its backups stay."""
+    await backup_plans.lock(transaction, name)
+    plan = await find(transaction, name)
+    if counts := (await backup_plans.counts(transaction)).get(name):
+        cure = "give them another with `better-compute instances set NAME --backup-plan PLAN`, or `none`"
+        raise refuse(Reason.CONFLICT, f"instances follow plan {name} ({counts[0]:,}): {cure}")
+    await backup_plans.delete(transaction, name)
+    await _record(context, transaction, "remove", plan, asked_by=asked_by)
+
+
+async def assign(
+    context: ServiceContext, transaction: Transaction, instance: Instance, name: str, *, asked_by: str, why: str = ""
+) -> None:
+    """Let an instance follow a plan from its next time on. With an empty name, or `none`, it follows none."""
+    name = "" if name == "none" else name
+    entry, instance_id = instance.entry, instance.instance_id
+    member = (await backup_plans.members(transaction, [instance_id])).get(instance_id)
+    if name == ("" if member is None else member.plan):
+        return
+    if instance.state in (State.DELETING, State.DELETED):
+        raise refuse(Reason.CONFLICT, f"instance {entry.name} was deleted, which cannot be undone: create another")
+    if name:
+        plan = await find(transaction, name)
+        await chains.check_streams(transaction, instance.node_id)
+        due_at_ms = rules.next_due_ms(plan, instance_id, after_ms=await controller_runs.now_ms(transaction))
+        await backup_plans.join(transaction, instance_id, plan=name, due_at_ms=due_at_ms)
+    else:
+        await backup_plans.leave(transaction, instance_id)
+    await context.record(
+        transaction,
+        actor=asked_by,
+        action="instance.set",
+        target=f"instance/{entry.name}",
+        why=why,
+        details={"instance_id": instance_id, "owner": entry.owner, "values": {"backup_plan": name}},
+        node_ids=[instance.node_id],
+    )
+
+
+async def _record(context: ServiceContext, transaction: Transaction, verb: str, plan: Plan, *, asked_by: str) -> None:
+    target = f"backup-plan/{plan.name}"
+    await context.record(transaction, actor=asked_by, action=f"backup-plan.{verb}", target=target, details=asdict(plan))

@@ -1,0 +1,210 @@
+"""Compare a store with the database, which may have been restored. See docs/vms/backup-recovery.md.
+
+Whoever runs the store can write any manifest, so only one that a node of this installation has signed is adopted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Final
+
+import pyrage
+from cryptography import x509
+
+from bettercompute.capacity import backup_chains, backup_manifests, entries
+from bettercompute.capacity import images as image_rules
+from bettercompute.capacity.backup_chains import AFTER_ALL_IDS
+from bettercompute.capacity.backup_manifests import Stored
+from bettercompute.capacity.backup_store import Store
+from bettercompute.delivery.commands import CommandState
+from bettercompute.errors import Refused
+from bettercompute.pki import attestation, certificates, rotation
+from bettercompute.pki.rotation import Purpose
+from bettercompute.protocol import messages
+from bettercompute.protocol.envelopes import command_update_input
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.backups.stores import client_of
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import chains, damage, store_checks
+from bettercompute.services.secrets.backups import key_name
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.services.store_client import StoreClient
+from bettercompute.store import backups, images, stores, trust
+from bettercompute.store.database import Transaction
+from bettercompute.workflows import copying
+
+__all__ = ["Findings", "scan"]
+
+_LISTED_MAX: Final = 1_000
+# A request ends after so long, wherever it has got to.
+_PAGE_MS: Final = 10_000
+# A host has signed within a command's life, with a certificate that was good then.
+_SIGNED_WITHIN_DAYS: Final = 9
+_DAY_MS: Final = 86_400_000
+
+
+@dataclass(slots=True, kw_only=True)
+class Findings:
+    """What one page of a scan has found."""
+
+    adopted: list[str] = field(default_factory=list)
+    damaged: list[str] = field(default_factory=list)
+    sealed_keys: dict[str, str] = field(default_factory=dict)
+    """Of the chains whose keys the database lacks, by their ids."""
+    skipped: dict[str, str] = field(default_factory=dict)
+    """Why a manifest was not adopted, by its backup's id."""
+    next: str | None = None
+
+
+class _KeyLacking(Exception):
+    pass
+
+
+async def scan(
+    context: ServiceContext, store: Store, *, secrets: SecretStore, after: str, keys: Mapping[str, str], asked_by: str
+) -> Findings:
+    """Adopt the backups whose ids follow `after`, and mark those that are gone. `keys` has identities by chain."""
+    if not store.is_signed:
+        problem = f"store {store.name} has a shared password, so it must not list its files"
+        raise refuse(Reason.CONFLICT, f"{problem}: only S3 and stores with signed addresses are scanned")
+    database, client, clock = context.database, client_of(context, store), context.world.clock
+    listed, has_more = await client.manifests(after=after)
+    last = listed[:_LISTED_MAX][-1] if listed and (has_more or len(listed) > _LISTED_MAX) else AFTER_ALL_IDS
+    in_store = set(listed[:_LISTED_MAX])
+    known = await backups.get_many(database, sorted(in_store))
+    unknown = {one for one in in_store if one not in known or not (known[one].result or known[one].doomed)}
+    unlisted = set(await backups.listed_between(database, store=store.name, after=after, last=last)) - in_store
+    authorities = rotation.trusted(await trust.keys(database), Purpose.NODE_CA)
+    roots = [certificates.load_certificate(key.public_der) for key in authorities]
+    page = _Page(
+        context, client, secrets, keys, roots, asked_by, Findings(next=None if last == AFTER_ALL_IDS else last)
+    )
+    until_ms = clock.monotonic_ms() + _PAGE_MS
+    for backup_id in sorted(unknown | unlisted):
+        await (page.take(backup_id) if backup_id in unknown else page.look_for(backup_id))
+        if clock.monotonic_ms() > until_ms:
+            page.findings.next = backup_id
+            break
+    if page.findings.next is None:
+        async with database.transaction() as transaction:
+            await stores.mark_scanned(transaction, store.name)
+            await context.record(transaction, actor=asked_by, action="store.scan", target=f"store/{store.name}")
+    return page.findings
+
+
+@dataclass(frozen=True, slots=True)
+class _Page:
+    context: ServiceContext
+    client: StoreClient
+    secrets: SecretStore
+    keys: Mapping[str, str]
+    roots: Sequence[x509.Certificate]
+    asked_by: str
+    findings: Findings
+
+    async def take(self, backup_id: str) -> None:
+        try:
+            await self._adopt(backup_id, depth=0)
+        except _KeyLacking:
+            pass
+        except Refused as refused:
+            self.findings.skipped[backup_id] = refused.message
+
+    async def look_for(self, backup_id: str) -> None:
+        """Give a listed backup its manifest again, or mark it if its files are gone too."""
+        database = self.context.database
+        if (backup := await backups.get(database, backup_id)) is None or backup.image is None:
+            return
+        if fault := await store_checks.damage_of(self.client, backup):
+            mark = partial(damage.mark, self.context, backup=backup, problem=f"in the store, {fault}")
+            self.findings.damaged += await database.retrying(mark)
+        else:
+            await store_checks.write_manifest(database, self.client, backup)
+
+    async def _adopt(self, backup_id: str, *, depth: int) -> None:
+        """Adopt a backup after its parents."""
+        database, known = self.context.database, await backups.get(self.context.database, backup_id)
+        if known is not None and known.result and not known.doomed and known.store == self.client.store.name:
+            return
+        name = self.client.store.manifest_name(backup_id)
+        is_gone = known is not None and (known.doomed or known.store != self.client.store.name)
+        content = None if is_gone else await self.client.read(name, bytes_max=backup_manifests.BYTES_MAX)
+        if content is None or depth > backup_chains.INCREMENTS_MAX:
+            raise _skipped("a backup that it needs is gone" if depth else "it has just been deleted")
+        stored = backup_manifests.read(content)
+        manifest = self._verified(stored, backup_id)
+        if manifest.incremental:
+            await self._adopt(manifest.order.parent_id, depth=depth + 1)
+        self.findings.adopted.append(await database.retrying(partial(self._write, stored=stored, manifest=manifest)))
+
+    def _verified(self, stored: Stored, backup_id: str) -> messages.BackupManifest:
+        claimed, result = stored.manifest, messages.InstanceSnapshotResult.FromString(stored.result)
+        order, signature = claimed.order, messages.Signature.FromString(stored.signature)
+        covered = command_update_input(command_id=stored.command_id, state=CommandState.SUCCEEDED, result=stored.result)
+        now_ms = self.context.world.clock.now_ms()
+        signer = partial(
+            attestation.signer_certificate,
+            signature,
+            covered,
+            node_id=stored.node_id,
+            roots=self.roots,
+            trust_domain=self.context.trust_domain,
+        )
+        times_ms = (min(order.asked_at_ms + days * _DAY_MS, now_ms) for days in range(_SIGNED_WITHIN_DAYS))
+        if not (0 < order.asked_at_ms <= now_ms + _DAY_MS and any(signer(now_ms=at_ms) for at_ms in times_ms)):
+            raise _skipped("no node of this installation has signed it")
+        disks = {key: entries.checked_disk(size) for key, size in backup_chains.disks_of(claimed).items()}
+        manifest = chains.manifest_in(result, order, disks)
+        if manifest is None or order.backup_id != backup_id or order.firmware not in ("bios", "uefi"):
+            raise _skipped("its manifest is not that of this backup")
+        image_rules.check_name(order.image)
+        entries.check_owner(order.owner)
+        return manifest
+
+    async def _write(self, transaction: Transaction, *, stored: Stored, manifest: messages.BackupManifest) -> str:
+        order = messages.BackupOrder.FromString(manifest.order.SerializeToString())
+        order.parent_id = order.parent_id if manifest.incremental else ""
+        store, node_id = self.client.store.name, stored.node_id
+        await backups.add(
+            transaction, order, store=store, node_id=node_id, workflow_id="", command_id=stored.command_id
+        )
+        if (row := await backups.lock(transaction, order.backup_id)) is not None and row.image is not None:
+            return row.image  # another scan was quicker
+        if manifest.recipient and not manifest.incremental:
+            await self._keep_key(transaction, stored, manifest)
+        await backups.set_result(transaction, manifest, result=stored.result, signature=stored.signature)
+        copies = copying.streamed(
+            manifest, sha256=messages.InstanceSnapshotResult.FromString(stored.result).sha256.hex()
+        )
+        name, numbers = order.image, count(2)
+        while not await images.insert(transaction, chains.image_of(name, copies, order, created_by=self.asked_by)):
+            name = f"{order.image[:56]}-{next(numbers)}"
+        await images.backdate(transaction, name, created_at_ms=order.asked_at_ms)
+        if not await backups.give_to_image(transaction, order.backup_id, image=name):
+            raise _skipped("it is being deleted")
+        return name
+
+    async def _keep_key(self, transaction: Transaction, stored: Stored, manifest: messages.BackupManifest) -> None:
+        chain_id = manifest.order.backup_id
+        identity = (
+            self.keys.get(chain_id) or (await self.secrets.value(transaction, name=key_name(chain_id)) or b"").decode()
+        )
+        if not identity:
+            self.findings.sealed_keys[chain_id] = stored.sealed_key
+            raise _KeyLacking
+        # The sealed key is not signed. With one of its own, the store could read the chain's next increments.
+        try:
+            is_right = str(pyrage.x25519.Identity.from_str(identity).to_public()) == manifest.recipient
+        except pyrage.IdentityError:
+            is_right = False
+        if not is_right:
+            raise _skipped("the key in its manifest is not the one that its host has signed")
+        await self.secrets.put_internal(transaction, name=key_name(chain_id), value=identity.encode())
+        await backups.set_sealed_key(transaction, chain_id, stored.sealed_key)
+
+
+def _skipped(why: str) -> Refused:
+    return refuse(Reason.CONFLICT, why)

@@ -1,0 +1,153 @@
+"""The steps of a plan for one instance: begin its backup, and after that apply the rules for keeping and verifying.
+
+A plan belongs to no token, so no revocation ends it. See docs/vms/backup-plans.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from bettercompute import telemetry
+from bettercompute.capacity.states import State
+from bettercompute.delivery.pauses import ALL_KINDS
+from bettercompute.errors import Refused
+from bettercompute.protocol.kinds import SNAPSHOT_KIND
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.workflows import WorkflowState
+from bettercompute.services.backups import plans, verification
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import backups, chains, workflows
+from bettercompute.store import backup_plans, controller_runs, images, instance_workflows, instances, outbox
+from bettercompute.store import backups as streamed
+from bettercompute.store.database import Transaction
+from bettercompute.store.instance_workflows import Workflow
+from bettercompute.store.interruptions import may_continue
+from bettercompute.workflows import backup_plans as rules
+from bettercompute.workflows.backup_plans import Made, Plan
+
+__all__ = ["announce_overdue", "begin", "finish"]
+
+# A refusal costs nothing, while a backup that fails may have read and sent much.
+_AFTER_REFUSAL_MS: Final = 300_000
+_AFTER_FAILURE_MS: Final = 3_600_000
+# So that a verification which is due at about this time of day does not slip by a day each time.
+_VERIFY_SLACK_MS: Final = 12 * 3_600_000
+_GONE: Final = (State.DELETING, State.DELETED)
+
+
+async def begin(context: ServiceContext, instance_id: str) -> None:
+    """Begin the backup of an instance whose time has come, or note why that is refused."""
+
+    async def postpone(transaction: Transaction, problem: str) -> None:
+        if (member := await backup_plans.lock_member(transaction, instance_id)) is not None:
+            try_at_ms = await controller_runs.now_ms(transaction) + _AFTER_REFUSAL_MS
+            await backup_plans.set_member(transaction, replace(member, problem=problem), try_at_ms=try_at_ms)
+
+    try:
+        await context.database.retrying(partial(_begin, context, instance_id=instance_id))
+    except Refused as refused:
+        await context.database.retrying(partial(postpone, problem=refused.message))
+
+
+async def finish(context: ServiceContext, transaction: Transaction, *, instance_id: str) -> None:
+    """Follow the end of an instance's planned backup. Only one that is in the store removes others."""
+    member = await backup_plans.lock_member(transaction, instance_id)
+    if member is None or member.workflow_id is None:
+        return
+    plan, now_ms = await plans.find(transaction, member.plan), await controller_runs.now_ms(transaction)
+    workflow = await instance_workflows.get(transaction, member.workflow_id)
+    if workflow is not None and workflow.state is WorkflowState.RUNNING:
+        # The database was restored. Nobody need decide about this backup, because the plan makes another.
+        if workflow.restored and (instance := await instances.get(transaction, instance_id)) is not None:
+            await workflows.cancel(context, transaction, instance, workflow_type=backups.TYPE, asked_by=_actor(plan))
+        return
+    member = replace(member, workflow_id=None)
+    if workflow is None or workflow.state is not WorkflowState.SUCCEEDED:
+        problem = "" if workflow is None else workflow.message
+        pause_ms = 0 if workflow is None or workflow.restored else _AFTER_FAILURE_MS
+        await backup_plans.set_member(transaction, replace(member, problem=problem), try_at_ms=now_ms + pause_ms)
+        return
+    due_at_ms = rules.next_due_ms(plan, instance_id, after_ms=max(workflow.started_at_ms or 0, member.due_at_ms))
+    done = replace(member, due_at_ms=due_at_ms, overdue=False, problem="")
+    await backup_plans.set_member(transaction, done, try_at_ms=due_at_ms)
+    if not workflow.data.get("doubted"):
+        await _keep_and_verify(
+            context, transaction, plan, workflow, now_ms=now_ms, verified_at_ms=member.verified_at_ms
+        )
+
+
+async def announce_overdue(context: ServiceContext, transaction: Transaction, *, page_size: int) -> int:
+    """Publish `backup.overdue` once for each instance that has become so. Return how many there were."""
+    late = await backup_plans.mark_overdue(transaction, after_ms=rules.OVERDUE_MS, page_size=page_size)
+    if not late:
+        return 0
+    found = {one.instance_id: one for one in await instances.get_many(transaction, [one.instance_id for one in late])}
+    events = [
+        outbox.NewEvent(
+            id=context.world.ids.uuid7(),
+            type=telemetry.EVENT_BACKUP_OVERDUE,
+            node_id=instance.node_id,
+            payload={
+                "instanceId": member.instance_id,
+                "name": instance.entry.name,
+                "owner": instance.entry.owner,
+                "reason": "overdue",
+                "plan": member.plan,
+                "message": member.problem,
+            },
+        )
+        for member in late
+        if (instance := found.get(member.instance_id)) is not None and instance.state not in _GONE
+    ]
+    await outbox.publish(transaction, events)
+    return len(late)
+
+
+async def _begin(context: ServiceContext, transaction: Transaction, *, instance_id: str) -> None:
+    member = await backup_plans.lock_member(transaction, instance_id)
+    now_ms = await controller_runs.now_ms(transaction)
+    if member is None or member.workflow_id is not None or member.due_at_ms > now_ms:
+        return
+    instance, plan = await instances.get(transaction, instance_id), await plans.find(transaction, member.plan)
+    if instance is None or instance.state in _GONE:
+        await backup_plans.leave(transaction, instance_id)
+        return
+    if not instance.entry.made:  # there is nothing to lose yet
+        due_at_ms = rules.next_due_ms(plan, instance_id, after_ms=now_ms)
+        await backup_plans.set_member(transaction, replace(member, due_at_ms=due_at_ms), try_at_ms=due_at_ms)
+        return
+    # Nobody has asked for this very backup, so a pause of all kinds holds it too.
+    if verdict := await may_continue(transaction, actor=None, kinds=(ALL_KINDS, SNAPSHOT_KIND), restored=False):
+        raise refuse(Reason.CONFLICT, verdict.message)
+    await chains.check_streams(transaction, instance.node_id)
+    workflow = await backups.begin(context, transaction, instance, asked_by=_actor(plan), store=plan.store, plan=plan)
+    await backup_plans.set_member(transaction, replace(member, workflow_id=workflow.workflow_id), try_at_ms=now_ms)
+
+
+async def _keep_and_verify(
+    context: ServiceContext,
+    transaction: Transaction,
+    plan: Plan,
+    workflow: Workflow,
+    *,
+    now_ms: int,
+    verified_at_ms: int,
+) -> None:
+    names = [image.name for image in await images.backups(transaction, workflow.instance_id)]
+    known = await streamed.of_images(transaction, names)
+    own = {name: backup for name, backup in known.items() if backup.order.plan == plan.name}
+    made = [
+        Made(name=name, asked_at_ms=one.order.asked_at_ms, is_damaged=bool(one.damage)) for name, one in own.items()
+    ]
+    surplus = rules.surplus(plan, made)
+    await backups.remove_surplus(context, transaction, surplus, asked_by=_actor(plan), why="the plan does not keep it")
+    if plan.verify_every_ms and now_ms - verified_at_ms >= plan.verify_every_ms - _VERIFY_SLACK_MS:
+        with contextlib.suppress(Refused):  # the backup or its instance has just been removed
+            await verification.begin(context, transaction, workflow.data["image"], asked_by=_actor(plan), plan=plan)
+
+
+def _actor(plan: Plan) -> str:
+    return f"backup-plan/{plan.name}"

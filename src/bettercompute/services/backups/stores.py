@@ -1,0 +1,155 @@
+"""Add, change and remove backup stores. Each is tried before it is written down. See docs/vms/stores.md."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+from urllib.parse import urlsplit
+
+import pyrage
+
+from bettercompute.capacity.backup_chains import AFTER_ALL_IDS
+from bettercompute.capacity.backup_store import CONFIGURED, Store, StoreKind
+from bettercompute.errors import Refused, Unavailable
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.backups import trial
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import chains, store_checks
+from bettercompute.services.secrets.references import STORED_SCHEME
+from bettercompute.services.secrets.rules import check_node_access
+from bettercompute.services.store_client import StoreClient
+from bettercompute.store import backup_plans, backups, stores
+from bettercompute.store.database import Transaction
+from bettercompute.text.quoting import shown
+
+__all__ = ["check_name", "client_of", "make_default", "remove", "save", "try_out"]
+
+_STORES_MAX: Final = 100
+_SAMPLED: Final = 5
+_NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
+_URL: Final = re.compile(r"https?://[A-Za-z0-9.:\[\]-]{1,260}(?:/[A-Za-z0-9_~-][A-Za-z0-9._~-]{0,127}){0,4}/?")
+_REGION: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
+
+
+def check_name(name: str, *, noun: str) -> None:
+    """Refuse what cannot name a store or a plan."""
+    if not _NAME.fullmatch(name) or name in (CONFIGURED, "none"):
+        raise _refuse(
+            f"{shown(name)} cannot name a {noun}: use up to 63 lower-case letters, digits, dots, hyphens and "
+            f"underscores, but not `none` or `{CONFIGURED}`"
+        )
+
+
+def client_of(context: ServiceContext, store: Store) -> StoreClient:
+    """Return the client of a store."""
+    if context.open_store is None:
+        raise Unavailable("this api process reads no secrets, which the login of a store is: use another")
+    return context.open_store(store)
+
+
+async def try_out(context: ServiceContext, store: Store) -> None:
+    """Refuse a store that is described wrongly, does not work, or would let one host at another's backups."""
+    if store.name == CONFIGURED:
+        raise _refuse(f"the store {CONFIGURED} is that of [instances] in the configuration: change it there")
+    check_name(store.name, noun="store")
+    _check_address(store)
+    _check_recovery_key(store.recovery_key)
+    if store.is_signed and not store.authorization:
+        raise _refuse("the store has no login: store it with `better-compute secrets set NAME`, and give --login")
+    if store.authorization and "://" not in store.authorization:
+        # It may be the login itself, so it is not quoted.
+        raise _refuse(
+            f"--login takes a reference such as {STORED_SCHEME}NAME: store it with `better-compute secrets set`"
+        )
+    if store.authorization:
+        await check_node_access(
+            context.database, [store.authorization], node_ids=[], allowed=context.allowed_references
+        )
+    try:
+        await trial.run(client_of(context, store), world=context.world)
+        await _check_has_backups(context, store)
+    except Unavailable as error:  # a caller would repeat the request, and take the API for being down
+        raise refuse(Reason.CONFLICT, error.message) from None
+
+
+async def save(context: ServiceContext, transaction: Transaction, store: Store, *, is_new: bool, asked_by: str) -> None:
+    """Write down a store that has passed `try_out`. Adding the same one again changes nothing."""
+    others = {one.name: one for one in await stores.every(transaction, configured=None)}
+    if others.pop(store.name, None) == store:
+        return
+    for other in others.values():
+        if other.url.rstrip("/") == store.url.rstrip("/"):
+            raise refuse(Reason.CONFLICT, f"store {other.name} has this address: use that store, or another folder")
+    if len(others) >= _STORES_MAX:
+        raise refuse(Reason.CONFLICT, f"there are {_STORES_MAX} stores, which is the limit: remove one")
+    if not is_new:
+        await stores.update(transaction, store)
+    elif not await stores.insert(transaction, store):
+        cure = f"choose another name, or run `better-compute stores set {store.name}`"
+        raise refuse(Reason.CONFLICT, f"a different store is already named {store.name}: {cure}")
+    await context.record(
+        transaction,
+        actor=asked_by,
+        action="store.add" if is_new else "store.set",
+        target=f"store/{store.name}",
+        details={"url": store.url, "login": store.authorization, "recovery_key": store.recovery_key},
+    )
+
+
+async def make_default(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
+    """Let moves, and backups without a plan, go to this store."""
+    await stores.prefer(transaction, name)
+    await context.record(transaction, actor=asked_by, action="store.default", target=f"store/{name}")
+
+
+async def remove(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
+    """Forget a store that holds no backup and that no plan uses."""
+    if (await chains.store_named(context, transaction, name)).name == CONFIGURED:
+        raise _refuse(f"the store {CONFIGURED} is that of [instances] in the configuration: remove it there")
+    if plans := [plan.name for plan in (await backup_plans.every(transaction)).values() if plan.store == name]:
+        raise refuse(Reason.CONFLICT, f"plan {plans[0]} uses store {name}: give it another --store, or remove it")
+    if contents := (await stores.contents(transaction)).get(name):
+        cure = "remove them with `better-compute images remove`" if contents.backups else "wait until they are deleted"
+        raise refuse(Reason.CONFLICT, f"store {name} holds backups ({contents.backups or contents.copies:,}): {cure}")
+    await stores.delete(transaction, name)
+    await context.record(transaction, actor=asked_by, action="store.remove", target=f"store/{name}")
+
+
+async def _check_has_backups(context: ServiceContext, store: Store) -> None:
+    """At an address without its files, a store's backups would all be found damaged."""
+    before = await stores.named(context.database, store.name, configured=None)
+    if before is None or before.url == store.url:
+        return
+    listed = await backups.listed_between(context.database, store=store.name, after="", last=AFTER_ALL_IDS)
+    for backup in (await backups.get_many(context.database, listed[:_SAMPLED])).values():
+        if fault := await store_checks.damage_of(client_of(context, store), backup):
+            cure = "copy the store's files there first, or add that address as another store"
+            raise refuse(Reason.CONFLICT, f"the new address lacks backup {backup.image} ({fault}): {cure}")
+
+
+def _check_address(store: Store) -> None:
+    example = "https://s3.example.com/BUCKET" if store.kind is StoreKind.S3 else "https://store.example.com/backups"
+    try:
+        is_valid = bool(_URL.fullmatch(store.url)) and urlsplit(store.url).port != 0
+    except ValueError:
+        is_valid = False
+    if not is_valid:  # it is not quoted, because it may hold a password
+        raise _refuse(f"the store's address is no plain URL without user and query: write it as {example}")
+    if store.kind is StoreKind.S3 and not _REGION.fullmatch(store.region):
+        raise _refuse(f"{shown(store.region)} is no region: give one such as us-east-1")
+
+
+def _check_recovery_key(text: str) -> None:
+    if "SECRET-KEY" in text.upper():
+        raise _refuse("the recovery key is the secret one, which must stay offline: give the public key, age1...")
+    try:
+        pyrage.x25519.Recipient.from_str(text)
+    except pyrage.RecipientError:
+        raise _refuse(
+            "--recovery-key is no age public key, or has a typo: `age-keygen -o recovery.key` makes one, and "
+            "`age-keygen -y recovery.key` prints it again"
+        ) from None
+
+
+def _refuse(message: str) -> Refused:
+    return refuse(Reason.BAD_REQUEST, message)

@@ -1,0 +1,103 @@
+"""Let a host restore a backup into scratch space, and record what it has signed. See docs/vms/backup-plans.md."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from bettercompute.capacity.backup_store import AUTHORIZATION_REF
+from bettercompute.capacity.states import State
+from bettercompute.delivery.commands import CommandState
+from bettercompute.pki.attestation import Attestation
+from bettercompute.protocol import messages
+from bettercompute.protocol.kinds import VERIFY_KIND
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.commands.enqueue import EnqueueRequest, Targets, enqueue_in
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import chains, copies, damage, drains
+from bettercompute.store import backup_plans, backups, instances, store_files
+from bettercompute.store.database import Transaction
+from bettercompute.text.quoting import printable
+from bettercompute.workflows.backup_plans import Plan
+
+__all__ = ["begin", "finish"]
+
+_ONLY_READ: Final = "its host had no room for its disks, and has only read, decrypted and unpacked it"
+_MESSAGE_CHARS_MAX: Final = 500
+
+
+async def begin(
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    *,
+    asked_by: str,
+    node_id: str | None = None,
+    plan: Plan | None = None,
+) -> None:
+    """Begin to verify a backup, unless that is under way. The default host is that of its instance."""
+    found = (await backups.of_images(transaction, [name])).get(name)
+    if found is None or (backup := await backups.lock(transaction, found.backup_id)) is None:
+        cure = f"`better-compute instances create NAME --image {name}` tries it"
+        raise refuse(Reason.CONFLICT, f"{name} is no streamed backup, and only those are verified: {cure}")
+    if backup.verify_command_id is not None:
+        return
+    if node_id is None:
+        instance = await instances.get(transaction, backup.order.instance_id)
+        if instance is None or instance.state in (State.DELETING, State.DELETED):
+            raise refuse(Reason.CONFLICT, f"the instance of backup {name} was deleted: choose a host with --node")
+        node_id = instance.node_id
+    await drains.check_host(transaction, node_id)  # it gets the key, so it must be trusted with instances
+    await chains.check_streams(transaction, node_id)
+    payload: dict[str, object] = {"backup_id": backup.backup_id, "authorization_ref": AUTHORIZATION_REF}
+    request = EnqueueRequest(
+        kind=VERIFY_KIND,
+        payload=payload | ({} if plan is None else {"plan": plan.name, "bits_per_second": plan.bits_per_second}),
+        targets=Targets(node_ids=[node_id]),
+        asked_by=asked_by,
+        internal=True,
+        purpose=f"verification of backup {name}",
+    )
+    [command] = (await enqueue_in(context, transaction, request)).commands
+    await backups.set_verification(transaction, backup.backup_id, command_id=command.id)
+    await context.record(transaction, actor=asked_by, action="image.verify", target=f"image/{name}", node_ids=[node_id])
+
+
+async def finish(context: ServiceContext, transaction: Transaction, *, backup_id: str) -> None:
+    """Record how the verification of a backup has ended."""
+    backup = await backups.lock(transaction, backup_id)
+    if backup is None or backup.verify_command_id is None:
+        return
+    command = await store_files.upload_command(transaction, backup.verify_command_id)
+    result, problem = None, "its host has not answered"
+    if command is not None and command.state == CommandState.SUCCEEDED:
+        if copies.is_signed(backup.verify_command_id, command):
+            result = _decoded(command.result)
+        elif command.attestation == Attestation.EXPECTED:
+            return  # the certificate for its signature may yet be found
+        problem = "the host's signature on the result is missing"
+    elif command is not None:
+        problem = command.message or command.reason or problem
+    chain = {one.backup_id: one for one in await backups.lineage(transaction, backup_id)}
+    if result is None or result.damaged_id not in ("", *chain):
+        message = f"it could not be verified: {_line(problem)}"
+        await backups.set_verification(transaction, backup_id, command_id=None, message=message)
+        return
+    await backups.set_verification(transaction, backup_id, command_id=None)
+    if result.damaged_id:
+        await damage.mark(context, transaction, chain[result.damaged_id], _line(result.message) or "it is damaged")
+    else:
+        await backups.mark_verified(transaction, list(chain), message="" if result.restored else _ONLY_READ)
+        await backup_plans.mark_verified(transaction, backup.order.instance_id)
+
+
+def _decoded(result: bytes) -> messages.InstanceVerifyResult | None:
+    try:
+        return messages.InstanceVerifyResult.FromString(result)
+    except DecodeError:
+        return None
+
+
+def _line(text: str) -> str:
+    return printable(text[:_MESSAGE_CHARS_MAX])

@@ -1,0 +1,177 @@
+"""Choose the store and the parent of a streamed backup, and let hosts restore one. See docs/vms/backups.md."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+
+from google.protobuf.message import DecodeError
+
+from bettercompute.capacity import backup_chains
+from bettercompute.capacity.backup_store import CONFIGURED, Store, origin_of
+from bettercompute.errors import Refused
+from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import relocation
+from bettercompute.store import backups, images, stores
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.images import NewImage
+from bettercompute.store.instance_workflows import Workflow
+from bettercompute.text.quoting import shown
+from bettercompute.workflows.copying import Copy
+
+__all__ = [
+    "admit",
+    "admit_like",
+    "check_streams",
+    "choose_store",
+    "facts_of",
+    "image_of",
+    "manifest_in",
+    "order_for",
+    "store_named",
+]
+
+
+async def store_named(context: ServiceContext, queries: Queries, name: str | None) -> Store:
+    """Return a store, or without a name the default one. Refuses if there is none."""
+    found = await stores.every(queries, configured=context.backup_store)
+    for store in found:
+        if name in (None, store.name):
+            return store
+    if name == CONFIGURED:
+        cure = "set `store_url` under [instances] on every server with the role api or worker"
+        raise refuse(Reason.CONFLICT, f"this process lacks the store that is named {CONFIGURED}: {cure}")
+    if name is not None:
+        raise refuse(Reason.NOT_FOUND, f"there is no store {shown(name)}: `better-compute stores list` shows them")
+    raise refuse(
+        Reason.CONFLICT,
+        "backups and moves need a store, and this installation has none: run `better-compute stores add`, or set "
+        "`store_url` under [instances] in the control plane's configuration",
+    )
+
+
+async def choose_store(
+    context: ServiceContext, queries: Queries, node_ids: Sequence[str], *, name: str | None = None
+) -> Store | None:
+    """Return the store into which these hosts stream. None: one cannot, so plain copies go to the configured store."""
+    store = await store_named(context, queries, name)
+    try:
+        for node_id in node_ids:
+            await check_streams(queries, node_id)
+    except Refused:
+        if name not in (None, CONFIGURED) or context.backup_store is None:
+            raise
+        return None
+    return store
+
+
+async def check_streams(queries: Queries, node_id: str) -> None:
+    """Refuse a host that can neither make nor read a streamed backup."""
+    if not await relocation.claims(queries, node_id, capabilities.INSTANCE_BACKUP_CHAINS):
+        raise refuse(
+            Reason.CONFLICT,
+            f"{node_id} lacks {capabilities.INSTANCE_BACKUP_CHAINS}: install age, zstd and libnbd-bin on it, and "
+            "upgrade or restart its bcd",
+        )
+
+
+async def admit(transaction: Transaction, image: messages.InstanceImage, *, node_id: str) -> None:
+    """Let a host read an image, if that is a streamed backup."""
+    if backup_id := backup_chains.id_in(image.url):
+        await backups.add_reader(transaction, backup_id, node_id=node_id)
+
+
+async def admit_like(transaction: Transaction, image: messages.InstanceImage, *, node_id: str, like: str) -> None:
+    """Like `admit`, but only if the host `like` was admitted. That host may have written the image into its entry."""
+    backup = await backups.get(transaction, backup_chains.id_in(image.url))
+    if backup is not None and like in backup.readers:
+        await admit(transaction, image, node_id=node_id)
+
+
+def facts_of(entry: messages.InstanceSpec) -> messages.BackupOrder:
+    """Return what a backup remembers of its instance."""
+    return messages.BackupOrder(
+        instance_id=entry.instance_id,
+        instance_name=entry.name,
+        owner=entry.owner,
+        # An instance with GPUs has booted by UEFI, whatever its image says.
+        firmware="uefi" if entry.device_ids or entry.image.firmware == "uefi" else "bios",
+        origin_sha256=origin_of(entry.image),
+    )
+
+
+async def order_for(
+    context: ServiceContext,
+    transaction: Transaction,
+    workflow: Workflow,
+    *,
+    store: Store,
+    entry: messages.InstanceSpec,
+    disks: Mapping[str, int],
+) -> messages.BackupOrder:
+    """Return what a host is to stream for a backup or a move. The parent is kept until the transaction ends."""
+    order = facts_of(entry)
+    order.MergeFrom(
+        messages.BackupOrder(
+            backup_id=context.world.ids.random_bytes(backup_chains.ID_BYTES).hex(),
+            recovery_key=store.recovery_key,
+            bits_per_second=workflow.data.get("bits_per_second", 0),
+            plan=workflow.data.get("plan", ""),
+            asked_at_ms=workflow.started_at_ms or 0,
+            image=workflow.data.get("image", ""),
+            disk_bytes=list(disks.values()),
+        )
+    )
+    if not order.image:
+        return order
+    names = [image.name for image in await images.backups(transaction, entry.instance_id)]
+    streamed = await backups.of_images(transaction, names)
+    parent = next((streamed[name] for name in names if name in streamed and streamed[name].store == store.name), None)
+    if workflow.data.get("whole"):
+        order.why_whole = "that was asked for"
+    elif parent is None or not await images.hold(transaction, parent.image or ""):
+        order.why_whole = "it is the instance's first backup in this store"
+    elif parent.damage:
+        order.why_whole = "the last backup is damaged"
+    else:
+        chain = [backup.manifest for backup in await backups.lineage(transaction, parent.backup_id)]
+        order.why_whole = backup_chains.why_new_chain(chain, disks=disks, recovery_key=store.recovery_key)
+        if not order.why_whole:
+            order.parent_id, order.chain_id = parent.backup_id, chain[0].order.backup_id
+    return order
+
+
+def manifest_in(
+    result: messages.InstanceSnapshotResult, order: messages.BackupOrder, disks: Mapping[str, int]
+) -> messages.BackupManifest | None:
+    """Return the manifest in a signed result. None: it does not fit its order."""
+    try:
+        manifest = messages.BackupManifest.FromString(result.manifest)
+    except DecodeError:
+        return None
+    is_named = hashlib.sha256(result.manifest).digest() == result.sha256
+    return manifest if is_named and backup_chains.fits(manifest, order, disks) else None
+
+
+def image_of(name: str, copies: Sequence[Copy], order: messages.BackupOrder, *, created_by: str) -> NewImage:
+    """Return the image that names finished copies, the root disk first."""
+    root, *volumes = copies
+    return NewImage(
+        name=name,
+        url=root.url,
+        sha256=bytes.fromhex(root.sha256),
+        format=root.format,
+        firmware=order.firmware,
+        owner=order.owner,
+        disk_bytes=root.disk_bytes,
+        created_by=created_by,
+        backup_of=order.instance_id,
+        origin_sha256=order.origin_sha256,
+        size_bytes=sum(copy.size_bytes for copy in copies),
+        volumes=[
+            messages.InstanceVolume(volume_id=copy.volume_id, size_bytes=copy.disk_bytes, image=copy.image(name=name))
+            for copy in volumes
+        ],
+    )

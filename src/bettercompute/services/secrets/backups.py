@@ -1,0 +1,122 @@
+"""What a host may know of a backup: the key of its chain, and the addresses of its files.
+
+The broker says what the host is to do, by its signed command or spec. See `BackupAccess`, and
+docs/internals/backup-format.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Collection
+from typing import Final
+
+import pyrage
+
+from bettercompute.capacity.backup_chains import ADDRESSES_AT_ONCE, ID_FORM, PART_BYTES
+from bettercompute.capacity.backup_store import Store
+from bettercompute.protocol import messages
+from bettercompute.protocol.references import BACKUP_PREFIX
+from bettercompute.services.secrets.errors import NoSecret, SecretError
+from bettercompute.services.secrets.references import OWN_PREFIX
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.services.store_addresses import Signer
+from bettercompute.store import backups, secrets
+from bettercompute.store.backups import Backup
+from bettercompute.store.database import Database, Queries, Transaction
+
+__all__ = ["BackupSecrets", "forget_key", "key_name"]
+
+_REF: Final = re.compile(
+    rf"{re.escape(BACKUP_PREFIX)}({ID_FORM})/(?:(recipient|chain)|([0-9]{{1,2}})/([0-9]{{1,8}}))", re.ASCII
+)
+
+
+def key_name(chain_id: str) -> str:
+    """Return the name of the secret that holds a chain's age identity."""
+    return f"{OWN_PREFIX}backup.{chain_id}"
+
+
+async def forget_key(transaction: Transaction, chain_id: str) -> None:
+    """Delete the key of a chain whose files are gone."""
+    await secrets.delete(transaction, name=key_name(chain_id))
+
+
+class BackupSecrets:
+    """Answers the references below `BACKUP_PREFIX`. `signer_of` takes the name of a store."""
+
+    def __init__(
+        self, database: Database, *, keys: SecretStore, signer_of: Callable[[str], Awaitable[tuple[Store, Signer]]]
+    ) -> None:
+        self._database = database
+        self._keys = keys
+        self._signer_of = signer_of
+
+    async def for_writer(self, ref: str, order: messages.BackupOrder) -> messages.BackupAccess:
+        """Answer a host that is to make a backup. It gets no identity."""
+        backup_id, what, number, first = _parse(ref)
+        if what == "recipient" and order.recovery_key and backup_id in (order.backup_id, order.chain_id):
+            return messages.BackupAccess(recipient=await self._recipient(backup_id, recovery_key=order.recovery_key))
+        backup = await backups.get(self._database, backup_id) if backup_id == order.backup_id and not what else None
+        # Without a bound, a host could fill the store, and make the deletion of its backup endless.
+        is_within = number < len(order.disk_bytes) + 1 and first * PART_BYTES <= 2 * max(order.disk_bytes, default=0)
+        if backup is None or backup.result or backup.doomed or not is_within:
+            raise _not_bound()
+        await backups.grant_parts(self._database, backup_id, number=number, count=first + ADDRESSES_AT_ONCE)
+        return await self._addresses(backup, number, first, writable=True)
+
+    async def for_reader(self, ref: str, entitled: Collection[str]) -> messages.BackupAccess:
+        """Answer a host that is to restore or verify these backups."""
+        backup_id, what, number, first = _parse(ref)
+        for wanted in entitled:
+            chain = await backups.lineage(self._database, wanted)
+            if what == "chain" and backup_id == wanted and chain:
+                manifests = [backup.manifest for backup in chain]
+                identity = await self._identity(self._database, chain[0].backup_id) if manifests[0].recipient else ""
+                if manifests[0].recipient and not identity:
+                    raise NoSecret(SecretError.NOT_FOUND, f"the key of backup {backup_id} is gone: run `stores scan`")
+                return messages.BackupAccess(chain=manifests, identity=identity)
+            for backup in chain:
+                if not what and backup.backup_id == backup_id:
+                    return await self._addresses(backup, number, first, writable=False)
+        raise _not_bound()
+
+    async def _addresses(self, backup: Backup, number: int, first: int, *, writable: bool) -> messages.BackupAccess:
+        store, signer = await self._signer_of(backup.store)
+        names = [store.part_name(backup.backup_id, number, first + place) for place in range(ADDRESSES_AT_ONCE)]
+        return messages.BackupAccess(
+            get_urls=[signer.address("GET", name) for name in names],
+            put_urls=[signer.address("PUT", name) for name in names] if writable else [],
+            conditional=store.conditional,
+            authorization=signer.header,
+        )
+
+    async def _recipient(self, chain_id: str, *, recovery_key: str) -> str:
+        """Return the public half of a chain's key, which is made when a host first needs it."""
+
+        async def find_or_make(transaction: Transaction) -> str:
+            if await backups.lock(transaction, chain_id) is None:
+                raise _not_bound()
+            if not (identity := await self._identity(transaction, chain_id)):
+                identity = str(pyrage.x25519.Identity.generate())
+                await self._keys.put_internal(transaction, name=key_name(chain_id), value=identity.encode())
+                sealed = pyrage.encrypt(
+                    identity.encode(), [pyrage.x25519.Recipient.from_str(recovery_key)], armored=True
+                )
+                await backups.set_sealed_key(transaction, chain_id, sealed.decode())
+            return identity
+
+        return str(pyrage.x25519.Identity.from_str(await self._database.retrying(find_or_make)).to_public())
+
+    async def _identity(self, queries: Queries, chain_id: str) -> str:
+        return (await self._keys.value(queries, name=key_name(chain_id)) or b"").decode()
+
+
+def _parse(ref: str) -> tuple[str, str, int, int]:
+    """Return the backup, and either what is asked for, or a file's number and its first part."""
+    if (found := _REF.fullmatch(ref)) is None:
+        raise _not_bound()
+    return found[1], found[2] or "", int(found[3] or 0), int(found[4] or 0)
+
+
+def _not_bound() -> NoSecret:
+    return NoSecret(SecretError.NOT_BOUND, "the host was not told to make, restore or verify this backup")

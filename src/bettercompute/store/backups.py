@@ -1,0 +1,217 @@
+"""Streamed backups, and the copies of moves. A backup that users see is also an image."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from bettercompute.capacity import backup_chains
+from bettercompute.protocol import messages
+from bettercompute.store.database import Queries, Row, Transaction
+from bettercompute.store.store_files import Backlog
+
+__all__ = [
+    "Backup",
+    "add",
+    "add_reader",
+    "backlog",
+    "claim_unwanted",
+    "damaged",
+    "forget",
+    "get",
+    "get_many",
+    "give_to_image",
+    "grant_parts",
+    "lineage",
+    "listed_between",
+    "lock",
+    "mark_damaged",
+    "mark_verified",
+    "of_images",
+    "sample",
+    "set_error",
+    "set_parts_left",
+    "set_result",
+    "set_sealed_key",
+    "set_verification",
+    "verified_lately",
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backup:
+    """A row of `backups`. Its migration says what each column is."""
+
+    backup_id: str
+    store: str
+    parent_id: str | None
+    image: str | None
+    node_id: str
+    command_id: str
+    order: messages.BackupOrder
+    result: bytes
+    signature: bytes
+    manifest: messages.BackupManifest
+    """It has no files until the host has answered."""
+    parts: Sequence[int]
+    readers: Sequence[str]
+    sealed_key: str
+    damage: str
+    verify_command_id: str | None
+    verified_at_ms: int | None
+    verify_message: str
+    doomed: bool
+
+
+async def add(
+    queries: Queries, order: messages.BackupOrder, *, store: str, node_id: str, workflow_id: str, command_id: str
+) -> None:
+    """Record a backup before a host may upload it, unless it is known. It keeps its parent from being deleted."""
+    await queries.execute(
+        "backups.add",
+        backup_id=order.backup_id,
+        store=store,
+        parent_id=order.parent_id or None,
+        node_id=node_id,
+        workflow_id=workflow_id,
+        command_id=command_id,
+        asked=order.SerializeToString(),
+    )
+
+
+async def get(queries: Queries, backup_id: str) -> Backup | None:
+    """Return a backup."""
+    return (await get_many(queries, [backup_id])).get(backup_id)
+
+
+async def get_many(queries: Queries, backup_ids: Sequence[str]) -> dict[str, Backup]:
+    """Return those of these backups that are known, by id."""
+    return {
+        row["backup_id"]: _backup(row) for row in await queries.fetch("backups.get_many", backup_ids=list(backup_ids))
+    }
+
+
+async def of_images(queries: Queries, names: Sequence[str]) -> dict[str, Backup]:
+    """Return, by name, those of these images that are streamed backups."""
+    rows = await queries.fetch("backups.of_images", names=list(names)) if names else []
+    return {row["image"]: _backup(row) for row in rows}
+
+
+async def lineage(queries: Queries, backup_id: str) -> list[Backup]:
+    """Return a backup with those that it needs, the whole copy first. Empty: it is not known."""
+    ids = [row["backup_id"] for row in await queries.fetch("backups.lineage", backup_id=backup_id)]
+    found = await get_many(queries, ids)
+    return [found[one] for one in ids] if len(found) == len(ids) else []
+
+
+async def lock(transaction: Transaction, backup_id: str) -> Backup | None:
+    """Lock a backup, and return it."""
+    await transaction.execute("backups.lock", backup_id=backup_id)
+    return await get(transaction, backup_id)
+
+
+async def grant_parts(queries: Queries, backup_id: str, *, number: int, count: int) -> None:
+    """Record that the store may get so many parts of a file."""
+    await queries.execute("backups.grant_parts", backup_id=backup_id, number=number, count=count)
+
+
+async def set_result(queries: Queries, manifest: messages.BackupManifest, *, result: bytes, signature: bytes) -> None:
+    """Record what a host has signed about a backup."""
+    await queries.execute(
+        "backups.set_result",
+        backup_id=manifest.order.backup_id,
+        result=result,
+        signature=signature,
+        size_bytes=backup_chains.size_of(manifest),
+        parts=[backup_chains.part_count(file) for file in manifest.files],
+        parent_id=manifest.order.parent_id if manifest.incremental else None,
+    )
+
+
+async def set_sealed_key(queries: Queries, backup_id: str, sealed_key: str) -> None:
+    """Record the key of a chain as the recovery key opens it."""
+    await queries.execute("backups.set_sealed_key", backup_id=backup_id, sealed_key=sealed_key)
+
+
+async def give_to_image(queries: Queries, backup_id: str, *, image: str) -> bool:
+    """Keep a backup for as long as an image exists. False: its deletion has begun."""
+    return await queries.fetch_one("backups.give_to_image", backup_id=backup_id, image=image) is not None
+
+
+async def add_reader(queries: Queries, backup_id: str, *, node_id: str) -> None:
+    """Let a host read a backup while its spec names it."""
+    await queries.execute("backups.add_reader", backup_id=backup_id, node_id=node_id)
+
+
+async def mark_damaged(queries: Queries, backup_id: str, damage: str) -> list[str]:
+    """Mark a backup and all that need it. Return the names of those that were not marked before."""
+    inherited = f"it needs an earlier backup, of which this is known: {damage}"
+    rows = await queries.fetch("backups.mark_damaged", backup_id=backup_id, damage=damage, inherited=inherited)
+    return sorted(row["image"] for row in rows if row["image"])
+
+
+async def mark_verified(queries: Queries, backup_ids: Sequence[str], *, message: str) -> None:
+    """Record that these backups are sound."""
+    await queries.execute("backups.mark_verified", backup_ids=list(backup_ids), message=message)
+
+
+async def set_verification(queries: Queries, backup_id: str, *, command_id: str | None, message: str = "") -> None:
+    """Record the command that verifies a backup, or that none does."""
+    await queries.execute("backups.set_verification", backup_id=backup_id, command_id=command_id, message=message)
+
+
+async def verified_lately(queries: Queries, *, page_size: int) -> list[str]:
+    """Return backups whose verification has ended, and is not recorded yet."""
+    return [row["backup_id"] for row in await queries.fetch("backups.verified_lately", page_size=page_size)]
+
+
+async def listed_between(queries: Queries, *, store: str, after: str, last: str) -> list[str]:
+    """Return the ids in a range of the backups that have a name and are not damaged."""
+    rows = await queries.fetch("backups.listed_between", store=store, after=after, last=last)
+    return [row["backup_id"] for row in rows]
+
+
+async def sample(queries: Queries, *, start: str, count: int) -> list[Backup]:
+    """Return the first backups with a name from the id `start` on, wrapping around."""
+    ids = [row["backup_id"] for row in await queries.fetch("backups.sample", start=start, count=count)]
+    return list((await get_many(queries, ids)).values())
+
+
+async def damaged(queries: Queries, *, page_size: int) -> list[str]:
+    """Return the names of damaged backups."""
+    return [row["image"] for row in await queries.fetch("backups.damaged", page_size=page_size)]
+
+
+async def claim_unwanted(queries: Queries, *, page_size: int) -> list[Backup]:
+    """Return backups that nothing needs. Unless they are forgotten, they come again after a pause, which grows."""
+    await queries.execute("backups.postpone_parents")
+    ids = [row["backup_id"] for row in await queries.fetch("backups.claim_unwanted", page_size=page_size)]
+    return list((await get_many(queries, ids)).values()) if ids else []
+
+
+async def set_parts_left(queries: Queries, backup_id: str, parts: Sequence[int]) -> None:
+    """Record how far a deletion has come. It goes on at once."""
+    await queries.execute("backups.set_parts_left", backup_id=backup_id, parts=list(parts))
+
+
+async def set_error(queries: Queries, backup_id: str, error: str) -> None:
+    """Record why a backup could not be deleted."""
+    await queries.execute("backups.set_error", backup_id=backup_id, error=error)
+
+
+async def forget(queries: Queries, backup_id: str) -> None:
+    """Record that the files of a backup are gone."""
+    await queries.execute("backups.forget", backup_id=backup_id)
+
+
+async def backlog(queries: Queries) -> Backlog:
+    """Return how many backups could not be deleted, and one of the reasons."""
+    [row] = await queries.fetch("backups.backlog")
+    return Backlog(**dict(row))
+
+
+def _backup(row: Row) -> Backup:
+    values = dict(row)
+    order = messages.BackupOrder.FromString(values.pop("asked"))
+    manifest = messages.InstanceSnapshotResult.FromString(row["result"]).manifest
+    return Backup(**values, order=order, manifest=messages.BackupManifest.FromString(manifest))

@@ -1,0 +1,146 @@
+-- Streamed backups, and the copies of moves.
+
+-- name: backups.add
+-- other: in the transaction that makes the command, or that adopts a manifest
+INSERT INTO backups (backup_id, store, parent_id, node_id, workflow_id, command_id, asked)
+VALUES (:backup_id, :store, :parent_id, :node_id, :workflow_id, :command_id, :asked)
+ON CONFLICT (backup_id) DO NOTHING;
+
+-- name: backups.get_many
+-- other: read
+SELECT backup_id, store, parent_id, image, node_id, command_id, asked, result, signature, parts, readers, sealed_key,
+       damage, verify_command_id, to_ms(verified_at) AS verified_at_ms, verify_message, doomed
+  FROM backups WHERE backup_id = ANY (:backup_ids::text[]);
+
+-- name: backups.of_images
+-- other: read
+SELECT backup_id, store, parent_id, image, node_id, command_id, asked, result, signature, parts, readers, sealed_key,
+       damage, verify_command_id, to_ms(verified_at) AS verified_at_ms, verify_message, doomed
+  FROM backups WHERE image = ANY (:names::text[]);
+
+-- name: backups.lineage
+-- other: read; the backup itself has the depth 0
+WITH RECURSIVE line AS (
+  SELECT backup_id, parent_id, 0 AS depth FROM backups WHERE backup_id = :backup_id
+  UNION ALL
+  SELECT b.backup_id, b.parent_id, line.depth + 1 FROM backups b JOIN line ON b.backup_id = line.parent_id)
+SELECT backup_id FROM line ORDER BY depth DESC;
+
+-- name: backups.lock
+-- other: so that two requests make one key, or begin one verification
+SELECT backup_id FROM backups WHERE backup_id = :backup_id FOR NO KEY UPDATE;
+
+-- name: backups.grant_parts
+-- other: before a host gets the addresses
+UPDATE backups
+   SET parts = ARRAY(SELECT greatest(coalesce(parts[n], 0), CASE WHEN n = :number::int + 1 THEN :count::int ELSE 0 END)
+                       FROM generate_series(1, greatest(cardinality(parts), :number::int + 1)) n ORDER BY n)
+ WHERE backup_id = :backup_id;
+
+-- name: backups.set_result
+-- other: under the host's lock, or by a scan
+UPDATE backups SET result = :result, signature = :signature, size_bytes = :size_bytes, parts = :parts::int[],
+                   parent_id = :parent_id
+ WHERE backup_id = :backup_id;
+
+-- name: backups.set_sealed_key
+-- other: with the secret that holds the key
+UPDATE backups SET sealed_key = :sealed_key WHERE backup_id = :backup_id;
+
+-- name: backups.give_to_image
+-- other: in the transaction that inserts the image
+UPDATE backups SET image = :image WHERE backup_id = :backup_id AND NOT doomed RETURNING backup_id;
+
+-- name: backups.add_reader
+-- other: in the transaction that writes the entry
+UPDATE backups SET readers = readers || :node_id::text WHERE backup_id = :backup_id AND :node_id::text <> ALL (readers);
+
+-- name: backups.mark_damaged
+-- other: with all that descend from it; it returns the names of those that were not damaged before
+WITH RECURSIVE line AS (
+  SELECT backup_id FROM backups WHERE backup_id = :backup_id
+  UNION ALL
+  SELECT b.backup_id FROM backups b JOIN line ON b.parent_id = line.backup_id)
+UPDATE backups SET damage = CASE WHEN backup_id = :backup_id THEN :damage ELSE :inherited END
+ WHERE backup_id = ANY (ARRAY (SELECT backup_id FROM line)) AND damage = ''
+RETURNING image;
+
+-- name: backups.mark_verified
+-- other: a verification has read the whole lineage
+UPDATE backups SET damage = '', verified_at = compute_now(), verify_message = :message
+ WHERE backup_id = ANY (:backup_ids::text[]);
+
+-- name: backups.set_verification
+-- other: under the row's lock
+UPDATE backups SET verify_command_id = :command_id, verify_message = :message WHERE backup_id = :backup_id;
+
+-- name: backups.verified_lately
+-- other: read by the controller; those whose command has ended, is gone, or is past its time
+SELECT b.backup_id FROM backups b
+ WHERE b.verify_command_id IS NOT NULL
+   AND NOT EXISTS (SELECT FROM commands c
+                    WHERE c.id = b.verify_command_id AND c.state < 5 AND c.not_after + ms(c.timeout_ms) > compute_now())
+ ORDER BY b.backup_id LIMIT :page_size;
+
+-- name: backups.listed_between
+-- other: read for a scan
+SELECT backup_id FROM backups
+ WHERE added_store = :store AND backup_id > :after AND backup_id <= :last AND image IS NOT NULL AND damage = ''
+ ORDER BY backup_id;
+
+-- name: backups.sample
+-- other: read; ids are random, so those that follow a random one are a random sample
+SELECT backup_id FROM (
+  (SELECT backup_id FROM backups WHERE backup_id >= :start AND image IS NOT NULL ORDER BY backup_id LIMIT :count)
+  UNION ALL
+  (SELECT backup_id FROM backups WHERE backup_id < :start AND image IS NOT NULL ORDER BY backup_id LIMIT :count)
+  LIMIT :count) sampled;
+
+-- name: backups.damaged
+-- other: read
+SELECT image FROM backups WHERE damage <> '' AND image IS NOT NULL ORDER BY image LIMIT :page_size;
+
+-- name: backups.postpone_parents
+-- other: a parent is looked at again when a child goes, and once a day in case that news was lost
+UPDATE backups SET try_at = compute_now() + ms(86400000)
+ WHERE backup_id = ANY (ARRAY (
+   SELECT b.backup_id FROM backups b
+    WHERE b.image IS NULL AND b.try_at <= compute_now()
+      AND EXISTS (SELECT FROM backups child WHERE child.parent_id = b.backup_id)
+    ORDER BY b.try_at LIMIT 1000
+      FOR UPDATE OF b SKIP LOCKED));
+
+-- name: backups.claim_unwanted
+-- other: a backup is wanted while it is a parent, its workflow or upload may go on, or a host may have to restore it
+UPDATE backups SET doomed = true, tries = tries + 1, try_at = compute_now() + ms(30000::bigint << least(tries, 7))
+ WHERE backup_id = ANY (ARRAY (
+   SELECT b.backup_id FROM backups b
+    WHERE b.image IS NULL AND b.try_at <= compute_now()
+      AND b.store NOT IN (SELECT name FROM stores WHERE scan_due)
+      AND NOT EXISTS (SELECT FROM backups child WHERE child.parent_id = b.backup_id)
+      AND NOT EXISTS (SELECT FROM workflows w WHERE w.workflow_id = b.workflow_id AND w.ended_at IS NULL)
+      AND NOT EXISTS (SELECT FROM commands c
+                       WHERE c.id = b.command_id AND c.state < 5 AND c.not_after + ms(c.timeout_ms) > compute_now())
+      AND NOT EXISTS (SELECT FROM instances i
+                       WHERE i.state IN ('starting', 'stopping', 'failed')
+                         AND position(convert_to(b.backup_id, 'UTF8') IN i.entry) > 0)
+    ORDER BY b.try_at LIMIT :page_size
+      FOR UPDATE OF b SKIP LOCKED))
+RETURNING backup_id;
+
+-- name: backups.set_parts_left
+-- other: after the store has deleted the others
+UPDATE backups SET parts = :parts::int[], tries = 0, try_at = compute_now(), error = '' WHERE backup_id = :backup_id;
+
+-- name: backups.set_error
+-- other: after the store has answered
+UPDATE backups SET error = :error WHERE backup_id = :backup_id;
+
+-- name: backups.forget
+-- other: after the store has deleted every file
+WITH gone AS (DELETE FROM backups WHERE backup_id = :backup_id RETURNING parent_id)
+UPDATE backups SET try_at = compute_now() WHERE backup_id = (SELECT parent_id FROM gone);
+
+-- name: backups.backlog
+-- other: read
+SELECT count(*) AS files, coalesce(max(error), '') AS error FROM backups WHERE error <> '';

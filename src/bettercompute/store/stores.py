@@ -1,0 +1,97 @@
+"""The backup stores. `configured` is the one of the control plane's configuration, which has no row."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from bettercompute.capacity.backup_store import Store, StoreKind
+from bettercompute.store.database import Queries, Row
+
+__all__ = [
+    "Contents",
+    "contents",
+    "delete",
+    "due_for_scan",
+    "every",
+    "insert",
+    "mark_restored",
+    "mark_scanned",
+    "named",
+    "prefer",
+    "update",
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Contents:
+    """The streamed backups in a store."""
+
+    backups: int = 0
+    copies: int = 0
+    """With those that have no name: the parents of others, and those that are being made or deleted."""
+    size_bytes: int = 0
+
+
+async def every(queries: Queries, *, configured: Store | None) -> list[Store]:
+    """Return all stores, the default first: the one that was made so, or else the configured one, or the oldest."""
+    rows = await queries.fetch("stores.all")
+    found = [_store(row) for row in rows]
+    if configured is not None:
+        found.insert(1 if rows and rows[0]["is_preferred"] else 0, configured)
+    return found
+
+
+async def named(queries: Queries, name: str, *, configured: Store | None) -> Store | None:
+    """Return the store of this name."""
+    return next((store for store in await every(queries, configured=configured) if store.name == name), None)
+
+
+async def insert(queries: Queries, store: Store) -> bool:
+    """Add a store. Return False, and change nothing, if its name is taken."""
+    return await queries.fetch_one("stores.insert", **_values(store)) is not None
+
+
+async def update(queries: Queries, store: Store) -> None:
+    """Replace what is known of a store."""
+    await queries.execute("stores.update", **_values(store))
+
+
+async def prefer(queries: Queries, name: str) -> None:
+    """Make a store the default."""
+    await queries.execute("stores.prefer", name=name)
+
+
+async def delete(queries: Queries, name: str) -> None:
+    """Forget a store that nothing refers to."""
+    await queries.execute("stores.delete", name=name)
+
+
+async def mark_restored(queries: Queries) -> None:
+    """Let nothing be deleted from a store until it was scanned."""
+    await queries.execute("stores.mark_restored")
+
+
+async def mark_scanned(queries: Queries, name: str) -> None:
+    """Undo `mark_restored`."""
+    await queries.execute("stores.mark_scanned", name=name)
+
+
+async def due_for_scan(queries: Queries) -> list[str]:
+    """Return the names of the stores that were not scanned since the database was restored."""
+    return [row["name"] for row in await queries.fetch("stores.all") if row["scan_due"]]
+
+
+async def contents(queries: Queries) -> dict[str, Contents]:
+    """Return what the stores hold, by their names."""
+    rows = await queries.fetch("stores.contents")
+    return {row["store"]: Contents(**{name: row[name] for name in Contents.__dataclass_fields__}) for row in rows}
+
+
+def _values(store: Store) -> dict[str, object]:
+    values = {name: getattr(store, name) for name in ("name", "url", "region", "recovery_key", "conditional")}
+    return values | {"kind": store.kind.value, "login": store.authorization}
+
+
+def _store(row: Row) -> Store:
+    values = {name: row[name] for name in ("name", "url", "region", "recovery_key", "conditional")}
+    return Store(**values, kind=StoreKind(row["kind"]), authorization=row["login"])

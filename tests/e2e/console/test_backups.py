@@ -1,0 +1,57 @@
+"""The console's backup plans, stores, verification and snapshots, on a node with the runtime `files`."""
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.e2e.conftest import dev_stack
+from tests.e2e.console.conftest import assert_accessible, sign_in
+from tests.e2e.console.steps import button, link, more, submit
+
+pytestmark = pytest.mark.foreign
+
+
+@pytest.fixture(scope="module")
+def stack():
+    with dev_stack("--runtime", "files") as running:
+        running.run("instances", "create", "shop", "--image", "demo", "--wait")
+        yield running
+
+
+def test_a_plan_is_added_and_changed_and_a_backup_is_verified(stack, page):
+    sign_in(page, stack, view="backups")
+    button(page, "Add a plan…").click()
+    assert_accessible(page)
+    submit(page, "Add", {"Name": "nightly", "Each day at": "3:30 Europe/Berlin", "Keep weekly": "4"})
+    expect(page.get_by_role("row", name="nightly")).to_contain_text("7 daily, 4 weekly")
+    stack.run("instances", "set", "shop", "--backup-plan", "nightly")
+    button(page, "Change…").click()
+    submit(page, "Save", {"Bandwidth on each host": "500Mbit"})
+    expect(page.get_by_role("row", name="nightly")).to_contain_text("500")
+    plan = stack.client.get("/v1/backup-plans/nightly")
+    assert (plan["at"], plan["bandwidth_bits_per_second"], plan["instances"]) == ("03:30 Europe/Berlin", 5 * 10**8, 1)
+    assert_accessible(page)
+
+    link(page, "Instances").click()
+    link(page, "shop").click()
+    link(page.get_by_role("main"), "Backups").click()
+    more(page, "Back up…")
+    submit(page, "Back up", {"Name of the backup": "monday"})
+    button(page, "Verify").click()
+    expect(page.get_by_role("row", name="monday")).to_contain_text("verified")
+    assert_accessible(page)
+
+
+def test_a_snapshot_is_taken_reverted_to_and_removed(stack, page):
+    sign_in(page, stack, view="instances")
+    link(page, "shop").click()
+    link(page, "Snapshots").click()
+    button(page, "Take a snapshot…").click()
+    submit(page, "Take", {"Name of the snapshot": "before"})
+    button(page, "Revert…").click()
+    assert_accessible(page)
+    submit(page, "Revert", {"Type shop to confirm": "shop"})
+    stack.run("instances", "start", "shop", "--wait")
+    assert "instance.revert" in stack.run("audit", "--json").stdout
+    button(page, "Remove…").click()
+    submit(page, "Remove", {})
+    expect(page.get_by_text("There is no snapshot.")).to_be_visible()
