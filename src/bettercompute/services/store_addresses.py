@@ -17,7 +17,7 @@ __all__ = ["CONDITION", "Signer"]
 CONDITION: Final = {"if-none-match": "*"}
 
 _PAIR: Final = re.compile(r"([^\s:]+)\s*[:\s]\s*(\S+)")
-_NAMED: Final = r"(?im)^\s*(?:export\s+)?aws_{}\s*=\s*[\"']?([^\s\"']+)"
+_NAMED: Final = r"(?im)^\s*(?:export\s+)?aws_{} *= *[\"']?([^\s\"']+)"
 # The bucket is in the host's name, as in backups.s3.eu-west-1.amazonaws.com.
 _BUCKET_IN_HOST: Final = re.compile(r".+\.s3[.-].+")
 _PAGE_KEYS: Final = 1_000
