@@ -1,8 +1,6 @@
 """Installs the Debian 13 of the host from this machine's mirror, with nothing of better-compute on it."""
 
-import re
 import shutil
-import subprocess
 
 from tests.hosts import debian
 
@@ -22,7 +20,7 @@ OF_THE_MANUAL = (
     "libnbd-bin",
 )
 FIREWALLS = ("firewalld", "ufw")
-AGENT = "/usr/sbin/qemu-ga"
+PACK_AGENT = "tar -chf /agent.tar /usr/sbin/qemu-ga $(ldd /usr/sbin/qemu-ga | grep -o '/[^ ]*')"
 NAME, ADDRESS, ROUTER = "host-1", "192.0.2.11", "192.0.2.1"
 
 # They are written before the packages are installed, because the initial RAM disk is made then.
@@ -53,6 +51,7 @@ def build(folder):
     packages = ",".join((*SERVER, *OF_THE_MANUAL, *FIREWALLS, "qemu-guest-agent"))
     debian._run(
         *("unshare", "--mount", "mmdebstrap", "--variant=important", f"--include={packages}"),
+        f"--chrooted-customize-hook={PACK_AGENT}",
         *(f"--setup-hook=sync-in {folder / 'early'} /", SUITE, root, debian._mirror()),
     )
     debian._run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "tests", "-f", built / "key")
@@ -67,9 +66,6 @@ def build(folder):
     for name, pattern in {"kernel": "boot/vmlinuz-*", "initrd": "boot/initrd.img-*"}.items():
         shutil.copy(next(root.glob(pattern)), built / name)
     shutil.copy(root / "usr/bin/busybox", built)
-    linked = subprocess.check_output(["chroot", root, "ldd", AGENT], text=True)
-    files = [path.lstrip("/") for path in (AGENT, *re.findall(r"(/\S+) \(0x", linked))]
-    debian._run("chroot", root, "tar", "--create", "--dereference", "--file", "/agent.tar", *files)
     shutil.move(root / "agent.tar", built)
     next(root.glob("usr/lib/modules/*")).rename(built / "modules")
     return built

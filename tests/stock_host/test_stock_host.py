@@ -133,7 +133,7 @@ def test_backups_of_a_frozen_guest_form_a_chain_that_restores(lab, tmp_path):
     with minio_store.minio_store(tmp_path / "minio", address=ROUTER) as minio:
         options = ("--s3", minio.url, "--region", minio_store.REGION, "--login", "secret://s3")
         lab.run("stores", "add", "s3", *options, "--recovery-key", pyrage.x25519.Identity.generate().to_public())
-        guest = lab.order("shop", "--volume", "64MiB")
+        guest = lab.order("shop", "--volume", "128MiB")
         guest.await_boot()
         guest.run("mke2fs /dev/vdb")
         mount()
@@ -143,7 +143,8 @@ def test_backups_of_a_frozen_guest_form_a_chain_that_restores(lab, tmp_path):
         guest.run("echo 1000000 >/proc/sys/vm/dirty_writeback_centisecs; echo first >/mnt/a")
         assert back_up("whole") == (False, "quiesced")
         lab.run("instances", "snapshot", guest.name, "--name", "before", *WAIT)
-        guest.run("echo second >/mnt/b")
+        # The volume's copy goes on after that of the root disk has ended.
+        guest.run("yes | head -c 40000000 >/mnt/large; echo second >/mnt/b")
         assert back_up("changes") == (True, "quiesced")
         guest.run("kill -STOP $(cat /agent.pid)")
         assert back_up("stalled") == (True, "crash-consistent")
@@ -154,8 +155,13 @@ def test_backups_of_a_frozen_guest_form_a_chain_that_restores(lab, tmp_path):
         lab.run("instances", "rebuild", guest.name, "--image", "changes", "--volumes", "--yes", *WAIT)
         guest.await_boot(after=1)
         mount()
-        assert guest.run("cat /mnt/a /mnt/b").split() == ["first", "second"]
+        same = "yes | head -c 40000000 | cmp - /mnt/large"
+        assert guest.run(f"cat /mnt/a /mnt/b; {same}").split() == ["first", "second"]
         lab.run("instances", "delete", guest.name, *WAIT)
+    # When one disk is copied, libvirt takes the files of all out of the profile. QEMU keeps those that it has open, and
+    # only fails to reopen them read-only before it closes them.
+    reopening = r'operation="open" .*/copy-[0-9a-f]+-\d\.qcow2" .* denied_mask="r" '
+    assert [line for line in lab.denials() if not re.search(reopening, line)] == []
 
 
 def test_firewalld_is_found_and_cured(lab, public, private):
