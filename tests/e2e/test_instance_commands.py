@@ -102,7 +102,7 @@ def test_a_backup_is_made_cloned_restored_and_removed(stack):
     clone = changed(stack, "create", "clone", "--image", "saved", "--gpus", "1")
     assert (boots(clone), len(clone["device_ids"])) == (2, 1)
 
-    [file] = folder.glob("store/*.img")
+    [file] = folder.glob("store/*00000000.img")
     file.write_text("altered\n")
     altered = stack.run("instances", "rebuild", "shop", "--image", "saved", "--volumes", *WAIT, check=False)
     assert (altered.returncode, "image-hash" in altered.stderr) == (1, True)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 from functools import partial
 
 import pytest
@@ -117,6 +118,7 @@ class Moving(Hosting):
                 {row["allocation_id"] for row in counted} == wanted
                 and {key for host in self.hosts.values() for key in host.disks} <= wanted
                 and not await self.database.query("SELECT FROM store_files WHERE image IS NULL")
+                and not await self.database.query("SELECT FROM backups WHERE image IS NULL")
                 and not any([await self.problem(node_id) for node_id in self.hosts])
             )
 
@@ -126,12 +128,17 @@ class Moving(Hosting):
 
 @contextlib.asynccontextmanager
 async def _serving(store):
-    """Answer the control plane's GET and DELETE. Hosts reach the store in memory."""
+    """Answer the control plane's requests, and keep no manifest. Hosts reach the store in memory."""
 
     async def answer(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.IncompleteReadError):
-            method, path, _ = (await reader.readuntil(b"\r\n\r\n")).decode().split(" ", 2)
-            content = {"GET": store.files.get, "DELETE": store.files.pop}[method](origin + path, None)
+            head = (await reader.readuntil(b"\r\n\r\n")).decode()
+            method, path, _ = head.split(" ", 2)
+            if method == "PUT":
+                content = await reader.readexactly(int(re.search(r"(?i)content-length: (\d+)", head)[1]))
+            else:
+                key = store.parts.get(path.removeprefix("/store/"), origin + path)
+                content = {"GET": store.files.get, "DELETE": store.files.pop}[method](key, None)
             status, body = (b"404 Not Found", b"") if content is None else (b"200 OK", content)
             writer.write(
                 b"HTTP/1.1 %b\r\nconnection: close\r\ncontent-length: %d\r\n\r\n%b" % (status, len(body), body)

@@ -38,9 +38,15 @@ async def test_a_snapshot_reserves_its_disks_until_the_host_has_signed_its_remov
     await carry_out(site, lifecycle.rebuild)
     assert (await reserved_gib(), list(site.web.entry.snapshots)) == (10, [])
 
-    large = await site.runs(await site.do(lifecycle.update, site.web, Settings(disk_bytes=600 * GIB)))
+    large = await site.do(
+        lifecycle.create,
+        name="large",
+        image="demo",
+        settings=Settings(disk_bytes=600 * GIB),
+        placing=lifecycle.Placing(node_id="h2"),
+    )
     with pytest.raises(Refused, match="disk"):
-        await site.do(lifecycle.snapshot, large, name="a")
+        await site.do(lifecycle.snapshot, await site.runs(large), name="a")
 
 
 async def test_protection_refuses_a_revert_and_a_move_needs_leave_to_drop_snapshots(site):

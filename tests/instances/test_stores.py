@@ -180,7 +180,8 @@ async def test_backups_move_outlive_the_database_and_a_refusing_store_removes_no
     assert minio.files() == stored
     second = await site.ask("GET", "images/second")
     assert (second["owner"], second["backup"]["incremental"], second["backup"]["encrypted"]) == ("acme", True, True)
-    await site.host_is("h2", "")
+    for node_id in ("h1", "h2"):
+        await site.host_is(node_id, "")
     clone = await site.create("clone", owner="acme", image="second", node_id="h2")
     assert (site.folder(clone) / "root.data").read_text().count("boot") == 3
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Literal
 
 from bettercompute.capacity import backup_chains
+from bettercompute.capacity.backup_store import Store
 from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, RUNTIME_KIND
 from bettercompute.daemon.instances.checks import is_backup
 from bettercompute.daemon.instances.downloads import wrong_hash
@@ -74,6 +75,8 @@ class MemoryStore:
 
     files: dict[str, bytes] = field(default_factory=dict)
     """By URL."""
+    parts: dict[str, str] = field(default_factory=dict)
+    """The keys of `files` by the names that the control plane has for the parts of streamed backups."""
     authorization: bytes | None = None
     """None: it takes any."""
     full: bool = False
@@ -420,7 +423,8 @@ class MemoryHost:
             content = _HEADER + contents[name]
             if self.store.full:
                 raise store_full(len(content))
-            self.store.files[backup_chains.url_of(order.backup_id, name)] = content
+            self.store.files[url := backup_chains.url_of(order.backup_id, name)] = content
+            self.store.parts[Store(url="").part_name(order.backup_id, len(manifest.files), 0)] = url
             file = manifest.files.add(volume_id=name, format="qcow2", disk_bytes=disk_bytes, size_bytes=len(content))
             file.sha256 = hashlib.sha256(content).digest()
         return manifest

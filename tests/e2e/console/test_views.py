@@ -63,6 +63,7 @@ def views(stack):
         "nodes": "node-1",
         "images": "There is no image yet",
         "networks": "name servers",
+        "backups": "Stores",
         "nodes/spare-10": f"Locked by operator: {MARKUP}",
         "nodes/node-1?tab=spec": "Spec as JSON",
         "runs": "on node-1",
