@@ -21,7 +21,7 @@ def test_a_backup_outlives_kills_of_the_control_plane_and_its_host(tmp_path):
     with dev_stack(*arguments) as stack:
         stack.run("instances", "create", "web", "--image", "demo", *["--volume", "1GiB"] * VOLUMES, "--wait", "2m")
         stack.run("instances", "backup", "web", "--name", "saved")
-        until(lambda: copied(stack) > 0, what="the first disk")
+        until(lambda: list(tmp_path.glob("store/*.img")), what="the first disk")
         # The stack is also the backup store. A host that outlived it would report a failed upload, which is final.
         control_plane = psutil.Process(stack.process.pid)
         control_plane.suspend()

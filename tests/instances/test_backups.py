@@ -88,7 +88,7 @@ async def test_a_guest_goes_on_from_its_backup_and_the_password_stays_secret(hos
 
         await back_up(hosting, web, name="altered", keep=1)
         [image] = (await hosting.ask("GET", "images", backup_of="web"))["items"]
-        await store_has(store, 6)  # two disks and a manifest, and the same of its parent
+        await store_has(store, 3)  # two disks and a manifest
         store.path(f"{image['backup']['backup_id']}00000000.img").write_text("something else\n")
         await hosting.do(web, "rebuild", "failed", {"image": "altered"})
         assert ((await hosting.get(web))["reason"], boots(web)) == ("image-hash", 4)

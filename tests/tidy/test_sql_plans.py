@@ -35,6 +35,8 @@ SMALL = {
     "bmc_commands": "commands for BMCs that have not ended",
     "networks": "operators' pools of addresses",
     "port_profiles": "kinds of switches",
+    "stores": "backup stores, up to 100",
+    "backup_plans": "plans, up to 500",
     "schema_migrations": "releases",
     "schema_migrations_lock": "nothing: no row",
 }
@@ -63,6 +65,8 @@ WHOLE = {
     "bmcs.addresses": "once for a list that changes the address of a BMC",
     "port_profiles.users": "once, where an administrator deletes a profile",
     "port_profiles.rented": "once for a plan that rents machines out",
+    "stores.contents": "an operator's overview, counted over all backups",
+    "backup_plans.counts": "an operator's overview, counted over all instances",
     "bookings.span": "once for a report of all that was ever delivered",
     "overview.counts": "the console's front page; the API keeps the answer for a multiple of its cost",
     "overview.hosts": "the same",
@@ -173,6 +177,18 @@ INSERT INTO erasures SELECT 'c' || i, 'n' || i, 'm-' || i, 'ops', compute_now(),
 INSERT INTO bmc_password_numbers SELECT name, 8 FROM machines;
 INSERT INTO bmc_password_searches SELECT name, 1, 16 FROM machines;
 INSERT INTO tenant_disks SELECT 's' || i, '', 1, 'n' || i, 'acme' FROM generate_series(1, {NODES}) i;
+INSERT INTO stores (name, kind, url, login, region, recovery_key, conditional)
+  SELECT 's' || i, 's3', 'u', 'l', 'r', 'k', true FROM generate_series(0, 9) i;
+INSERT INTO backup_plans (name, store, minute, zone, spread_ms, keep_daily, keep_weekly, keep_monthly, verify_every_ms,
+                          bits_per_second)
+  SELECT 'p' || i, 's0', 0, 'UTC', 0, 7, 0, 0, 0, 0 FROM generate_series(0, 49) i;
+INSERT INTO planned_instances (instance_id, plan, due_at, try_at, workflow_id)
+  SELECT 'i' || i, 'p' || i % 50, compute_now() + ms(i * 800), compute_now() + ms(i * 800),
+         CASE WHEN i % 100 = 0 THEN 'v' || i END FROM generate_series(1, {NODES}) i;
+INSERT INTO backups (backup_id, store, parent_id, image, node_id, workflow_id, command_id, asked, result)
+  SELECT 'b' || i, 's' || i % 10, CASE WHEN i % 30 <> 1 THEN 'b' || i - 1 END, CASE WHEN i % 10 <> 0 THEN 'm' || i END,
+         'n' || i, 'v' || i, 'c' || i, 'x', CASE WHEN i % 1000 = 0 THEN '' ELSE 'x' END::bytea
+  FROM generate_series(1, {NODES}) i;
 INSERT INTO store_files (name, workflow_id, command_id, image)
   SELECT 'f' || i, 'v' || i, 'c' || i, 'm' || i FROM generate_series(1, {NODES}) i;
 INSERT INTO workflows (workflow_id, type, subject, state, ended_at)
