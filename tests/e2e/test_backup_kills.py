@@ -10,10 +10,10 @@ pytestmark = pytest.mark.long
 VOLUMES = 8
 
 
-def copied(stack):
+def has_succeeded(stack):
     workflow = stack.client.get("/v1/instances/web")["workflow"]
     assert workflow["state"] in {"running", "succeeded"}, workflow
-    return workflow["disks_copied"]
+    return workflow["state"] == "succeeded"
 
 
 def test_a_backup_outlives_kills_of_the_control_plane_and_its_host(tmp_path):
@@ -29,6 +29,6 @@ def test_a_backup_outlives_kills_of_the_control_plane_and_its_host(tmp_path):
         host.kill()
         control_plane.kill()
     with dev_stack(*arguments) as stack:
-        until(lambda: copied(stack) > VOLUMES, what="the other disks")
+        until(lambda: has_succeeded(stack), what="the end of the backup")
         stack.run("instances", "create", "clone", "--image", "saved", "--wait", "2m")
         assert len(stack.client.get("/v1/instances/clone")["volumes"]) == VOLUMES

@@ -16,8 +16,8 @@ from tests.e2e.console.test_views import execute
 
 pytestmark = pytest.mark.foreign
 
-# Read every 30 or 60 s on purpose, so they are late only that much later.
-RARE = re.compile(r"/v1/(doctor|kinds|usage|commands)\b")
+# Read every 10 to 60 s on purpose, so they are late only that much later.
+RARE = re.compile(r"/v1/(doctor|kinds|usage|commands|stores|backup-plans)\b")
 # Stands between the page and the API. It breaks one path, and knows when all others are answered.
 NETWORK = """{
   const real = fetch, pending = new Set();
