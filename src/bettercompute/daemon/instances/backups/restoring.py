@@ -5,17 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Collection
-from functools import partial
 from pathlib import Path
 from typing import Final
 
 from bettercompute.capacity.backup_chains import UEFI
 from bettercompute.daemon.instances import uefi_variables
-from bettercompute.daemon.instances.backups.pipes import in_thread
 from bettercompute.daemon.instances.backups.transfer import Chain, Damaged, Transfer
 from bettercompute.daemon.instances.qcow2 import check_tables, checked_header, file_bytes_max, qemu_img
 from bettercompute.daemon.instances.runtime import InstanceFailed
-from bettercompute.daemon.tasks import run_with_background
 from bettercompute.protocol import messages
 
 __all__ = ["make_disk", "room_for", "variables_of"]
@@ -23,7 +20,6 @@ __all__ = ["make_disk", "room_for", "variables_of"]
 # Where a qcow2 header has the place and the length of its backing file's name.
 _BACKING_AT: Final = 8
 _BACKING_BYTES: Final = 12
-_WRITE_BACK_S: Final = 0.5
 
 
 def room_for(chain: Chain, volume_ids: Collection[str]) -> int:
@@ -38,26 +34,6 @@ def room_for(chain: Chain, volume_ids: Collection[str]) -> int:
 
 async def make_disk(transfer: Transfer, chain: Chain, volume_id: str, target: Path) -> None:
     """Fill an empty file with a volume of the backup, or without `volume_id` with its root disk, as qcow2."""
-    await run_with_background(_fill(transfer, chain, volume_id, target), _write_back(target))
-
-
-async def variables_of(transfer: Transfer, chain: Chain) -> bytes:
-    """Return the UEFI variables of the backup. Empty: it has none."""
-    newest = chain.manifests[-1]
-    if newest.files[-1].format != UEFI or newest.files[-1].unpacked_bytes > uefi_variables.BYTES_MAX:
-        return b""
-    return await transfer.read(chain, newest, len(newest.files) - 1)
-
-
-async def _write_back(path: Path) -> None:
-    """Let the disk work during the download. Otherwise all data wait in the page cache, and are written afterwards."""
-    with path.open("rb") as file:
-        while True:
-            await asyncio.sleep(_WRITE_BACK_S)
-            await in_thread(partial(os.fdatasync, file.fileno()))
-
-
-async def _fill(transfer: Transfer, chain: Chain, volume_id: str, target: Path) -> None:
     whole, *increments = chain.manifests
     number = chain.number_of(whole, volume_id)
     if whole.files[number].format == "raw":
@@ -74,6 +50,14 @@ async def _fill(transfer: Transfer, chain: Chain, volume_id: str, target: Path) 
             await qemu_img("commit", "-q", "-d", "-f", "qcow2", changes)
     finally:
         changes.unlink(missing_ok=True)
+
+
+async def variables_of(transfer: Transfer, chain: Chain) -> bytes:
+    """Return the UEFI variables of the backup. Empty: it has none."""
+    newest = chain.manifests[-1]
+    if newest.files[-1].format != UEFI or newest.files[-1].unpacked_bytes > uefi_variables.BYTES_MAX:
+        return b""
+    return await transfer.read(chain, newest, len(newest.files) - 1)
 
 
 async def _unpack_qcow2(
