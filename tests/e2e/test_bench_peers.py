@@ -1,6 +1,7 @@
 """`make bench-peers` runs each real peer, at sizes that mean nothing, and leaves no process and no file behind."""
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -33,7 +34,7 @@ def folder():
 @pytest.fixture
 def python(folder):
     def run(*arguments):
-        environment = {"PATH": "/usr/bin:/bin", "TMPDIR": str(folder)}
+        environment = {"PATH": f"/usr/bin:/bin:{os.environ['PATH']}", "TMPDIR": str(folder)}
         command = [sys.executable, *arguments]
         ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
         if "cannot make namespaces" in ended.stderr:
