@@ -8,6 +8,7 @@ import random
 import re
 import subprocess
 import tempfile
+from pathlib import Path
 
 from tests.e2e.conftest import until
 from tests.hosts import sector
@@ -110,7 +111,7 @@ class Backing(Provider):
 
 
 def hash_of(path):
-    with open(path, "rb") as file:  # noqa: PTH123
+    with Path(path).open("rb") as file:
         file.seek(512)
         return hashlib.file_digest(file, "sha256").hexdigest()
 

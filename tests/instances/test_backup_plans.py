@@ -3,12 +3,14 @@
 import base64
 import json
 from datetime import UTC, datetime, time, timedelta
+from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
 
 from bettercompute.capacity.changes import Settings
 from bettercompute.controllers.backup_plans import BackupPlansController
+from bettercompute.daemon.instances.backups import requests
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.services.instances import images as image_services
@@ -137,6 +139,17 @@ async def test_a_failed_verification_damages_the_dependants_and_sound_backups_st
     *_, fresh = await site.listed()
     assert (fresh.damage, fresh.manifest.why_whole) == ("", "the last backup is damaged")
     assert third.image not in await site.names()
+
+
+async def test_a_plans_bandwidth_reaches_the_host_whose_transfers_share_it(site, monkeypatch):
+    await site.follow(Plan(name="nightly", store=STORE.name, bits_per_second=8_000_000))
+    await nights(site)
+    [backup] = await site.listed()
+    pace, pauses_s = requests.Pace(backup.order.bits_per_second), []
+    monkeypatch.setattr(requests, "time", SimpleNamespace(monotonic=lambda: 100.0, sleep=pauses_s.append))
+    for _ in range(3):
+        pace.wait(500_000)
+    assert pauses_s == [0, 0.5, 1]
 
 
 async def test_a_host_makes_two_at_a_time_and_one_without_the_programs_follows_no_plan(site):

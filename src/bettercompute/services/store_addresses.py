@@ -83,5 +83,6 @@ class Signer:
         """Sign as nginx's `secure_link_md5` does, which knows no other hash."""
         expires_s = self._now_ms // 1000 + lifetime_s
         signed = f"{expires_s} {method} {unquote(urlsplit(url).path)} {self._text}".encode()
-        signature = base64.urlsafe_b64encode(hashlib.md5(signed).digest()).decode().rstrip("=")  # noqa: S324
+        digest = hashlib.md5(signed).digest()  # noqa: S324 - nginx's choice; the key is last, so it cannot be extended
+        signature = base64.urlsafe_b64encode(digest).decode().rstrip("=")
         return f"{url}?expires={expires_s}&signature={signature}"

@@ -160,7 +160,7 @@ class StoreClient:
             ):
                 body, wanted_bytes = bytearray(), bytes_max if got.is_success else BODY_BYTES_MAX
                 pieces = got.aiter_raw()
-                async with contextlib.aclosing(pieces):  # type: ignore[type-var]
+                async with contextlib.aclosing(pieces):  # type: ignore[type-var]  # httpx types it as an iterator
                     while len(body) < wanted_bytes and (piece := await anext(pieces, b"")):
                         body += piece
                 return Answer(

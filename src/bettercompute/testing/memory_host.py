@@ -433,11 +433,13 @@ class MemoryHost:
         self,
         payload: messages.InstanceVerifyPayload,
         *,
-        secret: Secret,  # noqa: ARG002
-        progress: Progress,  # noqa: ARG002
+        secret: Secret,
+        progress: Progress,
     ) -> messages.InstanceVerifyResult:
         """Look whether `store` has the backup's root disk."""
         await self._call("verify")
+        await secret(f"{BACKUP_PREFIX}{payload.backup_id}/chain")
+        await progress("downloading", None)
         if backup_chains.url_of(payload.backup_id) in self.store.files:
             return messages.InstanceVerifyResult(restored=True)
         return messages.InstanceVerifyResult(damaged_id=payload.backup_id, message="a file is missing")

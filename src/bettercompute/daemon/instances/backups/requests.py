@@ -64,7 +64,7 @@ class Pace:
         self._free_at_s = 0.0
 
     def wait(self, size_bytes: int) -> None:
-        """Block until so many bytes may pass."""
+        """Block a request's thread, never the event loop, until so many bytes may pass."""
         if rate := self.bits_per_second:
             with self._lock:
                 now_s = time.monotonic()

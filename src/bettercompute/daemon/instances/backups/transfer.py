@@ -163,6 +163,7 @@ class Transfer:
         digest, buffers, size_bytes = hashlib.sha256(), (_buffer(), _buffer()), 0
 
         def read(buffer: memoryview) -> memoryview:
+            # Every binary file has readinto, but typing.BinaryIO leaves it out.
             digest.update(part := buffer[: source.readinto(buffer[:PART_BYTES])])  # type: ignore[attr-defined]
             return part
 
