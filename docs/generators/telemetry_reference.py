@@ -77,6 +77,8 @@ WHAT_TO_DO = {
     Reason.NOT_FOUND: "check the id; listings show what there is",
     Reason.CONFLICT: "the message names what stands in the way",
     Reason.NO_ROOM: "the message counts the reasons against the hosts; `capacity list` has their free room",
+    Reason.SOLD_OUT: "a self-service customer gets it in place of `no-room`; `capacity preview` gives you the reasons",
+    Reason.OVER_QUOTA: "the message names the limit, the use and the request; `customers set --quota` raises the limit",
     Reason.SUPERSEDED: "find the second machine, or the second `bcd`, with this identity",
     Reason.BUG: "report it, with the log of the control plane",
 }

@@ -6,6 +6,8 @@ that names the subject, its value, the limit and the fix. Some say when to retry
 
 from __future__ import annotations
 
+from types import TracebackType
+
 STATUS_UNAVAILABLE = 14
 STATUS_INTERNAL = 13
 
@@ -19,6 +21,8 @@ class BetterComputeError(Exception):
         self.status = status
         self.reason = reason
         self.pushback_ms = pushback_ms
+        self.for_customer = ""
+        """What a self-service customer reads in place of a message that names hosts or the provider's commands."""
 
 
 class Refused(BetterComputeError):
@@ -37,3 +41,18 @@ class Bug(BetterComputeError):
 
     def __init__(self, message: str) -> None:
         super().__init__(message, status=STATUS_INTERNAL, reason="bug")
+
+
+class ToldToCustomers:
+    """Gives the refusals of a `with` block one sentence for customers, unless they have their own."""
+
+    def __init__(self, sentence: str) -> None:
+        self._sentence = sentence
+
+    def __enter__(self) -> None:
+        """Do nothing."""
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        """Amend a refusal, and let it pass."""
+        if isinstance(error, Refused):
+            error.for_customer = error.for_customer or self._sentence

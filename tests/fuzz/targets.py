@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from bettercompute.api import spec_json
 from bettercompute.api_access import profile
+from bettercompute.billing import amounts
 from bettercompute.capacity import addresses, backup_manifests, entries, rules
 from bettercompute.capacity.image_header import read_header
 from bettercompute.cli import service_environment, times
@@ -307,6 +308,12 @@ def quantity(data: bytes) -> None:
     for parse in (quantities.parse_duration_ms, quantities.parse_size_bytes):
         with suppress(ValueError):
             assert parse(_text(data)) >= 0
+
+
+def amount(data: bytes) -> None:
+    with suppress(ValueError):
+        millionths = amounts.parse_amount(_text(data))
+        assert amounts.parse_amount(amounts.format_amount(millionths)) == millionths
 
 
 def dcgm_report(data: bytes) -> None:
@@ -758,6 +765,7 @@ TARGETS = {
         dcgm_report,
         lambda: [b'{"DCGM Diagnostic": {"test_categories": [{"tests": [{"results": [{"status": "Pass"}]}]}]}}'],
     ),
+    "amount": Target(amount, lambda: [b"1.50", b"0,008", b"1,500", b"-2", b"1e3"]),
     "quantity": Target(quantity, lambda: [b"1h30m", b"PT1H2.5S", b"1.5 GiB"]),
     "database_address": Target(
         database_address,

@@ -57,12 +57,15 @@ class Fleet:
         self.context = ServiceContext(database=database, world=WORLD, trust_domain="test")
         self.controller = InstancesController(self.context)
 
+    def now_ms(self):
+        return WORLD.clock.now_ms() + self._ahead_ms
+
     async def add(self, node_id, **labels):
         await add_node(self.database, node_id, claimed=CAPABILITIES, labels=labels)
         async with self.database.transaction() as transaction:
             await capacity.insert(transaction, node_ids=[node_id])
             await capacity.configure(transaction, node_ids=[node_id], enabled=True, terms={})
-        node = self.nodes[node_id] = GpuNode(node_id, lambda: WORLD.clock.now_ms() + self._ahead_ms)
+        node = self.nodes[node_id] = GpuNode(node_id, self.now_ms)
         await node.part.start(DaemonConfig())
         await self.until(lambda: node.signed is not None and node.signed.HasField("room"))
         return node

@@ -119,12 +119,12 @@ def variants(document, operation, values):
             yield {"headers": {"accept": "text/event-stream"}}
 
 
-async def try_every_route(provider, values, secrets, *, only=""):
+async def try_every_route(provider, values, secrets, *, only="", skip=None):
     """Return the statuses of each route's answers to acme. None has a secret that its request did not have."""
     document, statuses = provider.app.openapi(), {}
     values = {name: [value] for name, value in PLAIN.items()} | values
     for path, methods in document["paths"].items():
-        for method, operation in methods.items() if path not in PUBLIC and only in path else ():
+        for method, operation in methods.items() if path not in {*PUBLIC, skip} and only in path else ():
             for url in paths(path, values):
                 for variant in variants(document, operation, values):
                     headers = provider.headers("acme") | variant.pop("headers", {})

@@ -8,8 +8,8 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query
 from fastapi.responses import JSONResponse
 
-from bettercompute.api.auth import Principal, Role, require
-from bettercompute.api.context import Context
+from bettercompute.api.auth import Customers, Principal, Role, refuse_customer, require
+from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.idempotent import OptionalOnce, create_with_secret
 from bettercompute.api.paging import PAGE_ROWS_MAX
 from bettercompute.delivery.selectors import OWNER_LABEL
@@ -18,6 +18,7 @@ from bettercompute.models.fields import Id
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import api_tokens as services
+from bettercompute.services.customers import tokens as customer_tokens
 from bettercompute.store import api_tokens
 from bettercompute.store.api_tokens import ApiToken, Login
 from bettercompute.store.database import Transaction
@@ -26,15 +27,33 @@ router = APIRouter(prefix="/v1/api-tokens", tags=["api-tokens"])
 
 _Name = Annotated[Id, Path(description="The token's name. It means the last token that was given this name.")]
 Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
+_Caller = Annotated[Principal, Depends(require(Role.ADMIN, customers=Customers.SELF_SERVICE))]
 
 
 @router.post("", status_code=201)
 async def create(
-    request: ApiTokenRequest, context: Context, caller: Admin, once: OptionalOnce = None
+    request: ApiTokenRequest, context: Context, caller: _Caller, once: OptionalOnce = None
 ) -> NewApiTokenShape:
-    """Create a token. It may have the name of a revoked one, and is then another `actor`."""
+    """Create a token. It may have the name of a revoked one, and is then another `actor`.
+
+    A self-service customer makes tokens like its own, which expire no later. Their names end with `:OWNER`.
+    """
+    if caller.owner is not None and (request.role == "admin" or request.owner not in (None, caller.owner)):
+        raise refuse_customer(caller)
 
     async def work(transaction: Transaction, secret: bytes) -> ApiTokenShape:
+        if caller.owner is not None:
+            token = await customer_tokens.create(
+                context,
+                transaction,
+                owner=caller.owner,
+                name=request.name,
+                role=request.role,
+                lifetime_ms=request.ttl_ms,
+                created_by=caller.name,
+                secret=secret,
+            )
+            return _shape(token, caller)
         token, _ = await services.create(
             context,
             name=request.name,
@@ -44,10 +63,11 @@ async def create(
             created_by=caller.name,
             login=None if request.login is None else Login[request.login.upper()],
             owner=request.owner,
+            self_service=request.self_service,
             secret=secret,
             transaction=transaction,
         )
-        return _shape(token)
+        return _shape(token, caller)
 
     shape, secret = await create_with_secret(context, once, ApiTokenShape, work, size_bytes=services.SECRET_BYTES)
     return NewApiTokenShape(**dict(shape), token=services.token_text(secret))
@@ -56,46 +76,62 @@ async def create(
 @router.get("")
 async def list_api_tokens(
     context: Context,
-    _: Admin,
+    caller: _Caller,
     after: Annotated[Id | None, Query(description="The `actor` of the previous page's last token.")] = None,
     limit: Annotated[int | None, Query(ge=1, le=PAGE_ROWS_MAX, description="Rows per page. Default: all.")] = None,
 ) -> list[ApiTokenShape]:
     """List tokens by name; secrets are not kept, and never shown."""
-    return [_shape(token) for token in await api_tokens.list_page(context.database, after=after or "", page_size=limit)]
+    if caller.owner is None:
+        page = await api_tokens.list_page(context.database, after=after or "", page_size=limit)
+    else:
+        page = [
+            token for token in await api_tokens.of_owner(context.database, caller.owner) if token.name > (after or "")
+        ][:limit]
+    return [_shape(token, caller) for token in page]
 
 
 @router.get("/{name}")
-async def get_api_token(name: _Name, context: Context, _: Admin) -> ApiTokenShape:
+async def get_api_token(name: _Name, context: Context, caller: _Caller) -> ApiTokenShape:
     """Show a token without its secret. A revoked one has `revoked_at`."""
-    token = await api_tokens.newest_named(context.database, name=name)
+    token = await api_tokens.newest_named(context.database, name=await _own_name(context, name, caller))
     if token is None:
         raise refuse(Reason.NOT_FOUND, f"no token {name}: `api-tokens list` shows all tokens")
-    return _shape(token)
+    return _shape(token, caller)
 
 
 @router.delete("/{name}", status_code=204, response_model=None, responses={200: {"model": RevokedToken}})
 async def revoke(
     name: _Name,
     context: Context,
-    caller: Admin,
+    caller: _Caller,
     keep_work: Annotated[bool, Query(description="Keep its unsent commands, unused join tokens and webhooks.")] = False,
     report: Annotated[bool, Query(description="Answer 200 with what was cancelled, instead of 204.")] = False,
 ) -> JSONResponse | None:
     """Revoke a token, with its unsent commands and unused join tokens. It is refused from the next request on."""
-    revoked = await services.revoke(context, name=name, revoked_by=caller.name, keep_work=keep_work)
+    revoked = await services.revoke(
+        context, name=await _own_name(context, name, caller), revoked_by=caller.name, keep_work=keep_work
+    )
     return JSONResponse(asdict(revoked)) if report else None
 
 
-def _shape(token: ApiToken) -> ApiTokenShape:
+async def _own_name(context: ApiContext, name: str, caller: Principal) -> str:
+    """Return the name of the token that a caller means. For a customer, another's does not exist."""
+    return (
+        name if caller.owner is None else (await customer_tokens.find(context.database, name, owner=caller.owner)).name
+    )
+
+
+def _shape(token: ApiToken, caller: Principal) -> ApiTokenShape:
     return ApiTokenShape(
         name=token.given_name,
         actor=token.name,
         role=token.role,
         labels=None if token.label_scope is None else dict(token.label_scope),
         created_at=rfc3339(token.created_at_ms),
-        created_by=token.created_by,
+        created_by=token.created_by if caller.owner is None else "",
         expires_at=rfc3339(token.expires_at_ms),
         revoked_at=rfc3339(token.revoked_at_ms),
         login=token.login.name.lower(),
         owner=(token.label_scope or {}).get(OWNER_LABEL),
+        self_service=token.self_service,
     )

@@ -22,7 +22,9 @@ from bettercompute.api import (
     booking_table,
     bookings,
     capacity,
+    catalog,
     commands,
+    customers,
     dispatch,
     events,
     fleet,
@@ -33,6 +35,7 @@ from bettercompute.api import (
     instance_views,
     instances,
     kinds,
+    ledger,
     machine_bmcs,
     machine_rollouts,
     machines,
@@ -53,6 +56,7 @@ from bettercompute.api import (
     run_groups,
     script_output,
     secrets,
+    servers,
     sessions,
     single_sign_on,
     spec_previews,
@@ -196,6 +200,10 @@ def create_app(context: ApiContext) -> FastAPI:
         machine_bmcs.router,
         machine_rollouts.router,
         port_profiles.router,
+        customers.router,
+        catalog.router,
+        ledger.router,
+        servers.router,
     ):
         app.include_router(part)
         routes += part.routes

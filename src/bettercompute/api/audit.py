@@ -11,6 +11,7 @@ from pydantic import AwareDatetime
 from bettercompute.api.auth import Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
+from bettercompute.delivery.differences import describe, describe_instance
 from bettercompute.models.audit import AuditFeed, AuditShape
 from bettercompute.models.fields import Text
 from bettercompute.models.times import rfc3339
@@ -26,7 +27,8 @@ _PAST_TENSES = {
     "delete": "deleted", "drain": "drained", "end": "ended", "forget": "forgot", "join": "admitted",
     "label": "labelled", "lock": "locked", "pause": "paused", "provision": "provisioned", "refuse": "refused",
     "rebuild": "rebuilt", "remove": "removed", "restart": "restarted", "resume": "resumed", "revoke": "revoked",
-    "set": "set", "start": "started", "stop": "stopped", "unlock": "unlocked", "update": "updated",
+    "set": "set", "start": "started", "stop": "stopped", "suspend": "suspended",
+    "unlock": "unlocked", "update": "updated",
 }  # fmt: skip
 # Actions that the verb alone would not describe. `{}` is the target's name, and `{tenant}` is a detail.
 _PHRASES = {
@@ -36,6 +38,13 @@ _PHRASES = {
     "capacity.drain": "began to empty {}",
     "capacity.enable": "enabled {} for instances",
     "capacity.lost": "gave up the instances of {}",
+    "customer.link": "made a link that signs in {}",
+    "customer.set": "changed customer {}",
+    "ledger.accept": "let the ledger bill {}",
+    "ledger.credit": "wrote a line into the ledger of {}",
+    "ledger.waive": "waived the time so far of {}",
+    "plan.set": "changed plan {}",
+    "prices.set": "changed the price {}",
     "dispatch.pause": "paused the dispatch of {} commands",
     "dispatch.resume": "resumed the dispatch of {} commands",
     "image.verify": "began to verify backup {}",
@@ -201,8 +210,11 @@ def sentence_for(entry: Entry, caller: Principal) -> str:
         said = f"confirmed machine {name} as {holds}"
     elif entry.action == "machine.power" and details.get("action") in _POWER_PHRASES:
         said = _POWER_PHRASES[details["action"]].format(name)
+    elif entry.action == "instance.set" and details.get("after"):
+        said = describe_instance(details, name=f"instance {name}")
     elif entry.action in _PHRASES:
         said = _PHRASES[entry.action].format(name, tenant=details.get("tenant", ""))
+        said += f": {describe(details)}" if verb == "set" and details.get("after") else ""
     elif subject == noun and verb in _PAST_TENSES:
         said = f"{_PAST_TENSES[verb]} {noun} {name}"
     else:

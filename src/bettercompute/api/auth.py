@@ -11,7 +11,7 @@ from bettercompute.delivery.selectors import OWNER_LABEL
 from bettercompute.errors import Bug, Refused
 from bettercompute.protocol import tokens
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.store import api_sessions, api_tokens, users
+from bettercompute.store import api_sessions, api_tokens, customers, users
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.database import Queries
 
@@ -39,6 +39,15 @@ class LabelScope(Enum):
     """The route neither shows nor changes anything of a node."""
 
 
+class Customers(Enum):
+    """Which customers' tokens a route takes. It must show and change only what is their owner's."""
+
+    REFUSED = auto()
+    SELF_SERVICE = auto()
+    """Only those with self-service, whose fields `self_service` checks."""
+    ALL = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class Principal:
     """The authenticated caller."""
@@ -53,6 +62,10 @@ class Principal:
     session_id: str | None = None
     """The caller's web console session. None: the request used an API token directly."""
     expires_at_ms: int | None = None
+    self_service: bool = False
+    """A customer who may order. No answer may tell it of a host."""
+    suspended: bool = False
+    """A customer who may only look."""
 
     @property
     def owner(self) -> str | None:
@@ -84,7 +97,12 @@ async def authenticate(queries: Queries, authorization: str) -> Principal:
         if by_digest is None:
             raise refuse(Reason.UNAUTHENTICATED, "this token is not known")
         api_token = by_digest
+    self_service = suspended = False
+    if (owner := (api_token.label_scope or {}).get(OWNER_LABEL)) is not None:
+        self_service, suspended = await customers.standing(queries, owner, token_id=api_token.token_id)
     return Principal(
+        self_service=self_service,
+        suspended=suspended,
         name=api_token.name,
         role=Role[api_token.role.upper()],
         labels=api_token.label_scope,
@@ -104,6 +122,10 @@ def check_provider(caller: Principal, what: str) -> None:
 def refuse_customer(caller: Principal) -> Refused:
     """Return the refusal of a customer's token. It names nothing of the provider's."""
     may = "use" if caller.role >= Role.OPERATOR else "look at"
+    if caller.self_service:
+        limit = "" if caller.role >= Role.OPERATOR else ", and only looks"
+        problem = f"the token of {caller.name} is a customer's{limit}"
+        return refuse(Reason.ACCESS_DENIED, f"{problem}: ask your provider for this")
     return refuse(
         Reason.ACCESS_DENIED,
         f"the token of {caller.name} is a customer's: it may only {may} the instances of {caller.owner}, and look "
@@ -125,12 +147,24 @@ class Access:
 
     role: Role
     scope: LabelScope
+    customers: Customers = Customers.REFUSED
+
+    def takes(self, caller: Principal) -> bool:
+        """Return whether the route is for this kind of customer. What needs an admin, a customer's operator may."""
+        is_for = self.customers is Customers.ALL or (self.customers is Customers.SELF_SERVICE and caller.self_service)
+        return is_for and caller.role >= min(self.role, Role.OPERATOR)
 
     async def __call__(self, request: HTTPConnection) -> Principal:
         """Return the caller. Refuses a lower role, and a token with a label scope on a route about the whole fleet."""
         caller = authenticated(request)
-        if caller.owner is not None and (caller.role < self.role or self.scope is LabelScope.REFUSED):
-            raise refuse_customer(caller)
+        if caller.owner is not None:
+            if not self.takes(caller):
+                raise refuse_customer(caller)
+            if caller.suspended and self.role > Role.VIEWER:
+                raise refuse(
+                    Reason.ACCESS_DENIED, "your account is suspended, so you can only look: ask your provider why"
+                )
+            return caller
         if caller.role < self.role:
             needed = self.role.name.lower()
             cure = (
@@ -152,7 +186,11 @@ class Access:
 
 
 def require(
-    role: Role, scope: LabelScope = LabelScope.REFUSED, *, scoped: bool = False
+    role: Role,
+    scope: LabelScope = LabelScope.REFUSED,
+    *,
+    scoped: bool = False,
+    customers: Customers = Customers.REFUSED,
 ) -> Callable[[HTTPConnection], Awaitable[Principal]]:
     """Return the dependency by which a route declares its access. `scoped` is short for `LabelScope.BY_ID`."""
-    return Access(role, LabelScope.BY_ID if scoped else scope)
+    return Access(role, LabelScope.BY_ID if scoped else scope, customers)

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path
 
-from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import VisibleInstance, workflow_shape
@@ -23,8 +23,8 @@ __all__ = ["router"]
 
 router = APIRouter(prefix="/v1", tags=["instances"])
 
-_Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]
-_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
+_Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID, customers=Customers.ALL))]
+_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID, customers=Customers.SELF_SERVICE))]
 
 
 @router.post("/instances/{instance_id}/backup", status_code=202)
@@ -32,8 +32,9 @@ async def back_up_instance(
     context: Context, caller: _Operator, instance: VisibleInstance, once: Once, request: BackupRequest | None = None
 ) -> WorkflowShape:
     """Begin to copy the instance's disks into the store. The image exists once the workflow has succeeded."""
-    check_provider(caller, "back instances up")
     asked = request or BackupRequest()
+    if caller.owner is not None and instance.entry.suspended:
+        raise refuse(Reason.ACCESS_DENIED, f"instance {instance.entry.name} is suspended: ask your provider why")
 
     async def work(transaction: Transaction) -> WorkflowShape:
         begun = await backups.begin(
@@ -45,6 +46,7 @@ async def back_up_instance(
             keep=asked.keep,
             store=asked.store,
             whole=asked.whole,
+            over_quota=asked.over_quota,
         )
         return workflow_shape(begun, caller)
 
@@ -56,7 +58,6 @@ async def cancel_instance_backup(
     context: Context, caller: _Operator, instance: VisibleInstance, once: Once
 ) -> WorkflowShape:
     """Cancel the running backup. It ends within seconds, also if its host is away."""
-    check_provider(caller, "cancel backups")
 
     async def work(transaction: Transaction) -> WorkflowShape:
         asked = await workflows.cancel(context, transaction, instance, workflow_type=backups.TYPE, asked_by=caller.name)

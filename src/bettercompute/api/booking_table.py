@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from fastapi import APIRouter, Depends, Query
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.models.fields import Id
 from bettercompute.models.model import Model
@@ -40,7 +40,7 @@ class BookingTable(Model):
 @router.get("/booking-table")
 async def get_booking_table(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED, customers=Customers.ALL))],
     from_ms: _From = 0,
     until_ms: _Until = _MOMENT_MS_MAX,
     after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
@@ -53,7 +53,10 @@ async def get_booking_table(
     in_scope = None if owner else await label_scopes.within(database, caller, {one.node_id for one in page})
     indexes: dict[str, int] = {}
     rows = [
-        (*one[1:-1], indexes.setdefault(one.device_list, len(indexes)))
+        (
+            *(one._replace(node_id="") if caller.self_service else one)[1:-1],
+            indexes.setdefault(one.device_list, len(indexes)),
+        )
         for one in page
         if in_scope is None or one.node_id in in_scope
     ]

@@ -13,10 +13,10 @@ from pydantic import AwareDatetime
 from starlette.requests import HTTPConnection
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, authenticated, check_provider, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, authenticated, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
-from bettercompute.api.instances import narrowed, scope_of
+from bettercompute.api.instances import narrowed, owner_for, scope_of
 from bettercompute.api.paging import PAGE_ROWS, PAGE_ROWS_MAX, AfterId, Limit, Page
 from bettercompute.capacity.booking_states import Allocation, State, cause_of, is_at_risk
 from bettercompute.capacity.calendar import BookingDemand
@@ -70,10 +70,11 @@ if TYPE_CHECKING:
 else:
     _StateName = Literal[tuple(map(str, State))]
 _State = Annotated[_StateName, AnyCase]
-_Viewer = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))]
-_Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]
-_Creator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))]
-_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
+_Viewer = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED, customers=Customers.ALL))]
+_Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID, customers=Customers.ALL))]
+_Creator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED, customers=Customers.SELF_SERVICE))]
+_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID, customers=Customers.SELF_SERVICE))]
+_Provider = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
 
 
 @router.get("")
@@ -111,15 +112,16 @@ async def list_bookings(
 @router.post("", status_code=201)
 async def create_booking(request: BookingRequest, context: Context, caller: _Creator, once: Once) -> BookingShape:
     """Book GPUs on all nodes or on none. If they are not free, the refusal `no-room` names the next free time."""
-    check_provider(caller, "book GPUs")
     await selector_keys.parse_for_nodes(context.database, request.selector or None)
     await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
-    await label_scopes.check_nodes(context.database, caller, request.node_ids)
+    if request.node_ids:
+        await label_scopes.check_nodes(context.database, caller, request.node_ids)
     work = partial(
         lifecycle.create,
         context,
         demand=booking_demand(request, caller),
-        owner=request.owner or "",
+        owner=owner_for(caller, request.owner),
+        over_quota=request.over_quota,
         selector=request.selector or "",
         asked_by=caller.name,
     )
@@ -137,14 +139,13 @@ async def extend_booking(
     request: ExtendRequest, context: Context, caller: _Operator, booking: _Visible, once: Once
 ) -> BookingShape:
     """Keep the same GPUs until a later time. Bookings that have not begun get other GPUs of their node if they can."""
-    check_provider(caller, "extend a booking")
     await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     work = partial(
         lifecycle.extend,
         context,
         booking_id=booking.booking_id,
         until_ms=_ms(request.ends_at),
-        scope=label_scopes.requirements(caller),
+        scope=scope_of(caller).labels,
         asked_by=caller.name,
     )
     return await once(BookingShape, _shaped(work, caller))
@@ -153,17 +154,15 @@ async def extend_booking(
 @router.post("/{booking_id}/end")
 async def end_booking(context: Context, caller: _Operator, booking: _Visible, once: Once) -> BookingShape:
     """End a booking now, which kills the customer's processes, or cancel one that has not begun."""
-    check_provider(caller, "end a booking")
     work = partial(lifecycle.end, context, booking_id=booking.booking_id, asked_by=caller.name)
     return await once(BookingShape, _shaped(work, caller))
 
 
 @router.post("/{booking_id}/repair")
 async def repair_booking(
-    context: Context, caller: _Operator, booking: _Visible, once: Once, request: BookingRepairRequest | None = None
+    context: Context, caller: _Provider, booking: _Visible, once: Once, request: BookingRepairRequest | None = None
 ) -> BookingRepairShape:
     """Give a booking other nodes for the rest of its time, in place of those that are offline, lost or at risk."""
-    check_provider(caller, "repair a booking")
     await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     asked = request or BookingRepairRequest()
     if asked.node_id is not None:
@@ -176,7 +175,7 @@ async def repair_booking(
             booking.booking_id,
             leave=asked.replace,
             node_id=asked.node_id,
-            scope=label_scopes.requirements(caller),
+            scope=scope_of(caller).labels,
             dry_run=asked.dry_run,
             asked_by=caller.name,
         )
@@ -234,7 +233,7 @@ def booking_demand(request: BookingRequest, caller: Principal) -> BookingDemand:
         memory_bytes=request.memory_bytes,
         binding=request.binding,
         selector=selectors.parse(request.selector) if request.selector else (),
-        scope=label_scopes.requirements(caller),
+        scope=tuple(scope_of(caller).labels),
         node_ids=node_ids,
     )
 
@@ -262,13 +261,14 @@ async def _shapes(queries: Queries, found: Sequence[Booking], caller: Principal)
     is_provider, shapes = caller.owner is None, []
     for booking in found:
         cause = cause_of(booking.allocations)
-        copied = ("booking_id", "owner", "state", "model", "vcpus", "memory_bytes", "binding", "node_ids")
+        copied = ("booking_id", "owner", "state", "model", "vcpus", "memory_bytes", "binding")
         counts = [len(one.devices) for one in booking.allocations if one.replaced_by is None]
         each = (sums_of(one.delivery, one.devices, until_ms=booking.now_ms) for one in booking.allocations)
         shapes.append(
             BookingShape(
                 **{name: getattr(booking, name) for name in copied},
                 **_seconds(reduce(Sums.plus, each, Sums())),
+                node_ids=[] if caller.self_service else booking.node_ids,
                 gpus=min(counts, default=booking.gpus),
                 total_gpus=sum(counts),
                 booked_from=rfc3339(booking.booked_from_ms),
@@ -282,7 +282,7 @@ async def _shapes(queries: Queries, found: Sequence[Booking], caller: Principal)
                 created_at=rfc3339(booking.created_at_ms),
                 created_by=booking.created_by if is_provider else None,
                 allocations=[
-                    _allocation_shape(one, hosts.get(one.node_id), now_ms=booking.now_ms, is_provider=is_provider)
+                    _allocation_shape(one, hosts.get(one.node_id), now_ms=booking.now_ms, caller=caller)
                     for one in booking.allocations
                 ],
             )
@@ -290,7 +290,7 @@ async def _shapes(queries: Queries, found: Sequence[Booking], caller: Principal)
     return shapes
 
 
-def _allocation_shape(one: Allocation, host: Host | None, *, now_ms: int, is_provider: bool) -> BookingAllocationShape:
+def _allocation_shape(one: Allocation, host: Host | None, *, now_ms: int, caller: Principal) -> BookingAllocationShape:
     is_live = one.stage in {State.BOOKED, State.ACTIVE}
     devices = [each for each in host.devices if each.device_id in one.devices] if host is not None and is_live else []
     uuids = [printable(device.uuid) for device in devices if device.uuid]
@@ -307,10 +307,10 @@ def _allocation_shape(one: Allocation, host: Host | None, *, now_ms: int, is_pro
     has_lines = len(names) == len(one.devices) and not is_kubernetes
     return BookingAllocationShape(
         allocation_id=one.allocation_id,
-        node_id=one.node_id,
+        node_id="" if caller.self_service else one.node_id,
         state=one.state(now_ms),
         reason=one.reason,
-        message=one.message if is_provider else "",
+        message=one.message if caller.owner is None else "",
         risk=one.risk if is_at_risk(one, now_ms=now_ms) else "",
         replaced_by=one.replaced_by,
         starts_at=rfc3339(one.starts_at_ms),

@@ -61,7 +61,12 @@ REQUESTS_MAX: Final = 512
 CALLER_REQUESTS_MAX: Final = 128
 # Anybody may ask these, so they have a limit of their own and take none of the slots above.
 SIGN_IN_ROUTES: Final = frozenset(
-    {("GET", "/v1/sessions/oidc"), ("POST", "/v1/sessions/oidc"), ("POST", "/v1/sessions/oidc/device")}
+    {
+        ("GET", "/v1/sessions/oidc"),
+        ("POST", "/v1/sessions/oidc"),
+        ("POST", "/v1/sessions/oidc/device"),
+        ("POST", "/v1/sessions/link"),
+    }
 )
 SIGN_INS_MAX: Final = 32
 # For the whole request, or a stranger could keep a slot for weeks by sending a byte now and then.

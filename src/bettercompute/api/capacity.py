@@ -10,7 +10,7 @@ from fastapi import APIRouter, Depends, Query, Request, Response
 from pydantic import AwareDatetime, Field, StringConstraints
 
 from bettercompute.api import fleet, label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.bookings import booking_demand
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import ScopedNodeId
@@ -187,7 +187,7 @@ class _HostsCopy:
 async def list_capacity(
     request: Request,
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED, customers=Customers.ALL))],
     since: Annotated[
         Annotated[str, StringConstraints(max_length=fleet.TAG_CHARACTERS_MAX), Storable],
         Query(description="The previous response's `tag`. Returns only later changes, which may lag by seconds."),
@@ -263,7 +263,6 @@ async def preview_placement(
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
 ) -> PlacementPreview:
     """Say where an instance or a booking would go, and why not elsewhere. Nothing is changed or held."""
-    _refuse_customer(caller)
     await selector_keys.parse_for_nodes(context.database, request.selector or None)
     if request.ends_at is not None or request.duration_ms is not None:
         return await _preview_booking(context.database, caller, request)
@@ -382,7 +381,6 @@ def _reasons(against: Mapping[str, Sequence[Host]]) -> dict[str, RefusedHostsSha
 
 
 async def _chosen(queries: Queries, caller: Principal, request: HostsRequest) -> list[str]:
-    _refuse_customer(caller)
     if bool(request.node_ids) == (request.selector is not None):
         raise refuse(Reason.BAD_REQUEST, "name the nodes in `node_ids`, or select them by `selector`; one of the two")
     if request.selector is None:
@@ -390,11 +388,6 @@ async def _chosen(queries: Queries, caller: Principal, request: HostsRequest) ->
         return await hosts.choose(queries, Targets(node_ids=request.node_ids))
     requirements = (*await selector_keys.parse_for_nodes(queries, request.selector), *label_scopes.requirements(caller))
     return await hosts.choose(queries, Targets(node_ids=None, requirements=requirements))
-
-
-def _refuse_customer(caller: Principal) -> None:
-    if caller.owner is not None:
-        raise refuse(Reason.ACCESS_DENIED, f"the token of {caller.name} is a customer's, and hosts are the provider's")
 
 
 async def _shapes(queries: Queries, node_ids: Sequence[str]) -> list[CapacityShape]:

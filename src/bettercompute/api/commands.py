@@ -10,7 +10,7 @@ from fastapi import APIRouter, Depends, Header, Query
 from pydantic import StringConstraints
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import CommandId, FilteredBatchId, FilteredNodeId
 from bettercompute.api.occupancy import occupancy_shape, visible_occupancy
@@ -136,7 +136,7 @@ async def _targets(request: RunRequest, context: ApiContext, caller: Principal) 
 @router.get("/commands")
 async def list_commands(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED, customers=Customers.ALL))],
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
     node_id: FilteredNodeId = None,

@@ -10,7 +10,7 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Query
 from pydantic import Field
 
-from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.schemas import rfc3339
 from bettercompute.delivery.pauses import holding
@@ -84,7 +84,6 @@ async def show_dispatch(
     kind: Annotated[Text | None, Query(description="Only the pauses that hold back this kind.")] = None,
 ) -> DispatchShape:
     """Return the pauses. A token with a label scope may read them too, because its commands wait like all others."""
-    check_provider(caller, "see whether dispatch is paused")
     return await _shape(context, caller, kind=kind)
 
 

@@ -23,7 +23,7 @@ from pydantic import AwareDatetime
 from starlette.types import Send
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, refuse_customer, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, refuse_customer, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import FilteredNodeId
 from bettercompute.api.paging import PAGE_ROWS, Limit
@@ -74,7 +74,7 @@ EventFilter = Callable[[Sequence[PublishedEvent]], Awaitable[list[PublishedEvent
 @router.get("/events", response_model=EventPage, responses={200: {"content": {EVENT_STREAM: {}}}})
 async def list_events(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED, customers=Customers.ALL))],
     after: Annotated[Position | None, Query(description="Only events after this position: a page's `next`.")] = None,
     since: Annotated[AwareDatetime | None, Query(description="Only events since this time.")] = None,
     newest_first: Annotated[bool, Query(description="Newest first; `after` then pages to older events.")] = False,

@@ -7,11 +7,14 @@ from collections.abc import Iterator
 from fastapi.dependencies.models import Dependant
 from starlette.requests import HTTPConnection
 
-from bettercompute.api import repeated_requests
-from bettercompute.api.auth import Access
+from bettercompute.api import repeated_requests, self_service
+from bettercompute.api.auth import Access, authenticated
 from bettercompute.api.bounds import needs_principal
 from bettercompute.errors import Bug
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.bookings import lifecycle as bookings
+from bettercompute.services.instances import lookup
+from bettercompute.store.instances import Scope
 from bettercompute.text.quoting import shown
 
 __all__ = ["check_request", "claims_own_key", "declared_access"]
@@ -28,7 +31,10 @@ async def check_request(request: HTTPConnection) -> None:
     declared = declared_access(route.dependant)
     if not declared:
         raise Bug(f"the route {route.path} declares no access: give it a parameter that depends on `auth.require`")
+    caller = authenticated(request)
     for access in declared:
+        if caller.owner is not None and caller.role >= access.role and not access.takes(caller):
+            await _find_subject(request, Scope(owner=caller.owner))
         await access(request)
     if request.scope["query_string"]:
         # A misspelled filter that is ignored selects everything, and a program that lists and then acts hits the fleet.
@@ -37,6 +43,8 @@ async def check_request(request: HTTPConnection) -> None:
             if name not in known:
                 takes = f"takes {', '.join(known)}" if known else "takes none"
                 raise refuse(Reason.BAD_REQUEST, f"unknown query parameter {shown(name)}: {route.path} {takes}")
+    if caller.self_service:
+        await self_service.check(request)
     if repeated_requests.HEADER in request.headers and not claims_own_key(route.dependant):
         await repeated_requests.claim(request)
 
@@ -49,6 +57,15 @@ def claims_own_key(dependant: Dependant) -> bool:
 def declared_access(dependant: Dependant) -> list[Access]:
     """Return what a route requires of its caller, directly or through its dependencies."""
     return [part.call for part in _parts(dependant) if isinstance(part.call, Access)]
+
+
+async def _find_subject(request: HTTPConnection, scope: Scope) -> None:
+    """Let another's instance or booking be `not-found` for a customer on every route, also on those that refuse it."""
+    database = request.app.state.context.database
+    if instance_id := request.path_params.get("instance_id"):
+        await lookup.find(database, instance_id, scope)
+    if booking_id := request.path_params.get("booking_id"):
+        await bookings.find(database, booking_id, scope)
 
 
 def _parts(dependant: Dependant) -> Iterator[Dependant]:

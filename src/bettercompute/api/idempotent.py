@@ -43,7 +43,9 @@ class _Once:
         self._ids = context.world.ids
         self._key = idempotency_key
 
-    async def __call__(self, shape: type[_Shape], work: Callable[[Transaction], Awaitable[_Shape]]) -> _Shape:
+    async def __call__(
+        self, shape: type[_Shape], work: Callable[[Transaction], Awaitable[_Shape]], *, has_password: bool = False
+    ) -> _Shape:
         """Run `work` in a transaction, unless the caller has sent this request with this key before.
 
         The answer is stored, so it must hold no secret. `work` may run again after a deadlock.
@@ -52,6 +54,8 @@ class _Once:
         if key is None:
             return await self._database.retrying(work)
         digest = hashlib.sha256(self._request.url.path.encode() + b"\0" + await self._request.body()).digest()
+        if has_password:  # the plain digest would let a reader of the database try guesses at full speed
+            digest = hmac.digest(digest, self._request.headers["authorization"].encode(), "sha256")
 
         async def claimed(transaction: Transaction) -> _Shape:
             stored = await idempotency.claim(transaction, principal=principal, key=key, request_sha256=digest)

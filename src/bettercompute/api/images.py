@@ -8,7 +8,7 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, check_provider, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import scope_of
@@ -41,7 +41,7 @@ router = APIRouter(prefix="/v1/images", tags=["images"])
 @router.get("")
 async def list_images(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES, customers=Customers.ALL))],
     after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
     limit: Limit = PAGE_ROWS,
     backup_of: Annotated[Id | None, Query(description="Only the backups of this instance.")] = None,
@@ -94,7 +94,9 @@ async def add_image(
 
 @router.get("/{name}")
 async def get_image(
-    name: _Name, context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
+    name: _Name,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES, customers=Customers.ALL))],
 ) -> ImageShape:
     """Show an image or a backup. One that the list does not show to the caller is `not-found`."""
     return await _read(context, context.database, name, caller)
@@ -109,7 +111,6 @@ async def verify_image(
     request: VerifyRequest | None = None,
 ) -> ImageShape:
     """Let a host restore a backup into scratch space. Its `backup.state` is `verifying` until that has ended."""
-    check_provider(caller, "verify backups")
     node_id = None if request is None else request.node_id
     await label_scopes.check_nodes(context.database, caller, [node_id] if node_id else [])
 
@@ -123,9 +124,13 @@ async def verify_image(
 
 @router.delete("/{name}", status_code=204)
 async def remove_image(
-    name: _Name, context: Context, caller: Annotated[Principal, Depends(require(Role.OPERATOR))]
+    name: _Name,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.OPERATOR, customers=Customers.SELF_SERVICE))],
 ) -> None:
     """Remove an image, or delete a backup from the store. Instances that were made from it are not affected."""
+    if caller.owner is not None and not (await images.find(context.database, name, scope_of(caller)))[0].backup_of:
+        check_provider(caller, "remove images other than its backups")
     if name == RAMDISK_IMAGE:
         await _check_ramdisk(context.database, caller, adds_one=False)
     await images.remove(context, name, removed_by=caller.name)

@@ -13,12 +13,13 @@ from pydantic import Field
 
 from bettercompute.api import label_scopes
 from bettercompute.api.audit import describe_entry, details_for
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.instances import VisibleInstance
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.capacity import entries, samples
 from bettercompute.capacity.states import State
+from bettercompute.delivery.differences import describe_instance
 from bettercompute.models.fields import Id
 from bettercompute.models.instances import MetricsShape
 from bettercompute.models.model import Model
@@ -27,7 +28,7 @@ from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
 from bettercompute.store import audit, instance_samples, instance_views
 from bettercompute.store.instance_views import Change, Listed
-from bettercompute.telemetry import EVENT_INSTANCE_CHANGED
+from bettercompute.telemetry import EVENT_INSTANCE_CHANGED, EVENT_INSTANCE_SETTINGS_CHANGED
 
 __all__ = ["router"]
 
@@ -67,7 +68,7 @@ class InstanceTable(Model):
     instances: list[_Row]
     """Id, name, owner, state, reason, node, addresses, image, vCPUs, memory in bytes, all disks in bytes, suspended."""
     hosts_away: dict[str, str | None]
-    """For a customer's token, which cannot read `/v1/capacity`: since when each of its hosts that is away has been."""
+    """For a customer's token without self-service: since when each of its hosts that is away has been."""
     gpus: dict[str, int] = Field(default_factory=dict)
     """How many GPUs those of `instances` have that have some, by id."""
 
@@ -75,7 +76,7 @@ class InstanceTable(Model):
 @router.get("/instance-table")
 async def get_instance_table(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED, customers=Customers.ALL))],
     since: Annotated[str, Query(max_length=64, description="An earlier `tag`. Returns only later changes.")] = "",
     after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
 ) -> InstanceTable:
@@ -87,14 +88,14 @@ async def get_instance_table(
     page = await instance_views.page(database, since=known, owner=owner, after=after or "", page_size=_PAGE_ROWS)
     in_scope = None if owner else await label_scopes.within(database, caller, {one.node_id for one in page})
     seen = [one for one in page if in_scope is None or one.node_id in in_scope]
-    away = await instance_views.hosts_away(database, owner=owner) if owner else {}
+    away = await instance_views.hosts_away(database, owner=owner) if owner and not caller.self_service else {}
     live = [(one, messages.InstanceSpec.FromString(one.entry)) for one in seen if one.state != "deleted"]
     return InstanceTable(
         tag=str(horizon),
         whole=known is None,
         next=page[-1].instance_id if len(page) == _PAGE_ROWS else None,
         gone=[one.instance_id for one in seen if one.state == "deleted"],
-        instances=[_row(one, entry) for one, entry in live],
+        instances=[_row(one._replace(node_id="") if caller.self_service else one, entry) for one, entry in live],
         gpus={one.instance_id: len(entry.device_ids) for one, entry in live if entry.device_ids},
         hosts_away={node_id: rfc3339(since_ms) for node_id, since_ms in away.items()},
     )
@@ -103,19 +104,19 @@ async def get_instance_table(
 @router.get("/instances/{instance_id}/timeline")
 async def list_instance_timeline(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID, customers=Customers.ALL))],
     instance: VisibleInstance,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[TimelineEntry]:
-    """List an instance's changes of state, the newest first. The provider's tokens also get who asked for what."""
+    """List an instance's changes of state and settings, the newest first. The provider's tokens also get who asked."""
     database, instance_id, before = context.database, instance.instance_id, after or audit.NEWEST
     changes = await instance_views.events(database, instance_id=instance_id, before=before, page_size=limit)
     # Both sources have UUIDv7, so one id is the cursor of both.
-    found: dict[str, TimelineEntry | None] = {change.id: _change(change) for change in changes}
+    found: dict[str, TimelineEntry | None] = {change.id: _change(change, caller) for change in changes}
     if caller.owner is None:
         # The request that caused it says more.
-        found |= {change.id: None for change in changes if change.payload.get("state") in _UNDER_WAY}
+        found |= {change.id: None for change in changes if change.payload.get("state") in (*_UNDER_WAY, None)}
         target = f"instance/{instance.entry.name}"
         for entry in await audit.list_page(database, target=target, before=before, page_size=limit):
             # Other instances have, or had, the same name.
@@ -128,7 +129,7 @@ async def list_instance_timeline(
 @router.get("/instances/{instance_id}/metrics")
 async def list_instance_metrics(
     context: Context,
-    _: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
+    _: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID, customers=Customers.ALL))],
     instance: VisibleInstance,
     period: Annotated[Literal["hour", "day", "month"], Query(description="How far back, from now.")] = "hour",
 ) -> Page[MetricsShape]:
@@ -144,14 +145,19 @@ async def list_instance_metrics(
     return Page(items=items, next=None)
 
 
-def _change(change: Change) -> TimelineEntry:
-    state, reason = change.payload.get("state", ""), change.payload.get("reason")
+def _change(change: Change, caller: Principal) -> TimelineEntry:
+    payload, is_state = change.payload, "state" in change.payload
+    if is_state:
+        text = f"{payload['state']}: {payload['reason']}" if payload.get("reason") else payload["state"]
+    else:
+        text = describe_instance(payload, name="it")
+    hidden = () if caller.owner is None else ("by", "why", "nodeId") if caller.self_service else ("by", "why")
     return TimelineEntry(
         at=rfc3339(change.at_ms),
         source="event",
-        type=EVENT_INSTANCE_CHANGED,
-        text=f"{state}: {reason}" if reason else state,
-        details=dict(change.payload),
+        type=EVENT_INSTANCE_CHANGED if is_state else EVENT_INSTANCE_SETTINGS_CHANGED,
+        text=text,
+        details={key: value for key, value in payload.items() if key not in hidden},
     )
 
 
@@ -161,6 +167,8 @@ def _request(entry: audit.Entry, caller: Principal) -> TimelineEntry:
         request: str | None = (
             "ended the rescue" if details.get("off") else f"began a rescue with {details.get('image')}"
         )
+    elif entry.action == "instance.set" and details.get("after"):
+        request = describe_instance(details, name="it") + (f" ({entry.why})" if entry.why else "")
     elif entry.action == "instance.move":
         request = f"began a move from {details.get('from')} to {details.get('to')}"
     elif entry.action == "instance.repair":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from datetime import date
 from functools import partial
@@ -13,24 +13,38 @@ from fastapi import APIRouter, Depends, Path, Query
 from starlette.requests import HTTPConnection
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, authenticated, check_provider, require
+from bettercompute.api.auth import (
+    Customers,
+    LabelScope,
+    Principal,
+    Role,
+    authenticated,
+    refuse_customer,
+    require,
+)
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
+from bettercompute.billing.charges import start_ms
+from bettercompute.billing.meters import Kind
 from bettercompute.capacity import entries, rules
 from bettercompute.capacity.changes import Settings
+from bettercompute.capacity.deliveries import DAY_MS
 from bettercompute.capacity.placement import Demand
 from bettercompute.capacity.settings import values_of
 from bettercompute.capacity.states import DISK_FULL, POWER_CUT, State
 from bettercompute.delivery import selectors
+from bettercompute.errors import ToldToCustomers
 from bettercompute.models.fields import AnyCase, Id, LowerText, NodeId, Text
 from bettercompute.models.instances import (
     InstanceRequest,
     InstanceShape,
+    PasswordRequest,
     PasswordShape,
     PlacingRequest,
     RebuildRequest,
     RescueRequest,
+    ReservedShape,
     RevertRequest,
     SettingsRequest,
     SnapshotRequest,
@@ -42,7 +56,7 @@ from bettercompute.models.instances import (
 )
 from bettercompute.models.nodes import Why
 from bettercompute.models.times import rfc3339
-from bettercompute.pki.passwords import new_password
+from bettercompute.pki.passwords import chosen_password, new_password
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import recovery, selector_keys
@@ -50,17 +64,19 @@ from bettercompute.services.backups import plans
 from bettercompute.services.bookings import lifecycle as bookings
 from bettercompute.services.instances import backups, copies, lifecycle, lookup
 from bettercompute.services.instances.lifecycle import Asker, Placing
-from bettercompute.store import backup_plans, instance_workflows, instances
+from bettercompute.services.instances.sales import Order
+from bettercompute.store import backup_plans, catalog, instance_workflows, instances, intervals
 from bettercompute.store.backup_plans import Member
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
-from bettercompute.store.instances import Instance, Scope
+from bettercompute.store.instances import DayOfUsage, Instance, Scope
 
 __all__ = [
     "VisibleInstance",
     "instance_demand",
     "instance_shape",
     "narrowed",
+    "owner_for",
     "router",
     "scope_of",
     "shape_of",
@@ -100,10 +116,11 @@ if TYPE_CHECKING:
 else:
     _StateName = Literal[tuple(map(str, State))]
 _State = Annotated[_StateName, AnyCase]
-_Viewer = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))]
-_Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]
-_Creator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED))]
-_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
+_Viewer = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED, customers=Customers.ALL))]
+_Reader = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID, customers=Customers.ALL))]
+_Creator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.FILTERED, customers=Customers.SELF_SERVICE))]
+_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID, customers=Customers.ALL))]
+_Buyer = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID, customers=Customers.SELF_SERVICE))]
 _Why = Annotated[Why, Query(description="The reason, for the audit log.")]
 
 
@@ -120,6 +137,7 @@ async def list_instances(
     name: Annotated[LowerText | None, Query(description="Only those with this name. Each owner may have one.")] = None,
     state: Annotated[_State | None, Query(description="Only those in this state.")] = None,
     with_deleted: Annotated[bool, Query(alias="all", description="Deleted ones too.")] = False,
+    reference: Annotated[Text | None, Query(description="Only those of this order.")] = None,
 ) -> Page[InstanceShape]:
     """List instances, the oldest first."""
     scope = narrowed(caller, owner)
@@ -131,6 +149,7 @@ async def list_instances(
         after=after or "",
         page_size=limit,
         name=name,
+        reference=reference,
         node_id=node_id,
         state=None if state is None else State(state),
         with_deleted=with_deleted or state == State.DELETED,
@@ -148,9 +167,11 @@ async def list_instances(
 @router.post("", status_code=201)
 async def create_instance(request: InstanceRequest, context: Context, caller: _Creator, once: Once) -> InstanceShape:
     """Find room for an instance and start it. If there is none, the refusal `no-room` says why."""
-    check_provider(caller, "create instances")
+    if caller.owner is not None and not request.plan:
+        raise refuse(Reason.BAD_REQUEST, "the instance needs a plan: `better-compute plans list` shows them")
     await selector_keys.parse_for_nodes(context.database, request.selector or None)
-    if request.gpus:
+    plan = await catalog.plan(context.database, request.plan) if request.plan else None
+    if request.gpus or (plan is not None and plan.gpus):
         await recovery.check_gpus(context.database, is_admin=caller.role is Role.ADMIN)
     if request.node_id is not None:
         await label_scopes.check_nodes(context.database, caller, [request.node_id])
@@ -158,18 +179,27 @@ async def create_instance(request: InstanceRequest, context: Context, caller: _C
     if request.booking_id is not None:
         booking = await bookings.find(context.database, request.booking_id, scope_of(caller))
         placing = replace(placing, booking_id=booking.booking_id)
+    password = request.password and chosen_password(request.password, context.world.ids.random_bytes)
     work = partial(
         lifecycle.create,
-        _asker(context, caller),
+        _asker(context, caller, over_quota=request.over_quota),
         name=request.name,
         image=request.image,
-        owner=request.owner or "",
+        owner=owner_for(caller, request.owner),
         ssh_keys=request.ssh_keys,
         user_data=base64.b64decode(request.user_data or ""),
-        settings=_settings(request),
+        settings=_settings(request, sized_by_plan=bool(request.plan)),
         placing=placing,
+        order=Order(
+            plan=request.plan or "",
+            hostname=request.hostname or "",
+            reference=request.reference or "",
+            shadow_hash=password.shadow_hash if password else "",
+            ssh_password=request.ssh_password,
+        ),
     )
-    return await once(InstanceShape, _shaped(_with_plan(work, request.backup_plan or None, context, caller), caller))
+    planned = _with_plan(work, request.backup_plan or (plan and plan.backup_plan) or None, context, caller)
+    return await once(InstanceShape, _shaped(planned, caller), has_password=bool(password))
 
 
 @router.get("/{instance_id}")
@@ -180,21 +210,26 @@ async def get_instance(caller: _Reader, instance: VisibleInstance, context: Cont
 
 @router.patch("/{instance_id}")
 async def update_instance(
-    request: SettingsRequest, context: Context, caller: _Operator, instance: VisibleInstance, once: Once, why: _Why = ""
+    request: SettingsRequest, context: Context, caller: _Buyer, instance: VisibleInstance, once: Once, why: _Why = ""
 ) -> InstanceShape:
-    """Change sizes, volumes, rules, limits, protection, suspension or the backup plan."""
-    check_provider(caller, "change an instance's settings")
-    settings = Settings(**request.model_dump(exclude={"backup_plan"}))
-    work = partial(lifecycle.update, _asker(context, caller, why=why), instance=instance, settings=settings)
-    return await once(InstanceShape, _shaped(_with_plan(work, request.backup_plan, context, caller, why=why), caller))
+    """Change the plan, sizes, volumes, rules, limits, protection, suspension or the backup plan."""
+    settings = Settings(**request.model_dump(include=set(Settings.__dataclass_fields__)))
+    asker = _asker(context, caller, why=why, over_quota=request.over_quota)
+    plan = await catalog.plan(context.database, request.plan) if request.plan else None
+    backup_plan = ((plan and plan.backup_plan) or None) if request.backup_plan is None else request.backup_plan
+
+    async def work(transaction: Transaction) -> Instance:
+        changed = await lifecycle.update(
+            asker, transaction, instance, settings, plan=request.plan, restart=request.restart
+        )
+        return await lifecycle.change(asker, transaction, changed, "start") if request.start else changed
+
+    return await once(InstanceShape, _shaped(_with_plan(work, backup_plan, context, caller, why=why), caller))
 
 
 @router.delete("/{instance_id}")
-async def delete_instance(
-    context: Context, caller: _Operator, instance: VisibleInstance, why: _Why = ""
-) -> InstanceShape:
+async def delete_instance(context: Context, caller: _Buyer, instance: VisibleInstance, why: _Why = "") -> InstanceShape:
     """Delete an instance with its disks. Its room and addresses are free when its host has signed that it is gone."""
-    check_provider(caller, "delete instances")
     work = partial(lifecycle.change, _asker(context, caller, why=why), instance=instance, verb="delete", force=False)
     return await context.database.retrying(_shaped(work, caller))
 
@@ -251,12 +286,13 @@ async def cancel_instance_rebuild(
 
 @router.post("/{instance_id}/snapshots")
 async def take_instance_snapshot(
-    context: Context, caller: _Operator, instance: VisibleInstance, once: Once, request: SnapshotRequest | None = None
+    context: Context, caller: _Buyer, instance: VisibleInstance, once: Once, request: SnapshotRequest | None = None
 ) -> InstanceShape:
     """Take a snapshot of all disks, without memory. It reserves their size on the host."""
-    check_provider(caller, "take snapshots")
-    name = None if request is None else request.name
-    work = partial(lifecycle.snapshot, _asker(context, caller), instance=instance, name=name)
+    asked = request or SnapshotRequest()
+    work = partial(
+        lifecycle.snapshot, _asker(context, caller, over_quota=asked.over_quota), instance=instance, name=asked.name
+    )
     return await once(InstanceShape, _shaped(work, caller))
 
 
@@ -264,11 +300,10 @@ async def take_instance_snapshot(
 async def remove_instance_snapshot(
     name: Annotated[Id, Path(description="The name of one of the instance's `snapshots`.")],
     context: Context,
-    caller: _Operator,
+    caller: _Buyer,
     instance: VisibleInstance,
 ) -> InstanceShape:
     """Remove a snapshot. Its room is free when the host has signed that it is gone."""
-    check_provider(caller, "remove snapshots")
     work = partial(lifecycle.remove_snapshot, _asker(context, caller), instance=instance, name=name)
     return await context.database.retrying(_shaped(work, caller))
 
@@ -284,11 +319,11 @@ async def revert_instance(
 
 @router.post("/{instance_id}/password")
 async def set_instance_password(
-    context: Context, caller: _Operator, instance: VisibleInstance, once: Once
+    context: Context, caller: _Operator, instance: VisibleInstance, once: Once, request: PasswordRequest | None = None
 ) -> PasswordShape:
-    """Give root a new random password, and restart the guest."""
+    """Give root a new password, by default a random one, and restart the guest."""
     work = partial(lifecycle.set_password, _asker(context, caller), instance=instance)
-    return await _with_password(work, context, caller, once)
+    return await _with_password(work, context, caller, once, chosen=None if request is None else request.password)
 
 
 @router.post("/{instance_id}/rescue")
@@ -337,7 +372,7 @@ async def list_usage(
         page_size=limit,
     )
     return Page(
-        items=[UsageShape.model_validate(day, from_attributes=True) for day in page],
+        items=await _usage_shapes(context.database, page, now_ms=context.world.clock.now_ms()),
         next=f"{page[-1].instance_id}_{page[-1].day}" if len(page) == limit else None,
     )
 
@@ -381,7 +416,7 @@ def instance_shape(
         reason=instance.reason,
         message=instance.message if caller.owner is None else _FOR_CUSTOMERS.get(instance.reason, ""),
         state_since=rfc3339(instance.state_since_ms),
-        node_id=instance.node_id,
+        node_id="" if caller.self_service else instance.node_id,
         allocation_id=entry.allocation_id,
         addresses=entries.plain_addresses(entry),
         network=entry.networks[0].name if entry.networks else "",
@@ -414,6 +449,12 @@ def instance_shape(
         backup_overdue=planned is not None and planned.overdue,
         backup_problem=planned.problem if planned is not None and caller.owner is None else "",
         snapshots=[_snapshot_shape(snapshot, entry) for snapshot in entry.snapshots],
+        plan=entry.plan or None,
+        plan_version=entry.plan_version or None,
+        hostname=entry.hostname,
+        reference=entry.reference,
+        gpu_model=instance.gpu_model,
+        left_over=entry.left_over,
     )
 
 
@@ -427,9 +468,10 @@ def _snapshot_shape(snapshot: messages.InstanceSnapshot, entry: messages.Instanc
     )
 
 
-def _settings(request: PlacingRequest) -> Settings:
-    """Return what the request sets in the entry."""
-    return Settings(**request.model_dump(include=set(Settings.__dataclass_fields__)), add_volumes=request.volumes)
+def _settings(request: PlacingRequest, *, sized_by_plan: bool = False) -> Settings:
+    """Return what the request sets in the entry. Beside a plan, a size that has its default counts as left out."""
+    values = request.model_dump(include=set(Settings.__dataclass_fields__), exclude_defaults=sized_by_plan)
+    return Settings(**values, add_volumes=request.volumes)
 
 
 def _placing(request: PlacingRequest, caller: Principal) -> Placing:
@@ -441,7 +483,7 @@ def _placing(request: PlacingRequest, caller: Principal) -> Placing:
         runtime=request.runtime or "",
         node_id=request.node_id,
         selector=selectors.parse(request.selector) if request.selector else (),
-        scope=label_scopes.requirements(caller),
+        scope=tuple(scope_of(caller).labels),
         gpus=request.gpus,
         model=request.gpu_model or "",
     )
@@ -460,7 +502,14 @@ def narrowed(caller: Principal, owner: str | None) -> Scope | None:
     return Scope(owner=owner, labels=scope.labels) if scope.owner in {None, owner} else None
 
 
-def _asker(context: ApiContext, caller: Principal, *, why: str = "") -> Asker:
+def owner_for(caller: Principal, asked: str | None) -> str:
+    """Return the owner of something new. A customer can name no other."""
+    if caller.owner is not None and asked not in (None, caller.owner):
+        raise refuse_customer(caller)
+    return caller.owner or asked or ""
+
+
+def _asker(context: ApiContext, caller: Principal, *, why: str = "", over_quota: bool = False) -> Asker:
     return Asker(
         context=context,
         name=caller.name,
@@ -468,6 +517,7 @@ def _asker(context: ApiContext, caller: Principal, *, why: str = "") -> Asker:
         secrets=context.secrets,
         labels=scope_of(caller).labels,
         why=why,
+        over_quota=over_quota,
     )
 
 
@@ -493,7 +543,8 @@ def _with_plan(
     async def planned(transaction: Transaction) -> Instance:
         instance = await work(transaction)
         if plan is not None:
-            await plans.assign(context, transaction, instance, plan, asked_by=caller.name, why=why)
+            with ToldToCustomers("the backups of this plan cannot be made at the moment: ask your provider"):
+                await plans.assign(context, transaction, instance, plan, asked_by=caller.name, why=why)
         return instance
 
     return planned
@@ -509,19 +560,42 @@ def _simply(
 
 
 async def _with_password(
-    work: Callable[..., Awaitable[Instance]], context: ApiContext, caller: Principal, once: Once
+    work: Callable[..., Awaitable[Instance]],
+    context: ApiContext,
+    caller: Principal,
+    once: Once,
+    *,
+    chosen: str | None = None,
 ) -> PasswordShape:
     """Run work that takes a password's hash, and add the password to the answer after that has been stored."""
-    password = new_password(context.world.ids.random_bytes)
+    random_bytes = context.world.ids.random_bytes
+    password = new_password(random_bytes) if chosen is None else chosen_password(chosen, random_bytes)
     answers: list[InstanceShape] = []
 
     async def hashed(transaction: Transaction) -> InstanceShape:
         answers.append(await shape_of(transaction, await work(transaction, shadow_hash=password.shadow_hash), caller))
         return answers[-1]
 
-    answer = await once(InstanceShape, hashed)
+    answer = await once(InstanceShape, hashed, has_password=chosen is not None)
     is_first = bool(answers) and answers[-1] is answer
     return PasswordShape(**dict(answer), password=password.text if is_first else None)
+
+
+async def _usage_shapes(queries: Queries, page: Sequence[DayOfUsage], *, now_ms: int) -> list[UsageShape]:
+    starts_ms = [start_ms(one.day) for one in page]
+    period = {"from_ms": min(starts_ms, default=0), "until_ms": max(starts_ms, default=0) + DAY_MS}
+    history = await intervals.history(queries, {one.instance_id for one in page}, **period)
+    shapes = []
+    for used, from_ms in zip(page, starts_ms, strict=True):
+        shapes.append(shape := UsageShape.model_validate(used, from_attributes=True))
+        for *_, meter, since_ms, until_ms in history.get(used.instance_id, ()):
+            reserved_ms = min(until_ms or now_ms, from_ms + DAY_MS) - max(since_ms, from_ms)
+            if reserved_ms > 0 and meter.kind == Kind.GPU:
+                shape.gpu_model = meter.item
+            elif reserved_ms > 0 and meter.kind == Kind.INSTANCE:
+                sizes = {"vcpus": meter.vcpus, "memory_bytes": meter.memory_bytes, "disk_bytes": meter.disk_bytes}
+                shape.reserved.append(ReservedShape(reserved_ms=reserved_ms, plan=meter.item or None, **sizes))
+    return shapes
 
 
 def _usage_cursor(text: str | None) -> tuple[str, date]:

@@ -7,7 +7,7 @@ from typing import Annotated, Literal, cast
 from fastapi import APIRouter, Depends
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.models.model import Model
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS, CommandKind
@@ -51,7 +51,9 @@ class KindShape(Model):
 
 
 @router.get("")
-async def list_kinds(_: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]) -> list[KindShape]:
+async def list_kinds(
+    _: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES, customers=Customers.ALL))],
+) -> list[KindShape]:
     """List the kinds of command that can be run."""
     return [_shape(kind) for kind in KINDS.values() if kind.name not in RELEASE_KINDS and not kind.internal]
 

@@ -50,7 +50,7 @@ from bettercompute.services.machines import agents, bmc_passwords, confirmations
 from bettercompute.services.machines.registry import Entry
 from bettercompute.services.workflow_types.machine_steps import cancel_work
 from bettercompute.store import erasures as stored_erasures
-from bettercompute.store import machine_workflows, machines, nodes
+from bettercompute.store import intervals, machine_workflows, machines, nodes
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.erasures import Erasure
 from bettercompute.store.machines import Machine, MachineState, MachineSummary
@@ -142,11 +142,14 @@ async def list_machines(
     selector: Annotated[Selector | None, Query(description="Only those with these labels, such as `rack=r7`.")] = None,
     site: Annotated[LowerText | None, Query(description="Only those of this site.")] = None,
     state: Annotated[_State | None, Query(description="Only those in this state.")] = None,
+    owner: Annotated[Text | None, Query(description="Only those with this tenant.")] = None,
 ) -> Page[MachineShape]:
     """List machines by name. In a selector, `state` is the machine's."""
     requirements = [] if selector is None else list(selectors.parse(selector))
     requirements += [
-        Requirement(key=key, values=(value,)) for key, value in (("site", site), ("state", state)) if value
+        Requirement(key=key, values=(value,))
+        for key, value in (("site", site), ("state", state), ("tenant", owner))
+        if value
     ]
     names = await lookup.choose(context.database, requirements, after=after or "", limit=limit)
     found = await machines.summaries(context.database, names=names)
@@ -267,6 +270,7 @@ async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[Mac
     workflows = await machine_workflows.latest(queries, names=names)
     node_ids = names + [machine.ramdisk_id for machine in found]
     states = {node.node_id: node.state for node in await nodes.existing(queries, node_ids=node_ids)}
+    rented_since_ms = {name: its[0].since_ms for name, its in (await intervals.open_of(queries, names)).items()}
     shapes = []
     for machine in found:
         latest = workflows.get(machine.name)
@@ -291,6 +295,7 @@ async def _shapes(queries: Queries, found: Sequence[MachineSummary]) -> list[Mac
                 boot_step=latest.boot_step if latest and (is_running or boot_failed) else "",
                 workflow=None if latest is None else _workflow(latest),
                 unconfirmed=machine.unconfirmed,
+                rented_since=rfc3339(rented_since_ms.get(machine.name)),
             )
         )
     return shapes

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from fastapi import APIRouter, Depends, Query
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.idempotent import Once
@@ -82,7 +82,6 @@ async def cancel_instance_move(
     context: Context, caller: _Operator, instance: VisibleInstance, once: Once, request: CancelMoveRequest | None = None
 ) -> InstanceShape:
     """Let a move turn back, so that the instance runs where it was."""
-    check_provider(caller, "move or repair instances")
     host_is_off = request is not None and request.host_is_off
 
     async def work(transaction: Transaction) -> InstanceShape:
@@ -130,7 +129,6 @@ async def drain_host(
     skip_store_check: _SkipStoreCheck = False,
 ) -> DrainShape:
     """Disable a host, and move its instances away one after another until it is empty or enabled again."""
-    check_provider(caller, "move or repair instances")
     node_id, selector, scope = request.node_id, request.selector or "", label_scopes.requirements(caller)
     await label_scopes.check_nodes(context.database, caller, [node_id])
     await selector_keys.parse_for_nodes(context.database, request.selector or None)
@@ -223,7 +221,6 @@ async def _store_fault(context: ApiContext) -> str:
 
 
 async def _destination(context: ApiContext, caller: Principal, request: Whereabouts) -> Destination:
-    check_provider(caller, "move or repair instances")
     await label_scopes.check_nodes(context.database, caller, [request.node_id] if request.node_id else [])
     return Destination(
         node_id=request.node_id,

@@ -9,7 +9,7 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query
 from pydantic import Field
 
-from bettercompute.api.auth import LabelScope, Principal, Role, check_provider, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page
@@ -66,7 +66,7 @@ class NetworkChange(Body):
 @router.get("")
 async def list_networks(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES, customers=Customers.ALL))],
     after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[NetworkShape]:
@@ -112,7 +112,6 @@ async def get_network(
     name: _Name, context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
 ) -> NetworkShape:
     """Show a network, and how many of its addresses are in use."""
-    check_provider(caller, "see networks")
     [shape] = await _shapes(context.database, [await networks.find(context.database, name)])
     return shape
 

@@ -12,7 +12,7 @@ from fastapi import APIRouter, Depends, Query
 from pydantic import Field
 
 from bettercompute.api import hosts, label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.paging import PAGE_ROWS, AfterNode, Limit, Page, SelectorQuery
@@ -99,7 +99,7 @@ NodeFilters = Annotated[tuple[Requirement, ...], Depends(_node_filters)]
 @router.get("")
 async def list_nodes(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED, customers=Customers.ALL))],
     filters: NodeFilters,
     after: AfterNode = None,
     limit: Limit = PAGE_ROWS,

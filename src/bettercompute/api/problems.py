@@ -12,7 +12,7 @@ from fastapi.responses import JSONResponse
 from starlette.exceptions import HTTPException
 from starlette.routing import Route
 
-from bettercompute.api import validation_errors
+from bettercompute.api import self_service, validation_errors
 from bettercompute.errors import BetterComputeError, Bug, Unavailable
 from bettercompute.protocol.statuses import Reason, Status
 from bettercompute.store.errors import StatementFailed
@@ -84,6 +84,8 @@ def install(app: FastAPI) -> None:
         attempts = getattr(request.app.state, "refused_attempts", None)
         if attempts is not None and error.status == Status.PERMISSION_DENIED:
             await attempts.record(request, error)
+        if getattr(getattr(request.state, "principal", None), "self_service", False):
+            error = self_service.redacted(error)
         return answer(error, path=request.url.path)
 
     async def validation(request: Request, error: Exception) -> JSONResponse:

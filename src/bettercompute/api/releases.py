@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from fastapi import APIRouter, Depends, Path, Query, Request
 from starlette.requests import ClientDisconnect
 
-from bettercompute.api.auth import LabelScope, Principal, Role, refuse_customer, require
+from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.paging import Page
 from bettercompute.models.fields import Id, Text
@@ -48,14 +48,10 @@ class ReleaseShape(Model):
     """When it was last uploaded."""
 
 
-async def _provider(caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]) -> Principal:
-    if caller.owner is not None:
-        raise refuse_customer(caller)
-    return caller
-
-
 @router.get("")
-async def list_releases(context: Context, _: Annotated[Principal, Depends(_provider)]) -> Page[ReleaseShape]:
+async def list_releases(
+    context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
+) -> Page[ReleaseShape]:
     """List all releases, the highest version first."""
     return Page(items=list(map(_shape, await releases.newest_first(context.database))), next=None)
 
@@ -83,7 +79,7 @@ async def add_release(
 
 @router.get("/{version}")
 async def get_release(
-    version: _Version, context: Context, _: Annotated[Principal, Depends(_provider)]
+    version: _Version, context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
 ) -> Page[ReleaseShape]:
     """Show a version, with one item for each of its platforms."""
     found = [release for release in await releases.newest_first(context.database) if release.version == version]

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 from fastapi import APIRouter, Depends, Header, Query
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.batches import WAIT_MS_MAX
 from bettercompute.api.commands import IdempotencyKey
 from bettercompute.api.context import ApiContext, Context
@@ -117,7 +117,7 @@ def _sections(sections: dict[str, Any]) -> messages.NodeSpec:
 @router.get("")
 async def list_rollouts(
     context: Context,
-    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED))],
+    caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.FILTERED, customers=Customers.ALL))],
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
     following: Annotated[bool, Query(description="Only the open rollouts that follow a selector.")] = False,

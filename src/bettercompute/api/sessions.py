@@ -10,18 +10,19 @@ from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path
 
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.models.api_tokens import LoginName, RoleName
-from bettercompute.models.fields import Id
+from bettercompute.models.fields import Body, Id, Text
 from bettercompute.models.model import Model, Time
 from bettercompute.models.times import rfc3339
 from bettercompute.services import api_sessions as services
+from bettercompute.services.customers import tokens as customer_tokens
 from bettercompute.store import api_sessions
 
 router = APIRouter(prefix="/v1", tags=["sessions"])
 
-Caller = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES))]
+Caller = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES, customers=Customers.ALL))]
 
 
 class MeShape(Model):
@@ -43,6 +44,17 @@ class MeShape(Model):
     """The address of a node's dashboard, with `{node}` for its id. Empty: there is none."""
     owner: str | None = None
     """The customer whose token this is. Null: it is the provider's."""
+    self_service: bool = False
+    """That customer may order, and sees its account and cost."""
+    suspended: bool = False
+    """That customer is suspended, and can only look."""
+
+
+class LinkCode(Body):
+    """What signs a customer in."""
+
+    code: Text
+    """What follows `#link=` in the link."""
 
 
 class ApiSessionShape(Model):
@@ -77,6 +89,8 @@ async def get_me(context: Context, caller: Caller) -> MeShape:
         expires_at=rfc3339(caller.expires_at_ms),
         node_link=context.node_link if caller.owner is None else "",
         owner=caller.owner,
+        self_service=caller.self_service,
+        suspended=caller.suspended,
     )
 
 
@@ -84,6 +98,14 @@ async def get_me(context: Context, caller: Caller) -> MeShape:
 async def begin_session(context: Context, caller: Caller) -> NewSessionShape:
     """Create a session from an API token. A session token cannot create another session."""
     session, token = await services.begin(context, caller)
+    return NewSessionShape(**_shape(session).model_dump(), token=token)
+
+
+@router.post("/sessions/link", status_code=201)
+async def begin_session_by_link(request: LinkCode, context: Context) -> NewSessionShape:
+    """Create a customer's session from a link, which is good once. It needs no token."""
+    async with context.database.transaction() as transaction:
+        session, token = await customer_tokens.use_link(context, transaction, request.code)
     return NewSessionShape(**_shape(session).model_dump(), token=token)
 
 

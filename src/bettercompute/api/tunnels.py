@@ -15,7 +15,7 @@ from fastapi.responses import JSONResponse
 from starlette.websockets import WebSocketDisconnect
 
 from bettercompute.api import label_scopes
-from bettercompute.api.auth import LabelScope, Principal, Role, require
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.id_prefixes import FilteredNodeId, ScopedNodeId, TunnelId
 from bettercompute.api.instances import VisibleInstance
@@ -60,7 +60,7 @@ async def _lister_with_login(
 CallerWithLogin = Annotated[Principal, Depends(_caller_with_login)]
 """A caller that may run programs on nodes. Only such callers may see what others ran."""
 
-_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
+_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID, customers=Customers.ALL))]
 
 
 class TunnelShape(Model):

@@ -202,7 +202,8 @@ class BookingOutcome:
 
     def refusal(self) -> Refused:
         """Return the error `no-room`. The caller raises it."""
-        return refuse(Reason.NO_ROOM, self.text)
+        later = "" if self.next_free_at_ms is None else f"these GPUs are sold out for that time; {self.advice}"
+        return refuse(Reason.NO_ROOM, self.text, for_customer=later)
 
     def _example(self, reason: str, hosts: Sequence[Host]) -> str:
         """Return a remark in brackets about the host that came nearest, if it would not fit at any time."""

@@ -12,7 +12,7 @@ from typing import Final
 from bettercompute.capacity import backup_store, entries, rules, snapshots
 from bettercompute.capacity.settings import SETTINGS, put
 from bettercompute.capacity.states import State
-from bettercompute.errors import Refused
+from bettercompute.errors import Refused, ToldToCustomers
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_VOLUMES
 from bettercompute.protocol.statuses import Reason, refuse
@@ -33,9 +33,11 @@ __all__ = [
     "rescue",
     "restart",
     "restore_volumes",
+    "resume_with_owner",
     "revert",
     "start",
     "stop",
+    "suspend_with_owner",
 ]
 
 # 2020-01-01. Seconds since then stay within the protocol's limit for a uint32 until 2088.
@@ -78,7 +80,7 @@ def restart(entry: messages.InstanceSpec, state: State) -> None:
     _check_usable(entry, state)
     if entry.suspended:
         raise _conflict(entry, f"is suspended: first run `better-compute instances set {entry.name} --no-suspended`")
-    entry.state = messages.INSTANCE_STATE_RUNNING
+    entry.state, entry.left_over = messages.INSTANCE_STATE_RUNNING, False
     entry.boots = _risen(entry.boots, entry)
 
 
@@ -88,11 +90,28 @@ def stop(entry: messages.InstanceSpec, state: State) -> None:
     entry.state = messages.INSTANCE_STATE_STOPPED
 
 
+def suspend_with_owner(entry: messages.InstanceSpec, *, runs: bool) -> None:
+    """Suspend an instance because its owner is, unless it is suspended by itself."""
+    if not entry.suspended and entry.state != messages.INSTANCE_STATE_DELETED:
+        entry.suspended = entry.suspended_with_owner = True
+        entry.starts_at_resume, entry.state = runs, messages.INSTANCE_STATE_STOPPED
+
+
+def resume_with_owner(entry: messages.InstanceSpec, state: State) -> None:
+    """Undo `suspend_with_owner`."""
+    if entry.suspended_with_owner:
+        starts = entry.starts_at_resume and state not in {State.LOST, State.DELETING, State.DELETED}
+        entry.suspended = entry.suspended_with_owner = entry.starts_at_resume = False
+        if starts:
+            restart(entry, state)
+
+
 def give_gpus(entry: messages.InstanceSpec, device_ids: Sequence[str]) -> None:
     """Boot the instance of a booking with these GPUs. Without any, stop it."""
     entry.device_ids[:] = device_ids
     # GPUs need it, and the disk must boot in the same way without them.
     entry.image.firmware = "uefi"
+    entry.starts_at_resume = entry.suspended_with_owner and bool(device_ids)
     if device_ids and not entry.suspended:
         entry.state, entry.boots = messages.INSTANCE_STATE_RUNNING, _risen(entry.boots, entry)
     else:
@@ -203,12 +222,21 @@ def end_rescue(entry: messages.InstanceSpec, state: State) -> None:
         entry.boots = _risen(entry.boots, entry)
 
 
-def apply(entry: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str]) -> None:
+def apply(
+    entry: messages.InstanceSpec,
+    state: State,
+    settings: Settings,
+    *,
+    volume_id: Callable[[], str],
+    may_restart: bool = False,
+) -> None:
     """Set sizes, rules, limits and marks. `volume_id` draws the id of a new volume."""
     if state in {State.DELETING, State.DELETED}:
         _check_usable(entry, state)
     before = entry.SerializeToString(deterministic=True)
-    _resize(entry, state, settings, volume_id=volume_id)
+    _resize(entry, state, settings, volume_id=volume_id, may_restart=may_restart)
+    if settings.suspended is not None:
+        entry.suspended_with_owner = entry.starts_at_resume = False
     policy = messages.NetworkPolicy(
         ingress=entry.network_policy.ingress if settings.allow is None else rules.ingress(settings.allow),
         egress=entry.network_policy.egress if settings.deny_out is None else rules.egress(settings.deny_out),
@@ -222,7 +250,9 @@ def apply(entry: messages.InstanceSpec, state: State, settings: Settings, *, vol
         entry.state = messages.INSTANCE_STATE_STOPPED
 
 
-def _resize(entry: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str]) -> None:
+def _resize(
+    entry: messages.InstanceSpec, state: State, settings: Settings, *, volume_id: Callable[[], str], may_restart: bool
+) -> None:
     vcpus = entries.checked_vcpus(_or(settings.vcpus, entry.vcpus))
     memory_bytes = entries.checked_memory(_or(settings.memory_bytes, entry.memory_bytes))
     disk_bytes = _grown(entry.root_disk_bytes, _or(settings.disk_bytes, entry.root_disk_bytes), option="--disk")
@@ -234,11 +264,16 @@ def _resize(entry: messages.InstanceSpec, state: State, settings: Settings, *, v
     shrinks = vcpus < entry.vcpus or memory_bytes < entry.memory_bytes or bool(settings.remove_volumes)
     if state not in {State.STOPPED, State.OFF} and (shrinks or entry.state != messages.INSTANCE_STATE_STOPPED):
         _check_usable(entry, state)
-        raise _conflict(
-            entry,
-            f"is {state}, and its size changes only while it is stopped: first run "
-            f"`better-compute instances stop {entry.name} --wait 2m`",
-        )
+        can_restart = entry.state == messages.INSTANCE_STATE_RUNNING and not settings.remove_volumes
+        if not (may_restart and can_restart):
+            raise _conflict(
+                entry,
+                f"is {state}, and its size changes only while it is stopped: first run "
+                f"`better-compute instances stop {entry.name} --wait 2m`"
+                + (", or add --restart" if can_restart else ""),
+            )
+        restart(entry, state)
+        entry.resizing = True
     entry.vcpus, entry.memory_bytes, entry.root_disk_bytes = sizes
     if volumes is not None:
         del entry.volumes[:]
@@ -304,7 +339,10 @@ def _check_usable(entry: messages.InstanceSpec, state: State) -> None:
 
 def _check_unprotected(entry: messages.InstanceSpec) -> None:
     if entry.protected:
-        raise _conflict(entry, f"is protected: first run `better-compute instances set {entry.name} --no-protected`")
+        with ToldToCustomers(f"instance {entry.name} is protected: ask your provider to lift that"):
+            raise _conflict(
+                entry, f"is protected: first run `better-compute instances set {entry.name} --no-protected`"
+            )
 
 
 def _conflict(entry: messages.InstanceSpec, why: str) -> Refused:

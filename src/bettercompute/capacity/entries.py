@@ -31,6 +31,7 @@ __all__ = [
     "check_entry",
     "check_fits_image",
     "check_name",
+    "check_order",
     "check_owner",
     "check_user_data",
     "checked_disk",
@@ -49,6 +50,9 @@ _VCPUS_MAX: Final = 255
 _MEMORY_BYTES: Final = (16 * MIB, 64 << 40)
 _DISK_BYTES: Final = (MIB, 1 << 50)
 _USER_DATA_BYTES_MAX: Final = 64 * KIB
+# Linux takes no longer host name, and some distributions use the full one.
+_HOSTNAME_CHARS_MAX: Final = 64
+_REFERENCE_CHARS_MAX: Final = 128
 # Keys are the largest part of an entry, and a host's entries share one budget (`sections`).
 _SSH_KEYS_CHARS_MAX: Final = 16 * KIB
 
@@ -71,7 +75,23 @@ def check_name(name: str) -> None:
         raise _refuse(
             f"{shown(name)} cannot name an instance, because it becomes the guest's host name: use up to 63 "
             "lower-case letters, digits and inner hyphens, such as web-1"
+            + (", and give a full host name with --hostname" if "." in name else "")
         )
+
+
+def check_order(entry: messages.InstanceSpec) -> None:
+    """Refuse what a shop's order has put into an entry."""
+    if entry.hostname and (
+        len(entry.hostname) > _HOSTNAME_CHARS_MAX or not all(map(_NAME.fullmatch, entry.hostname.split(".")))
+    ):
+        raise _refuse(
+            f"{shown(entry.hostname)} is no host name: use up to {_HOSTNAME_CHARS_MAX} letters, digits, dots and inner "
+            "hyphens, such as server.example.com, and write other letters as Punycode"
+        )
+    if len(entry.reference) > _REFERENCE_CHARS_MAX or not entry.reference.isprintable():
+        raise _refuse(f"a reference is one line of up to {_REFERENCE_CHARS_MAX} characters: shorten it")
+    if (entry.plan or entry.plan_version) and not (_WORD.fullmatch(entry.plan) and 0 < entry.plan_version < 1 << 31):
+        raise _refuse("its plan lacks a valid name or version")
 
 
 def check_owner(owner: str) -> None:
@@ -219,6 +239,7 @@ def check_entry(entry: messages.InstanceSpec) -> None:
         raise _refuse("its snapshots are not in the form that the control plane writes")
     check_name(entry.name)
     check_owner(entry.owner)
+    check_order(entry)
     checked_vcpus(entry.vcpus)
     checked_memory(entry.memory_bytes)
     checked_disk(entry.root_disk_bytes)

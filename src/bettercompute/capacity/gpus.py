@@ -17,6 +17,7 @@ __all__ = [
     "Device",
     "Holder",
     "blocked",
+    "closest_name",
     "from_inventory",
     "models_named",
     "offered",
@@ -145,6 +146,13 @@ def models_named(name: str, devices: Iterable[messages.HostDevice]) -> list[str]
     if known and not found:
         raise refuse(Reason.BAD_REQUEST, f"no GPU has the model {shown(name)}: choose one of {_listed(known)}")
     return found
+
+
+def closest_name(model: str, names: Iterable[str]) -> str | None:
+    """Return the name with the most words among those that mean a model, as `H100` and `H100 PCIe` may."""
+    spellings, words = _spellings(model), {name: _WORD.findall(name.casefold()) for name in names}
+    fitting = [name for name, its in words.items() if its and spellings.issuperset(its)]
+    return max(sorted(fitting), key=lambda name: len(words[name]), default=None)
 
 
 def _spellings(model: str) -> set[str]:

@@ -39,6 +39,7 @@ def aside(entry: messages.InstanceSpec, *, instance_id: str, name: str, now_ms: 
     """Return the entry that keeps an allocation's disks, stopped, under another id. It has none of the secrets."""
     kept = later(entry, now_ms=now_ms, state=messages.INSTANCE_STATE_STOPPED)
     kept.instance_id, kept.name = instance_id, name
+    kept.left_over, kept.starts_at_resume, kept.reference = True, False, ""
     # The machine's UUID leaves with the instance, and libvirt runs no two guests with the same one.
     kept.machine_uuid = hardware.first_uuid(instance_id)
     kept.user_data_ref = kept.password_ref = ""

@@ -85,6 +85,16 @@ class Share:
     numa_node: int | None = None
     """Where its huge pages are. None: anywhere."""
 
+    def covering(self, former: Share) -> Share:
+        """Return it with what a guest uses until it has been restarted with this size."""
+        return replace(
+            self,
+            vcpus=max(self.vcpus, former.vcpus),
+            memory_bytes=max(self.memory_bytes, former.memory_bytes),
+            cpus=tuple(dict.fromkeys((*self.cpus, *former.cpus))),
+            huge_bytes=max(self.huge_bytes, former.huge_bytes),
+        )
+
     @property
     def placement(self) -> messages.InstancePlacement | None:
         """Return what the instance's entry must say. None: it needs no placement."""

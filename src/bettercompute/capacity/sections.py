@@ -50,7 +50,7 @@ class Learned:
     message: str = ""
     usage: messages.InstanceUsage | None = None
     shrunk: bool = False
-    """The allocation must be written, because the host has removed a snapshot."""
+    """The allocation must be written, because the host has removed a snapshot or finished a resize."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -203,10 +203,13 @@ def _learn(entry: messages.InstanceSpec, status: messages.InstanceStatus, *, ado
         return Learned(entry=entry, adopted=adopted, usage=usage)
     is_done = status.state in (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED)
     left = snapshots.after(entry, done_ms=entry.changed_at_ms) if is_done else entry
+    if is_resized := is_done and left.resizing:
+        left = messages.InstanceSpec.FromString(left.SerializeToString())
+        left.resizing = False
     return Learned(
         entry=left,
         adopted=adopted,
-        shrunk=len(left.snapshots) < len(entry.snapshots),
+        shrunk=is_resized or len(left.snapshots) < len(entry.snapshots),
         reported=status.state,
         reason=printable(status.reason),
         message=printable(status.message),

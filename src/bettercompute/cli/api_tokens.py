@@ -41,6 +41,9 @@ def create(
     owner: Annotated[
         str | None, typer.Option(help="A customer's token: only for the instances of this owner, and for no node.")
     ] = None,
+    self_service: Annotated[
+        bool, typer.Option("--self-service", help="That customer may also order and delete, and sees its cost.")
+    ] = False,
 ) -> None:
     """Create an API token and print it once. Programs read it from BETTER_COMPUTE_TOKEN."""
     labels = {}
@@ -54,6 +57,8 @@ def create(
         body["login"] = login
     if owner is not None:
         body["owner"] = owner
+    if self_service:
+        body["self_service"] = True
     if ttl is not None:
         body["ttl_ms"] = parse_duration_ms(ttl, option="--ttl")
     token = output.run(lambda: ApiClient.from_environment(api).post("/v1/api-tokens", body))
@@ -165,7 +170,7 @@ def _login(token: dict[str, object]) -> str:
 
 def _scope(token: dict[str, object]) -> str:
     if token.get("owner") is not None:
-        return f"the instances of {token['owner']}"
+        return f"{'self-service' if token.get('self_service') else 'the instances'} of {token['owner']}"
     labels = token["labels"]
     if not isinstance(labels, dict):
         return "every node"

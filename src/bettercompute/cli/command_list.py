@@ -54,6 +54,16 @@ _JOBS: Final = {
         "backup-plans": LazyCommand(f"{_CLI}.instances.backup_plans:app", "Daily backups, and how long they stay."),
         "stores": LazyCommand(f"{_CLI}.instances.stores:app", "The buckets and web servers that hold backups."),
     },
+    "Bill": {
+        "customers": LazyCommand(f"{_CLI}.customers.commands:app", "Customers: their quotas, and their suspension."),
+        "plans": LazyCommand(f"{_CLI}.customers.plans:app", "The sizes and prices at which instances are sold."),
+        "prices": LazyCommand(f"{_CLI}.customers.prices:app", "The prices of everything outside plans."),
+        "ledger": LazyCommand(f"{_CLI}.customers.ledger:app", "What customers owe, and for what."),
+        "account": LazyCommand(
+            f"{_CLI}.customers.commands:account_app", "For a customer: your quotas, and your cost so far."
+        ),
+        "servers": LazyCommand(f"{_CLI}.customers.servers:app", "For a customer: the servers that you rent."),
+    },
     "Work on nodes": {
         "nodes": LazyCommand(f"{_CLI}.nodes:app", "The fleet's nodes."),
         "script": LazyCommand(f"{_CLI}.script:script", "Run a program or a script on nodes.", takes_program=True),

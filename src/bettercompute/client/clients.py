@@ -26,8 +26,10 @@ from bettercompute.system import environment
 if TYPE_CHECKING:
     from bettercompute.client.api_tokens import ApiTokens
     from bettercompute.client.backups import BackupPlans, Stores
+    from bettercompute.client.billing import Ledger, Plans, Prices
     from bettercompute.client.bookings import Bookings
     from bettercompute.client.capacity import Capacity
+    from bettercompute.client.customers import Customers, Servers
     from bettercompute.client.events import Events
     from bettercompute.client.images import Images
     from bettercompute.client.instances import Instances
@@ -96,6 +98,41 @@ class _Client(Area[Transport]):
         from bettercompute.client.capacity import Capacity
 
         return Capacity(self._session)
+
+    @cached_property
+    def customers(self) -> Customers[Transport]:
+        """The records of owners, with their quotas."""
+        from bettercompute.client.customers import Customers
+
+        return Customers(self._session)
+
+    @cached_property
+    def servers(self) -> Servers[Transport]:
+        """Rented machines, as their customers see them."""
+        from bettercompute.client.customers import Servers
+
+        return Servers(self._session)
+
+    @cached_property
+    def plans(self) -> Plans[Transport]:
+        """The sizes and prices at which instances are sold."""
+        from bettercompute.client.billing import Plans
+
+        return Plans(self._session)
+
+    @cached_property
+    def prices(self) -> Prices[Transport]:
+        """The prices outside plans."""
+        from bettercompute.client.billing import Prices
+
+        return Prices(self._session)
+
+    @cached_property
+    def ledger(self) -> Ledger[Transport]:
+        """What customers owe, and for what."""
+        from bettercompute.client.billing import Ledger
+
+        return Ledger(self._session)
 
     @cached_property
     def events(self) -> Events[Transport]:

@@ -61,10 +61,11 @@ class Instances(Area[Transport]):
         node_id: str | None = None,
         state: str | None = None,
         past: bool = False,
+        reference: str | None = None,
     ) -> AsyncGenerator[InstanceShape]:
         """List instances, the oldest first. With `past`, also the deleted ones."""
         query = {"owner": owner, "name": name, "node_id": node_id, "state": state, "all": past or None}
-        return self._session.pages(InstanceShape, "/v1/instances", **query)
+        return self._session.pages(InstanceShape, "/v1/instances", reference=reference, **query)
 
     @call
     async def get(self, instance: str) -> InstanceShape:
@@ -90,7 +91,7 @@ class Instances(Area[Transport]):
         idempotency_key: str | None = None,
         **fields: Any,
     ) -> InstanceShape:
-        """Change sizes, volumes, rules, limits, protection or suspension. `fields` are those of `SettingsRequest`."""
+        """Change the plan, sizes, rules, limits or suspension. `fields` are those of `SettingsRequest`."""
         wait_ms = in_ms(wait)
         body = fields | given(memory_bytes=in_bytes(memory), disk_bytes=in_bytes(disk))
         body |= given(shutdown_timeout_ms=in_ms(shutdown_timeout))
@@ -153,10 +154,17 @@ class Instances(Area[Transport]):
 
     @call
     async def set_password(
-        self, instance: str, *, wait: Duration | None = None, idempotency_key: str | None = None
+        self,
+        instance: str,
+        *,
+        wait: Duration | None = None,
+        idempotency_key: str | None = None,
+        password: str | None = None,
     ) -> PasswordShape:
-        """Give root a new random password, and restart the guest. If an answer was lost, `password` is None."""
-        return await self._with_password(instance, "password", None, in_ms(wait), key=idempotency_key)
+        """Give root this or a random password, and restart the guest. If an answer was lost, its `password` is None."""
+        return await self._with_password(
+            instance, "password", given(password=password) or None, in_ms(wait), key=idempotency_key
+        )
 
     @call
     async def rescue(
@@ -183,10 +191,11 @@ class Instances(Area[Transport]):
         whole: bool = False,
         wait: Duration | None = None,
         idempotency_key: str | None = None,
+        over_quota: bool = False,
     ) -> WorkflowShape:
         """Copy the disks into the store. The answer's `image` names the backup."""
         wait_ms, path = in_ms(wait), path_of("instances", instance, "backup")
-        body = given(name=name, keep=keep, store=store, whole=whole or None)
+        body = given(name=name, keep=keep, store=store, whole=whole or None, over_quota=over_quota or None)
         begun = await self._session.once(WorkflowShape, path, body, key=idempotency_key)
         return await self._wait_for_workflow(begun, "succeeded", wait_ms)
 
@@ -207,10 +216,13 @@ class Instances(Area[Transport]):
         name: str | None = None,
         wait: Duration | None = None,
         idempotency_key: str | None = None,
+        over_quota: bool = False,
     ) -> InstanceShape:
         """Take a snapshot of all disks. It is the last of the answer's `snapshots`."""
         wait_ms, path = in_ms(wait), path_of("instances", instance, "snapshots")
-        changed = await self._session.once(InstanceShape, path, given(name=name), key=idempotency_key)
+        changed = await self._session.once(
+            InstanceShape, path, given(name=name, over_quota=over_quota or None), key=idempotency_key
+        )
         return await self._wait(changed, None, wait_ms)
 
     @call

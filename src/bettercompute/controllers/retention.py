@@ -12,7 +12,9 @@ from bettercompute.store import (
     idempotency,
     instance_workflows,
     instances,
+    intervals,
     leases,
+    ledger,
     replay,
     retention,
     rollouts,
@@ -47,7 +49,7 @@ class RetentionRule:
     replay_ms: int = 300_000
     """How long replay-protection records are kept after they expire, to allow for clock skew."""
     instances_ms: int = 400 * DAY_MS
-    """Deleted instances, their usage, and ended bookings: a year's invoices can still be checked."""
+    """Deleted instances, their usage, ended bookings and the ledger: a year's invoices can still be checked."""
 
 
 DEFAULT_KEEP = RetentionRule()
@@ -91,6 +93,8 @@ class RetentionController:
             "instances": await instances.delete_ended(
                 database, older_than_ms=keep.instances_ms, batch_size=INSTANCES_BATCH
             ),
+            "intervals": await intervals.delete_old(database, older_than_ms=keep.instances_ms, batch_size=BATCH),
+            "ledger": await ledger.delete_old(database, older_than_ms=keep.instances_ms, batch_size=BATCH),
             "leases": await leases.delete_retired(database, retired_for_ms=keep.leases_ms),
             "sessions": await api_sessions.delete_expired(database),
             "idempotency": await idempotency.delete_old(database, older_than_ms=keep.idempotency_ms, batch_size=BATCH),

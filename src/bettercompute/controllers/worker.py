@@ -18,6 +18,7 @@ from bettercompute.controllers.fleet_metrics import FleetMetricsController, Slow
 from bettercompute.controllers.instance_workflows import InstanceWorkflowsController
 from bettercompute.controllers.instances import InstancesController
 from bettercompute.controllers.inventory_labels import InventoryLabelsController
+from bettercompute.controllers.ledger import LedgerController, SuspensionsController
 from bettercompute.controllers.liveness import LivenessController
 from bettercompute.controllers.loop import Controller, ControllerSet
 from bettercompute.controllers.node_spec import NodeSpecController
@@ -67,6 +68,8 @@ class Worker:
                 InstancesController(context),
                 InstanceWorkflowsController(context),
                 BackupPlansController(context),
+                LedgerController(context),
+                SuspensionsController(context),
                 BmcController(context),
             ]
         metrics: list[Controller] = []

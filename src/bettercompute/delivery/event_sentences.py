@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from bettercompute import telemetry
 from bettercompute.delivery.commands import CommandState
+from bettercompute.delivery.differences import describe, describe_instance
 from bettercompute.text.quantities import format_age
 from bettercompute.text.quoting import describe_fields
 
@@ -153,6 +154,25 @@ def _booking(node: str, payload: Payload) -> str:
     return f"booking {payload.get('bookingId', '?')}{owner}" + ("" if node == "?" else f" on {node}")
 
 
+def _why(payload: Payload) -> str:
+    return f" ({payload['why']})" if payload.get("why") else ""
+
+
+def _settings_changed(node: str, payload: Payload) -> str:
+    did = describe_instance(payload, name=f"instance {payload.get('name', '?')} on {node}")
+    return f"{payload.get('by', '?')} {did}{_why(payload)}"
+
+
+def _terms_changed(noun: str, payload: Payload) -> str:
+    action = payload.get("action", "changed")
+    values = f": {describe(payload)}" if action == "changed" else ""
+    return f"{payload.get('by', '?')} {action} {noun}{values}{_why(payload)}"
+
+
+def _money(payload: Payload) -> str:
+    return f"{payload.get('amount', '?')} {payload.get('currency', '')}"
+
+
 _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
     telemetry.EVENT_NODE_JOINED: _joined,
     telemetry.EVENT_NODE_CONNECTED: _connected,
@@ -197,6 +217,27 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
     telemetry.EVENT_BOOKING_AT_RISK: lambda node, payload: f"{_booking(node, payload)} is at risk{_because(payload)}",
     telemetry.EVENT_BOOKING_GPUS_CHANGED: lambda node, payload: (
         f"{_booking(node, payload)} has got other GPUs{_because(payload)}"
+    ),
+    telemetry.EVENT_BOOKING_END_CHANGED: lambda node, payload: (
+        f"{_booking(node, payload)} ends at {payload.get('after', '?')}, not at {payload.get('before', '?')}"
+    ),
+    telemetry.EVENT_INSTANCE_SETTINGS_CHANGED: _settings_changed,
+    telemetry.EVENT_MACHINE_HANDED_OVER: lambda _, payload: (
+        f"machine {payload.get('name', '?')} was handed over to {payload.get('owner', '?')}"
+    ),
+    telemetry.EVENT_MACHINE_TAKEN_BACK: lambda _, payload: (
+        f"machine {payload.get('name', '?')} was taken back from {payload.get('owner', '?')}"
+    ),
+    telemetry.EVENT_CUSTOMER_CHANGED: lambda _, payload: _terms_changed(
+        f"customer {payload.get('name', '?')}", payload
+    ),
+    telemetry.EVENT_PLAN_CHANGED: lambda _, payload: _terms_changed(f"plan {payload.get('name', '?')}", payload),
+    telemetry.EVENT_PRICES_CHANGED: lambda _, payload: _terms_changed("prices", payload),
+    telemetry.EVENT_LEDGER_DAY_CLOSED: lambda _, payload: (
+        f"the ledger's day {payload.get('day', '?')} is closed: {payload.get('lines', '?')} lines, {_money(payload)}"
+    ),
+    telemetry.EVENT_LEDGER_CREDITED: lambda _, payload: (
+        f"{payload.get('by', '?')} booked {_money(payload)} for {payload.get('owner', '?')}{_why(payload)}"
     ),
     telemetry.EVENT_DUPLICATE_SESSION: _duplicate_session,
     telemetry.EVENT_NODE_QUARANTINED: lambda node, payload: f"{node} was quarantined{_because(payload)}",

@@ -52,6 +52,8 @@ class ApiTokenRequest(Body):
     """The account on a node that it may run programs as. Null: the role's default, see docs/operate/access.md."""
     owner: Text | None = None
     """The token is valid only for the instances of this customer, see docs/vms/customers.md."""
+    self_service: bool = False
+    """That customer may also order, change and delete within its quotas, and sees its cost, but no host."""
 
 
 class ApiTokenShape(Model):
@@ -77,6 +79,8 @@ class ApiTokenShape(Model):
     """The customer whose token it is. Null: it is the provider's."""
     actor: str = ""
     """Its name in the audit log and in `created_by`, which no other token has: `ci~2` for the second token `ci`."""
+    self_service: bool = False
+    """Its customer may order, change and delete within its quotas."""
 
 
 class NewApiTokenShape(ApiTokenShape):

@@ -59,6 +59,8 @@ class BookingRequest(Body):
     """The labels that its nodes must have, such as `site=fra`. Null: any nodes."""
     node_ids: _NodeIds = Field(default_factory=list)
     """Choose only among these nodes. Empty: among all."""
+    over_quota: bool = False
+    """Do it even if the owner has no quota left. Not for customers."""
 
 
 class ExtendRequest(Body):

@@ -6,7 +6,7 @@ A model's docstring says when its event is published. Tests hold the events of r
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 from pydantic import ConfigDict, WithJsonSchema
 from pydantic.alias_generators import to_camel
@@ -342,6 +342,107 @@ class BookingGpusChangedPayload(_OfBooking, _OfNode):
     """Its GPUs now."""
 
 
+class BookingEndChangedPayload(_OfBooking):
+    """Somebody has extended a booking, or ended it early."""
+
+    before: str
+    """The end that it had, in RFC 3339."""
+    after: str
+    """Its end now."""
+    by: str
+    """The token or user that asked for it."""
+
+
+class _Difference(_Payload):
+    before: dict[str, Any]
+    """The former values of what has changed, by their names in the API."""
+    after: dict[str, Any]
+    """Their new values."""
+    by: str
+    """The token or user that asked for it."""
+
+
+class InstanceSettingsChangedPayload(_Difference, _OfNode):
+    """An instance has another plan, size, volume, snapshot, limit or rule, or it was suspended or that was lifted."""
+
+    instance_id: str
+    """For `GET /v1/instances/ID`."""
+    name: str
+    """The name that its creator chose."""
+    owner: str
+    """The customer. Empty if it has none."""
+    reference: str
+    """What a shop calls its order. May be empty."""
+    why: str
+    """The reason that was given. May be empty."""
+
+
+class MachineHandedOverPayload(_Payload):
+    """A customer's system is on a machine, and its rental has begun."""
+
+    name: str
+    """For `GET /v1/machines/NAME`."""
+    owner: str
+    """The customer."""
+    plan: str
+    """The machine's label `plan`, which chooses its price. May be empty."""
+
+
+class MachineTakenBackPayload(MachineHandedOverPayload):
+    """The rental of a machine has ended, because its wipe begins or it has another tenant."""
+
+
+class CustomerChangedPayload(_Difference):
+    """A customer was added, got other plans or quotas, or was suspended, resumed or removed."""
+
+    name: str
+    """For `GET /v1/customers/NAME`."""
+    action: Annotated[str, OneOf(("added", "changed", "suspended", "resumed", "removed"))]
+    """What was done."""
+    why: str
+    """The reason that was given. May be empty."""
+
+
+class PlanChangedPayload(_Difference):
+    """A plan was added, has a new version, or was taken off sale."""
+
+    name: str
+    """For `GET /v1/plans/NAME`."""
+    action: Annotated[str, OneOf(("added", "changed", "removed"))]
+    """What was done."""
+
+
+class PricesChangedPayload(_Difference):
+    """The price list has changed."""
+
+
+class _Money(_Payload):
+    amount: str
+    """An exact decimal number. A credit is negative."""
+    currency: str
+    """Its code, such as `EUR`."""
+
+
+class LedgerDayClosedPayload(_Money):
+    """A day has all its lines. After a restore of the database, it comes again for the days that were forgotten."""
+
+    day: str
+    """In UTC, such as `2027-01-31`."""
+    lines: int
+    """How many it has."""
+
+
+class LedgerCreditedPayload(_Money):
+    """An admin has booked a credit or a charge."""
+
+    owner: str
+    """The customer."""
+    by: str
+    """The admin."""
+    why: str
+    """The text of the line."""
+
+
 class DuplicateSessionPayload(_OfNode):
     """Two machines may have one identity."""
 
@@ -433,6 +534,15 @@ PAYLOADS: Final[Mapping[str, type[Model]]] = {
     telemetry.EVENT_BOOKING_CHANGED: BookingChangedPayload,
     telemetry.EVENT_BOOKING_AT_RISK: BookingAtRiskPayload,
     telemetry.EVENT_BOOKING_GPUS_CHANGED: BookingGpusChangedPayload,
+    telemetry.EVENT_BOOKING_END_CHANGED: BookingEndChangedPayload,
+    telemetry.EVENT_INSTANCE_SETTINGS_CHANGED: InstanceSettingsChangedPayload,
+    telemetry.EVENT_MACHINE_HANDED_OVER: MachineHandedOverPayload,
+    telemetry.EVENT_MACHINE_TAKEN_BACK: MachineTakenBackPayload,
+    telemetry.EVENT_CUSTOMER_CHANGED: CustomerChangedPayload,
+    telemetry.EVENT_PLAN_CHANGED: PlanChangedPayload,
+    telemetry.EVENT_PRICES_CHANGED: PricesChangedPayload,
+    telemetry.EVENT_LEDGER_DAY_CLOSED: LedgerDayClosedPayload,
+    telemetry.EVENT_LEDGER_CREDITED: LedgerCreditedPayload,
     telemetry.EVENT_DUPLICATE_SESSION: DuplicateSessionPayload,
     telemetry.EVENT_NODE_QUARANTINED: NodeQuarantinedPayload,
     telemetry.EVENT_NODE_REVOKED: NodeRevokedPayload,

@@ -21,10 +21,12 @@ __all__ = [
     "InstanceShape",
     "InstanceStateName",
     "MetricsShape",
+    "PasswordRequest",
     "PasswordShape",
     "PlacingRequest",
     "RebuildRequest",
     "RescueRequest",
+    "ReservedShape",
     "RevertRequest",
     "SettingsRequest",
     "SnapshotRequest",
@@ -38,6 +40,8 @@ __all__ = [
 InstanceStateName = Annotated[str, OneOf("capacity.states:State")]
 
 _GPUS_MAX: Final = 16
+_PASSWORD_CHARS_MIN: Final = 8
+_PASSWORD_CHARS_MAX: Final = 128
 # The rules of `entries` refuse what is out of range, and name the option and the cure.
 _Number = Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)]
 _Lines = Annotated[str, Storable]
@@ -52,6 +56,15 @@ def _check_base64(text: str) -> str:
 
 
 _Base64 = Annotated[str, AfterValidator(_check_base64)]
+
+
+def _check_password(text: str) -> str:
+    if not (_PASSWORD_CHARS_MIN <= len(text) <= _PASSWORD_CHARS_MAX and text.isprintable()):
+        raise ValueError(f"must be one line of {_PASSWORD_CHARS_MIN} to {_PASSWORD_CHARS_MAX} characters")
+    return text
+
+
+_Password = Annotated[str, AfterValidator(_check_password)]
 
 
 class PlacingRequest(Body):
@@ -121,10 +134,22 @@ class InstanceRequest(PlacingRequest):
     """How long the guest may take to shut down before its power is cut, up to 30 minutes. Null or 0: a minute."""
     backup_plan: Text | None = None
     """The plan that backs it up."""
+    plan: Text | None = None
+    """The plan that gives it its size, limits, network and price. A customer must name one."""
+    hostname: LowerText | None = None
+    """The guest's full host name, such as `server.example.com`. Null: `name`."""
+    password: _Password | None = Field(default=None, repr=False)
+    """For root, of 8 to 128 characters. Only its hash is stored."""
+    ssh_password: bool = False
+    """Let the guest's SSH server take that password. Otherwise it works only at the console."""
+    reference: Text | None = None
+    """What your shop calls the order. Lists filter by it, and the ledger's lines have it."""
+    over_quota: bool = False
+    """Do it even if the owner has no quota left. Not for customers."""
 
 
 class SettingsRequest(Body):
-    """What to change. What is left out stays; a limit of 0 is none. Sizes and volumes need a stopped instance."""
+    """What to change. What is left out stays; a limit of 0 is none. Sizes need a stopped instance, or `restart`."""
 
     vcpus: _Number | None = None
     """Its virtual processors, from 1 to 255."""
@@ -153,7 +178,7 @@ class SettingsRequest(Body):
     protected: bool | None = None
     """Refuse to delete it, to rebuild it, and to remove its volumes."""
     suspended: bool | None = None
-    """Stop it, and let its owner only look at it. It stays stopped when this is lifted."""
+    """Stop it, and let its owner only look at it. It stays stopped when this is lifted, unless you add `start`."""
     cpu_percent: _Number | None = None
     """The limit of all its vCPUs together, in percent of one processor."""
     connections: _Number | None = None
@@ -162,6 +187,21 @@ class SettingsRequest(Body):
     """How long the guest may take to shut down before its power is cut, up to 30 minutes. 0: a minute."""
     backup_plan: Text | None = None
     """The plan that backs it up. Empty: none, and the backups that it has stay."""
+    plan: Text | None = None
+    """Another plan, whose size and limits it gets. Empty: none, and it keeps its size."""
+    restart: bool = False
+    """If the guest runs and its size changes, restart it. Without room on its host, it runs on untouched."""
+    start: bool = False
+    """Start it afterwards, unless it runs."""
+    over_quota: bool = False
+    """Do it even if the owner has no quota left. Not for customers."""
+
+
+class PasswordRequest(Body):
+    """Root's new password."""
+
+    password: _Password | None = Field(default=None, repr=False)
+    """8 to 128 characters. Null: a random one."""
 
 
 class StopRequest(Body):
@@ -268,7 +308,7 @@ class InstanceShape(Model):
     state_since: Time
     """When `state` last changed."""
     node_id: str
-    """The host that it is on."""
+    """The host that it is on. A self-service token gets none."""
     allocation_id: str
     """The id of its room on that host. A move or a repair gives it another."""
     addresses: list[str]
@@ -341,6 +381,18 @@ class InstanceShape(Model):
     """Why the plan's last try has failed. A customer's token gets none."""
     snapshots: list[SnapshotShape] = Field(default_factory=list)
     """The oldest first."""
+    plan: str | None = None
+    """The plan that it is billed by."""
+    plan_version: int | None = None
+    """The version of that plan, which stays until its plan is set again."""
+    hostname: str = ""
+    """The guest's full host name. Empty: `name`."""
+    reference: str = ""
+    """What a shop calls its order."""
+    gpu_model: str = ""
+    """Of the GPUs that it has for good."""
+    left_over: bool = False
+    """A move or a repair has left it behind. Until it is started, it costs nothing and needs no quota."""
 
 
 class PasswordShape(InstanceShape):
@@ -348,6 +400,21 @@ class PasswordShape(InstanceShape):
 
     password: str | None = None
     """For root. It is stored nowhere, so the answer to a repeated request has null."""
+
+
+class ReservedShape(Model):
+    """How long an instance had one size on one day, whether it ran or not."""
+
+    reserved_ms: int
+    """The time."""
+    plan: str | None
+    """Its plan."""
+    vcpus: int
+    """Its virtual processors."""
+    memory_bytes: int
+    """Its memory."""
+    disk_bytes: int
+    """Its root disk. The ledger has its volumes."""
 
 
 class UsageShape(Model):
@@ -371,6 +438,10 @@ class UsageShape(Model):
     """The network traffic from the guest."""
     gpus: int = 0
     """The GPUs that it has for good. Those of a booking count in `/v1/booking-usage`."""
+    gpu_model: str = ""
+    """Of those GPUs."""
+    reserved: list[ReservedShape] = Field(default_factory=list)
+    """The sizes that it had, in their order."""
 
 
 class MetricsShape(Model):
@@ -405,6 +476,8 @@ class BackupRequest(Body):
     """Where it goes. The default is the store of the instance's plan, or else the default store."""
     whole: bool = False
     """Make a whole copy, which begins a new chain."""
+    over_quota: bool = False
+    """Do it even if the owner has no quota left. Not for customers."""
 
 
 class SnapshotRequest(Body):
@@ -412,6 +485,8 @@ class SnapshotRequest(Body):
 
     name: Text | None = None
     """Up to 63 lower-case letters, digits, dots, hyphens and underscores. The default is its time in UTC."""
+    over_quota: bool = False
+    """Do it even if the owner has no quota left. Not for customers."""
 
 
 class RevertRequest(Body):

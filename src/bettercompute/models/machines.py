@@ -278,6 +278,8 @@ class MachineShape(Model):
     """What is being done with it, or was done last. Null: nothing lately."""
     unconfirmed: bool = False
     """The database was restored, so `state` and `tenant` may be wrong. No workflow runs until an admin confirms it."""
+    rented_since: Time | None = None
+    """Since when its tenant is billed for it. Null: it is not handed over, or its wipe has begun."""
 
 
 class DiskShape(Model):

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-__all__ = ["Password", "new_password", "sha512_crypt"]
+__all__ = ["Password", "chosen_password", "new_password", "sha512_crypt"]
 
 # No two of them look alike, and the letters have the same keys on English, German and French keyboards.
 _TYPED: Final = "bcdefghjknprstuvx2345679"
@@ -33,6 +33,11 @@ class Password:
 def new_password(random_bytes: Callable[[int], bytes]) -> Password:
     """Return a password that is easy to type at a console."""
     text = _digits(int.from_bytes(random_bytes(32)), _TYPED, count=_PASSWORD_CHARS)
+    return chosen_password(text, random_bytes)
+
+
+def chosen_password(text: str, random_bytes: Callable[[int], bytes]) -> Password:
+    """Return a password that somebody has chosen, with its hash."""
     salt = _digits(int.from_bytes(random_bytes(12)), _BASE64, count=_SALT_CHARS)
     return Password(text=text, shadow_hash=sha512_crypt(text, salt=salt))
 

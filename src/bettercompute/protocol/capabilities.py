@@ -49,6 +49,7 @@ INSTANCE_CONNECTION_LIMIT = "instance.connection-limit"
 INSTANCE_SHUTDOWN = "instance.shutdown"
 INSTANCE_BACKUP_CHAINS = "instance.backup-chains"
 INSTANCE_SNAPSHOTS = "instance.snapshots"
+INSTANCE_SEED_OPTIONS = "instance.seed-options"
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +105,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
                 "a host that has age, zstd, nbdcopy and QEMU's tools",
                 "streamed backups and moves, their restores, plans, and `instance.verify`",
             ),
+            Capability(INSTANCE_SEED_OPTIONS, _INSTANCE_HOST, "an instance with `--hostname` or `--ssh-password`"),
             Capability(INSTANCE_SNAPSHOTS, "a host with libvirt and qemu-storage-daemon", "`instances snapshot`"),
         )
     }

@@ -106,6 +106,8 @@ class Reason(StrEnum):
     NOT_FOUND = "not-found"
     CONFLICT = "conflict"
     NO_ROOM = "no-room"
+    SOLD_OUT = "sold-out"
+    OVER_QUOTA = "over-quota"
     # The node has a newer session.
     SUPERSEDED = "superseded"
     # An error of the server.
@@ -171,7 +173,13 @@ _REASONS_BY_STATUS: Mapping[Status, tuple[Reason, ...]] = {
         Reason.INVALID_CONFIG,
     ),
     Status.NOT_FOUND: (Reason.NOT_FOUND,),
-    Status.FAILED_PRECONDITION: (Reason.CONFLICT, Reason.NO_ROOM, Reason.TPM_UNUSABLE),
+    Status.FAILED_PRECONDITION: (
+        Reason.CONFLICT,
+        Reason.NO_ROOM,
+        Reason.SOLD_OUT,
+        Reason.OVER_QUOTA,
+        Reason.TPM_UNUSABLE,
+    ),
     Status.UNIMPLEMENTED: (Reason.ATTESTOR_UNKNOWN, Reason.COMPRESSED, Reason.UNKNOWN_METHOD),
     Status.ABORTED: (Reason.SUPERSEDED,),
     Status.INTERNAL: (Reason.BUG,),
@@ -185,9 +193,11 @@ assert set(STATUS_OF) == set(Reason), "every reason has a status"
 assert sum(map(len, _REASONS_BY_STATUS.values())) == len(Reason), "and only one"
 
 
-def refuse(reason: Reason, message: str, *, pushback_ms: int | None = None) -> Refused:
+def refuse(reason: Reason, message: str, *, pushback_ms: int | None = None, for_customer: str = "") -> Refused:
     """Return the refusal for a reason, with the matching status. The caller raises it."""
-    return Refused(message, status=STATUS_OF[reason], reason=reason, pushback_ms=pushback_ms)
+    refusal = Refused(message, status=STATUS_OF[reason], reason=reason, pushback_ms=pushback_ms)
+    refusal.for_customer = for_customer
+    return refusal
 
 
 def format_pushback(pushback_ms: int) -> str:

@@ -8,6 +8,7 @@ from typing import Final
 API_TOKEN: Final = "bct1_"  # noqa: S105 - a prefix, not a secret
 JOIN_TOKEN: Final = "bcj1_"  # noqa: S105 - as above
 SESSION: Final = "bcs1_"
+SIGN_IN_LINK: Final = "bcl1_"
 
 NOT_FOR_JOINING: Final = (
     f"this is an API token, and a machine joins with a token that begins with {JOIN_TOKEN}: create one with "

@@ -10,6 +10,7 @@ from bettercompute import telemetry
 from bettercompute.capacity.entries import check_owner
 from bettercompute.delivery.selectors import OWNER_LABEL, SYSTEM_PREFIX, check_label
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import owners
 from bettercompute.services.commands.cancel import withdraw_approval
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import api_tokens, channels, commands, drains, instance_workflows, users, webhooks
@@ -31,6 +32,7 @@ async def create(
     created_by: str,
     login: Login | None = None,
     owner: str | None = None,
+    self_service: bool = False,
     secret: bytes | None = None,
     transaction: Transaction | None = None,
 ) -> tuple[ApiToken, str]:
@@ -59,6 +61,9 @@ async def create(
         )
     text = token_text(secret or context.world.ids.random_bytes(SECRET_BYTES))
     async with context.transaction(transaction) as transaction:
+        if await owners.admit(transaction, owner or "", also_suspended=True) is None and self_service:
+            cure = f"first run `better-compute customers add {owner}`" if owner else "add --owner"
+            raise refuse(Reason.BAD_REQUEST, f"self-service is for a customer with a record and quotas: {cure}")
         former = await api_tokens.newest_named(transaction, name=name)
         # While the former token is not revoked, its name makes the insertion fail.
         actor = name if former is None else former.name if former.revoked_at_ms is None else former.successor_name
@@ -72,6 +77,7 @@ async def create(
             lifetime_ms=lifetime_ms,
             label_scope=labels or None,
             login=login,
+            self_service=self_service,
         )
         if not created:
             raise refuse(Reason.CONFLICT, f"the token name {name} is in use: choose another, or revoke that token")
@@ -80,7 +86,8 @@ async def create(
             actor=created_by,
             action="api-token.create",
             target=f"api-token/{actor}",
-            details={"role": role, "login": login.name.lower(), "labels": labels},
+            details={"role": role, "login": login.name.lower(), "labels": labels}
+            | ({"self_service": True} if self_service else {}),
         )
         token = await api_tokens.newest_named(transaction, name=actor)
     assert token is not None, "it was just inserted"

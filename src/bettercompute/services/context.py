@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from bettercompute.capacity.backup_store import Store
-from bettercompute.store import audit
+from bettercompute.store import audit, outbox
 from bettercompute.store.database import Database, Queries, Transaction
 from bettercompute.store.signing import Signing
 from bettercompute.world import World
@@ -76,3 +76,10 @@ class ServiceContext:
             node_ids=node_ids,
         )
         await audit.record(queries, entry)
+
+    async def announce(
+        self, transaction: Transaction, event_type: str, payload: Mapping[str, Any], *, node_id: str | None = None
+    ) -> None:
+        """Publish an event in the same transaction as the change that it tells of."""
+        event = outbox.NewEvent(id=self.world.ids.uuid7(), type=event_type, node_id=node_id, payload=payload)
+        await outbox.publish(transaction, [event])

@@ -32,7 +32,9 @@ _CANCEL: Final = {
 _DOUBTS: Final = {
     Topic.CHANGES: "Revocations, locks, pauses of dispatch, approvers, tokens, secrets, labels and specs are as they "
     "were at the backup. Repeat what was changed since, and the revocations first. Listed backups of "
-    "instances may have been removed since: back the instances up again.",
+    "instances may have been removed since: back the instances up again. So may customers, plans, prices, credits "
+    "and suspensions have changed. The ledger closes no day until you confirm: first wait for the hosts, and see "
+    "`better-compute ledger adopted`.",
     Topic.ADDRESSES: "Instances made since the backup have public addresses that only their hosts know. Join and "
     "enable the hosts that were added since.",
     Topic.BOOKINGS: "Bookings made since the backup are gone unless they had begun. Make them again from your own "

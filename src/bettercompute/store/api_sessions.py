@@ -61,5 +61,17 @@ async def delete_expired(queries: Queries) -> int:
     return len(await queries.fetch("api_sessions.delete_expired"))
 
 
+async def add_link(queries: Queries, *, sha256: bytes, token_id: str, lifetime_ms: int) -> int:
+    """Store a link that begins one session of a token. Return when it expires."""
+    [row] = await queries.fetch("api_sessions.add_link", sha256=sha256, token_id=token_id, lifetime_ms=lifetime_ms)
+    return int(row["expires_at_ms"])
+
+
+async def use_link(queries: Queries, *, sha256: bytes) -> tuple[str, str] | None:
+    """Delete a link that is still good, and return the id and the name of its token."""
+    row = await queries.fetch_one("api_sessions.use_link", sha256=sha256)
+    return None if row is None else (row["token_id"], row["name"])
+
+
 def _session(row: Row) -> Session:
     return Session(**{name: row[name] for name in Session.__dataclass_fields__})

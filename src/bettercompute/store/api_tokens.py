@@ -53,6 +53,7 @@ class ApiToken:
     expires_at_ms: int | None
     revoked_at_ms: int | None
     login: Login = Login.NONE
+    self_service: bool = False
 
     @property
     def given_name(self) -> str:
@@ -76,6 +77,7 @@ async def create(
     lifetime_ms: int | None = None,
     label_scope: Mapping[str, str] | None = None,
     login: Login | None = None,
+    self_service: bool = False,
 ) -> bool:
     """Insert a token. False: the name is taken.
 
@@ -91,6 +93,7 @@ async def create(
         label_scope=None if label_scope is None else json_columns.encode(label_scope),
         created_by=created_by,
         lifetime_ms=lifetime_ms,
+        self_service=self_service,
     )
     return row is not None
 
@@ -109,6 +112,11 @@ async def list_all(queries: Queries) -> list[ApiToken]:
 async def list_page(queries: Queries, *, after: str, page_size: int | None) -> list[ApiToken]:
     """Return the tokens after this name, in order. `page_size` None: all of them."""
     return [_token(row) for row in await queries.fetch("api_tokens.page", after=after, page_size=page_size)]
+
+
+async def of_owner(queries: Queries, owner: str) -> list[ApiToken]:
+    """Return a customer's tokens that are valid, or are less than a day old."""
+    return [_token(row) for row in await queries.fetch("api_tokens.of_owner", owner=owner)]
 
 
 async def newest_named(queries: Queries, *, name: str) -> ApiToken | None:

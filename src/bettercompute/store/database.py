@@ -51,6 +51,10 @@ class Row(Protocol):
         """Return the column names."""
         ...
 
+    def values(self) -> Iterator[Any]:
+        """Return the values in the order of the columns."""
+        ...
+
 
 class Queries:
     """Runs named statements. Subclasses provide the connection."""

@@ -61,6 +61,6 @@ async def in_use(queries: Queries) -> bool:
 
 
 async def events(queries: Queries, *, instance_id: str, before: str, page_size: int) -> list[Change]:
-    """Return the next older changes of an instance's state before the id `before`, newest first."""
+    """Return the next older changes of an instance's state or settings before the id `before`, newest first."""
     rows = await queries.fetch("instance_views.events", instance_id=instance_id, before=before, page_size=page_size)
     return [Change(row["id"], row["at_ms"], json_columns.decode(row["payload"])) for row in rows]

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from datetime import date
 from typing import Final
 
+from bettercompute.billing.meters import holding_of
+from bettercompute.billing.quotas import Holding
 from bettercompute.capacity.sections import Learned, weight
 from bettercompute.capacity.states import State, state_of
 from bettercompute.delivery.selectors import Requirement
@@ -32,6 +34,7 @@ __all__ = [
     "lock",
     "lock_adoptions",
     "lock_name",
+    "lock_uncounted",
     "mark_out_of_step",
     "named",
     "of_booking",
@@ -47,6 +50,7 @@ __all__ = [
 
 # Sorts after every id.
 _LAST_ID: Final = "g"
+_HELD: Final = Holding._fields[: Holding._fields.index("backups")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +71,8 @@ class Instance:
     """The instance whose move has this row for its second allocation. Users do not see such a row."""
     given_up: bool = False
     """Its allocation has ended, because its host was declared lost."""
+    gpu_model: str = ""
+    """Of the GPUs that it has for good."""
 
     @property
     def instance_id(self) -> str:
@@ -141,16 +147,26 @@ async def list_page(
     node_id: str | None = None,
     state: State | None = None,
     with_deleted: bool = False,
+    reference: str | None = None,
 ) -> list[Instance]:
     """Return instances in the order of their ids, which is that of their age."""
     filters = {"name": name, "node_id": node_id, "state": state, "with_deleted": with_deleted, **_arguments(scope)}
-    rows = await _search(database, "instances.choose", after=after, beginning="", page_size=page_size, **filters)
+    rows = await _search(
+        database, "instances.choose", after=after, beginning="", page_size=page_size, reference=reference, **filters
+    )
     return await get_many(database, [row["instance_id"] for row in rows])
 
 
 async def beginning_with(queries: Queries, beginning: str, scope: Scope, *, page_size: int) -> list[Instance]:
     """Return the first instances whose ids begin with a text, also deleted ones."""
-    filters = {"name": None, "node_id": None, "state": None, "with_deleted": True, **_arguments(scope)}
+    filters = {
+        "name": None,
+        "reference": None,
+        "node_id": None,
+        "state": None,
+        "with_deleted": True,
+        **_arguments(scope),
+    }
     rows = await queries.fetch("instances.choose", after="", beginning=beginning, page_size=page_size, **filters)
     return await get_many(queries, [row["instance_id"] for row in rows])
 
@@ -170,6 +186,12 @@ async def lock_name(transaction: Transaction, name: str, *, owner: str) -> int:
 async def lock(transaction: Transaction, instance_id: str) -> None:
     """Lock an instance whose node was forgotten, and so has no lock."""
     await transaction.execute("instances.lock", instance_id=instance_id)
+
+
+async def lock_uncounted(transaction: Transaction, *, page_size: int) -> list[Instance]:
+    """Lock and return instances that were last written without their counts, as by an earlier release."""
+    rows = await transaction.fetch("instances.lock_uncounted", page_size=page_size)
+    return await get_many(transaction, [row["instance_id"] for row in rows])
 
 
 async def lock_adoptions(transaction: Transaction) -> None:
@@ -220,6 +242,7 @@ async def put(
             *(item.entry.instance_id, item.entry.allocation_id, item.entry.SerializeToString(deterministic=True)),
             *(item.entry.name, item.entry.owner, item.reported),
             *(state_of(wanted=item.entry.state, reported=item.reported), item.reason, item.message),
+            *(item.entry.reference, _suspension(item.entry), *holding_of(item.entry)[: len(_HELD)]),
         )
         for item in changed
     ]
@@ -232,6 +255,7 @@ async def put(
             *("instance_ids", "allocation_ids", "entries"),
             *("names", "owners", "reported"),
             *("states", "reasons", "messages"),
+            *("references", "suspensions", *_HELD),
         ),
     )
 
@@ -324,6 +348,10 @@ async def _search(database: Database, statement: str, /, **arguments: object) ->
     async with database.transaction() as transaction:
         await transaction.execute("instances.plan_for_arguments")
         return await transaction.fetch(statement, **arguments)
+
+
+def _suspension(entry: messages.InstanceSpec) -> str:
+    return "with-owner" if entry.suspended_with_owner else "single" if entry.suspended else ""
 
 
 def _arguments(scope: Scope) -> dict[str, object]:

@@ -18,7 +18,7 @@ from tests.unit.api.conftest import WORLD, warm_app
 
 # The routes that need no token.
 PUBLIC = {"/install.sh", "/healthz", "/readyz", "/.well-known/openid-configuration", "/.well-known/jwks.json"}
-SIGN_IN = {"/v1/sessions/oidc", "/v1/sessions/oidc/device"}
+SIGN_IN = {"/v1/sessions/oidc", "/v1/sessions/oidc/device", "/v1/sessions/link"}
 PUBLIC |= SIGN_IN
 # A route that selects nodes by its body needs a valid one here.
 BODIES = {
@@ -43,7 +43,9 @@ PLACING = {
 def operations(app):
     """Yield method, path, the operation of the document, and the access that its route declares."""
     routes = {
-        (method, route.path): route for route in iter_route_contexts(app.routes) for method in route.methods or ()
+        (method, route.path_format): route
+        for route in iter_route_contexts(app.routes)
+        for method in route.methods or ()
     }
     for path, methods in app.openapi()["paths"].items():
         for method, operation in methods.items():

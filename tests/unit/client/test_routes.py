@@ -11,10 +11,10 @@ from bettercompute.client import ApiError, Client
 from tests.unit.client.scripted_api import serving
 
 AREAS = ("instances", "bookings", "machines", "images", "networks", "capacity", "usage", "port_profiles")
-AREAS += ("stores", "backup_plans")
+AREAS += ("stores", "backup_plans", "customers", "servers", "plans", "prices", "ledger")
 SOLD = re.compile(
     r"/v1/(instances|booking|machine|unknown-machines|rollouts/machines|images|networks|capacity|usage|port-"
-    r"|stores|backup-plans)"
+    r"|stores|backup-plans|customers|account|servers|plans|prices|ledger)"
 )
 DOCUMENT = json.loads((Path(__file__).parents[3] / "docs/reference/openapi.json").read_text())
 VALUES = {"timeout": "1s", "ends_at": datetime.now(UTC)}

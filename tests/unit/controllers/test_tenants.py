@@ -73,6 +73,27 @@ async def test_only_a_wipe_that_erases_all_disks_frees_a_machine(rack):
     assert (machine.story, (await stored(rack)).tenant) == (DEPLOYMENT, "b")
 
 
+async def test_a_rental_lasts_from_the_written_system_until_its_wipe_begins(rack):
+    async def rentals():
+        return [
+            tuple(row) for row in await rack.database.query("SELECT owner, until IS NULL FROM intervals ORDER BY since")
+        ]
+
+    rack.fails["deploy.image"] = "write-failed"
+    await rack.do("deploy", "m1", tenant="a")
+    assert ((await stored(rack)).tenant, await rentals()) == ("a", [])
+    del rack.fails["deploy.image"]
+    for _ in range(2):
+        await rack.do("deploy", "m1", tenant="a", interrupt=True)
+    await rack.do("wipe", "m1", interrupt=True, disks=["large-1"], wipe_level=WipeLevel.CLEAR)
+    assert await rentals() == [("a", True)]
+    rack.fails["disk.wipe"] = "erase-failed"
+    await rack.do("wipe", "m1", interrupt=True, wipe_level=WipeLevel.CLEAR)
+    assert ((await stored(rack)).tenant, await rentals()) == ("a", [("a", False)])
+    events = await rack.database.query("SELECT type FROM outbox WHERE payload ->> 'owner' = 'a' ORDER BY id")
+    assert [row["type"] for row in events] == ["machine.handed-over", "machine.taken-back"]
+
+
 async def written_off(rack):
     rows = await rack.database.query("SELECT actor, details::text FROM audit_log WHERE action = 'machine.write-off'")
     return [(row["actor"], json.loads(row["details"])) for row in rows]

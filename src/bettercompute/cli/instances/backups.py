@@ -10,7 +10,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances.changes import polls, post, send_each
-from bettercompute.cli.instances.options import Instances, Wait, expand, given
+from bettercompute.cli.instances.options import Instances, OverQuota, Wait, expand, given
 from bettercompute.cli.options import Api, Json
 from bettercompute.errors import Unavailable
 from bettercompute.text.quantities import format_duration
@@ -33,6 +33,7 @@ def backup(
     json: Json = False,
     store: Annotated[str | None, typer.Option(help="Default: that of its plan, or else the default store.")] = None,
     whole: Annotated[bool, typer.Option("--whole", help="Store everything, and not only what has changed.")] = False,
+    over_quota: OverQuota = False,
 ) -> None:
     """Store what has changed on an instance's disk and volumes since its last backup. The guest goes on running.
 
@@ -44,7 +45,9 @@ def backup(
       better-compute instances backup 'db-[1-3]' --keep 7
     """
     names = expand(instance)
-    request = given({"name": name, "keep": keep, "store": store, "whole": whole or None})
+    request = given(
+        {"name": name, "keep": keep, "store": store, "whole": whole or None, "over_quota": over_quota or None}
+    )
     if cancel and request:
         raise typer.BadParameter("--cancel ends the backup that is running: leave the other options out")
     if name is not None and len(names) > 1:

@@ -14,7 +14,7 @@ from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import booking_options as booked
 from bettercompute.cli.instances.changes import polls, post
-from bettercompute.cli.instances.options import NoWait, Wait, expand, given
+from bettercompute.cli.instances.options import NoWait, OverQuota, Wait, expand, given
 from bettercompute.cli.instances.usage import day_of
 from bettercompute.cli.options import Api, Csv, Json, Selector, Wide
 from bettercompute.cli.tables import Column
@@ -49,6 +49,7 @@ def create(
     wait: Wait = None,
     api: Api = None,
     json: Json = False,
+    over_quota: OverQuota = False,
 ) -> None:
     """Book GPUs on one or several nodes, whole or not at all.
 
@@ -71,6 +72,7 @@ def create(
             "node_ids": expand(node) if node else None,
             "selector": selector,
             "owner": owner,
+            "over_quota": over_quota or None,
         }
     )
     client = ApiClient.from_environment(api)
@@ -191,7 +193,9 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
             # On a line of its own and not wrapped, so that it can be copied.
             output.print_output(f"{one['docker_run']} IMAGE\n")
         elif one.get("systemd_run"):
-            output.note(f"there is no `docker run` line: the CDI specification of {one['node_id']} is out of date")
+            output.note(
+                f"there is no `docker run` line: the CDI specification of {one['node_id'] or 'its node'} is out of date"
+            )
         if one.get("systemd_run"):
             output.print_output(f"{one['systemd_run']} PROGRAM\n")
 
@@ -369,7 +373,7 @@ def _summary(booking: _Booking) -> str:
         state, start, until = "cancelled", booking["booked_from"], booking["booked_until"]
     first_zone, zone = (datetime.fromisoformat(moment).astimezone().tzname() for moment in (start, until))
     return (
-        f"{booking['booking_id']}: {state}, {_gpus(booking)} on {_nodes(booking)}{owner}, "
+        f"{booking['booking_id']}: {state}, {_gpus(booking)}{_nodes(booking) and ' on '}{_nodes(booking)}{owner}, "
         f"{local(start)}{'' if first_zone == zone else f' {first_zone}'} to {local(until)} {zone}"
     )
 

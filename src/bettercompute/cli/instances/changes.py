@@ -159,11 +159,14 @@ def _why_not(instance: Mapping[str, Any], *, waited_ms: int) -> str:
     if state == "failed":
         return f"{name} failed: {cause}"
     if state == "lost":
-        return f"{name} is lost: {cause or 'its disk is gone'}; if {instance['node_id']} cannot get it back, delete it"
+        host = instance["node_id"] or "its host"
+        return f"{name} is lost: {cause or 'its disk is gone'}; if {host} cannot get it back, delete it"
     if state == "off":
         return f"{name} turned itself off: `better-compute instances console {name} --log` shows its last output"
     return f"{name} is {state}, because a later request changed it: `better-compute audit` shows whose"
 
 
 def _offline(instance: Mapping[str, Any]) -> str:
-    return f"its host {instance['node_id']} went offline {relative(instance['host_away_since'])}"
+    return " ".join(
+        filter(None, ("its host", instance["node_id"], "went offline", relative(instance["host_away_since"])))
+    )

@@ -13,7 +13,7 @@ from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes
 from bettercompute.cli.instances import backups, moves, options, snapshots, views
 from bettercompute.cli.instances.changes import SETTLED, change, confirmed, post
-from bettercompute.cli.instances.guest_files import read_ssh_keys, read_user_data
+from bettercompute.cli.instances.guest_files import read_password, read_ssh_keys, read_user_data
 from bettercompute.cli.instances.options import Instance, Instances, Wait, expand, given, split
 from bettercompute.cli.instances.usage import usage
 from bettercompute.cli.options import Api, Json, Selector, Why, Wide
@@ -69,12 +69,19 @@ def create(
         str | None, typer.Option(metavar="ID", help="Run it on this booking's node and GPUs, for the booking's time.")
     ] = None,
     backup_plan: options.BackupPlan = None,
+    plan: Annotated[str | None, typer.Option(help="Its size, limits and price, as `plans list` shows them.")] = None,
+    hostname: Annotated[str | None, typer.Option(help="The guest's full host name, e.g. server.example.com.")] = None,
+    password_file: options.PasswordFile = None,
+    ssh_password: Annotated[bool, typer.Option("--ssh-password", help="Let SSH take that password.")] = False,
+    reference: Annotated[str | None, typer.Option(help="What your shop calls the order.")] = None,
+    over_quota: options.OverQuota = False,
 ) -> None:
     """Create an instance on a host that has room, and start it.
 
     \b
     Examples:
       better-compute instances create web-1 --image debian-12 --ssh-key ~/.ssh/id_ed25519.pub --wait 2m
+      better-compute instances create web-2 --image debian-12 --plan small --owner acme --reference order-1042
       better-compute instances create 'db-[1-3]' --image debian-12 --vcpus 4 --memory 8GiB --volume 100GiB
       better-compute instances create train-1 --image debian-12 --vcpus 16 --memory 128GiB --gpus 2 --gpu-model H100
       better-compute instances create train-2 --image debian-12 --vcpus 16 --memory 128GiB --booking 0199c2f4-5a1e
@@ -109,6 +116,12 @@ def create(
             "booking_id": booking,
             "backup_plan": options.plan_named(backup_plan),
             "protected": protected,
+            "plan": plan,
+            "hostname": hostname,
+            "password": read_password(password_file, option="--password-file"),
+            "ssh_password": ssh_password or None,
+            "reference": reference,
+            "over_quota": over_quota or None,
         }
     )
     client = ApiClient.from_environment(api)
@@ -121,16 +134,18 @@ def create(
         json=json,
     )
     if not json:
-        output.note(_next_step(made[0], has_keys=bool(ssh_key)))
+        output.note(_next_step(made[0], has_keys=bool(ssh_key), has_password=bool(password_file)))
 
 
-def _next_step(instance: dict[str, Any], *, has_keys: bool) -> str:
+def _next_step(instance: dict[str, Any], *, has_keys: bool, has_password: bool) -> str:
     name = instance["name"]
     if instance.get("booking_id") and not instance["device_ids"]:
         return f"{name} starts with its GPUs when booking {instance['booking_id']} is active"
     when = "once it has booted" if instance["state"] == "running" else f"when `instances show {name}` says running"
     if has_keys:
         return f"next, {when}: better-compute instances ssh USER@{name} (USER is the image's, such as debian or ubuntu)"
+    if has_password:
+        return f"next, {when}: better-compute instances console {name}, and log in as root"
     return (
         f"next, {when}: better-compute instances console {name} (it has no --ssh-key; `instances password {name}` sets "
         "a password for root)"
@@ -146,6 +161,7 @@ def list_instances(
     api: Api = None,
     json: Json = False,
     wide: Wide = False,
+    reference: Annotated[str | None, typer.Option(help="Only those of this order.")] = None,
 ) -> None:
     """List instances.
 
@@ -154,11 +170,13 @@ def list_instances(
       better-compute instances list --owner acme --state failed
     """
     client = ApiClient.from_environment(api)
-    found = client.pages("/v1/instances", owner=owner, node_id=node, state=state, all=everything or None)
+    found = client.pages(
+        "/v1/instances", owner=owner, node_id=node, state=state, all=everything or None, reference=reference
+    )
     if json:
         for instance in found:
             output.print_json(instance)
-    elif owner or node or state:
+    elif owner or node or state or reference:
         views.print_list(found, wide=wide, empty="no instance matches")
     else:
         views.print_list(found, wide=wide, empty="no instances: `better-compute instances create` makes one")
@@ -309,12 +327,19 @@ def set_instance(
     shutdown_timeout: options.ShutdownTimeout = None,
     why: Why = None,
     backup_plan: options.BackupPlan = None,
+    plan: Annotated[str | None, typer.Option(help="Another plan, with its size and limits, or `none`.")] = None,
+    restart: Annotated[bool, typer.Option("--restart", help="Restart a running guest for its new size.")] = False,
+    start: Annotated[bool, typer.Option("--start", help="Start it afterwards, as after a suspension.")] = False,
+    over_quota: options.OverQuota = False,
 ) -> None:
-    """Change sizes and volumes of a stopped instance, or rules, limits and the backup plan of any.
+    """Change an instance's plan, sizes, volumes, rules, limits or backup plan.
+
+    Sizes change while it is stopped, or with --restart. If its host has no room, the guest runs on untouched.
 
     \b
     Examples:
       better-compute instances set web-1 --vcpus 4 --memory 8GiB --disk 40GiB
+      better-compute instances set web-1 --plan large --restart --wait 3m
       better-compute instances set web-1 --allow tcp/80,tcp/443 --bandwidth 100Mbit --cpu-limit 150%
       better-compute instances set web-1 --no-protected
     """
@@ -338,10 +363,12 @@ def set_instance(
             "protected": protected,
             "suspended": suspended,
             "backup_plan": options.plan_named(backup_plan),
+            "plan": options.plan_named(plan),
         }
     )
     if not request:
         raise typer.BadParameter("nothing to change: give an option, such as --memory 4GiB; --help lists them")
+    request |= given({"restart": restart or None, "start": start or None, "over_quota": over_quota or None})
     client, names = ApiClient.from_environment(api), expand(instance)
     if remove_volume:
         names = confirmed(client, names, f"This deletes volume {', '.join(remove_volume)} of", yes=yes)
@@ -356,7 +383,8 @@ def set_instance(
         return changed
 
     outcomes = change(client, names, send, wanted=SETTLED, wait_ms=wait, json=json)
-    if any(one["state"] in {"starting", "stopping"} for one in outcomes) and not json and suspended is None:
+    is_quiet = json or restart or start or suspended is not None
+    if any(one["state"] in {"starting", "stopping"} for one in outcomes) and not is_quiet:
         output.note("this change restarts no guest: the state settles when the host has confirmed it")
 
 
@@ -392,14 +420,27 @@ def delete(
 
 
 @app.command()
-def password(instance: Instance, wait: Wait = None, api: Api = None, json: Json = False) -> None:
-    """Set a new random password for root, print it once, and restart the instance.
+def password(
+    instance: Instance,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+    password_file: options.PasswordFile = None,
+) -> None:
+    """Set a new password for root, and restart the instance. A random one is printed once.
 
     \b
     Example:
       better-compute instances password web-1 --wait 2m
     """
-    _with_password(ApiClient.from_environment(api), instance, "password", {}, wait_ms=wait, json=json)
+    _with_password(
+        ApiClient.from_environment(api),
+        instance,
+        "password",
+        given({"password": read_password(password_file, option="--password-file")}),
+        wait_ms=wait,
+        json=json,
+    )
 
 
 @app.command()
@@ -473,9 +514,10 @@ def _with_password(
     client: ApiClient, instance: str, action: str, request: dict[str, Any], *, wait_ms: int | None, json: bool
 ) -> None:
     answer = post(client, path_of("instances", instance, action), request)
-    if answer["password"] is None:
+    is_chosen = "password" in request
+    if answer["password"] is None and not is_chosen:
         output.fail("the answer with the password was lost on its way, and it is not stored: run the command again")
     # Before the wait, which may fail or be interrupted.
-    if not json:
+    if not (json or is_chosen):
         output.console.print(f"password of root, shown only once: {answer['password']}")
     change(client, [instance], lambda _: answer, wanted=["running"], wait_ms=wait_ms, json=json)

@@ -201,3 +201,16 @@ def read_bytes(name: str) -> bytes:
     if len(data) > files.TEXT_BYTES_MAX:
         raise ValueError("it is larger than 1 MiB; is it the right file?")
     return data
+
+
+def read_password(file: str | None, *, option: str = "--bmc-password-file") -> str | None:
+    """Return the one line of a password file, if one is given."""
+    if file is None:
+        return None
+    try:
+        password = files.decode(read_bytes(file)).strip("\n")
+    except ValueError as error:
+        raise typer.BadParameter(f"{option} {file}: {error}") from None
+    if not password or "\n" in password:
+        raise typer.BadParameter(f"{option} {file}: it must have one line, which is the password")
+    return password

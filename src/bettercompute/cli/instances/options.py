@@ -180,3 +180,7 @@ ShutdownTimeout = Annotated[
 BackupPlan = Annotated[
     str | None, typer.Option("--backup-plan", metavar="PLAN", help="Back it up by this plan, or by `none`.")
 ]
+OverQuota = Annotated[bool, typer.Option("--over-quota", help="Do it even if the owner has no quota left.")]
+PasswordFile = Annotated[
+    str | None, typer.Option("--password-file", metavar="FILE", help="Root's password is in this file; - reads stdin.")
+]

@@ -10,7 +10,7 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes
 from bettercompute.cli.instances.changes import SETTLED, change, confirmed, post
-from bettercompute.cli.instances.options import Instance, Instances, Wait, expand, given
+from bettercompute.cli.instances.options import Instance, Instances, OverQuota, Wait, expand, given
 from bettercompute.cli.options import Api, Json
 
 __all__ = ["revert", "snapshot"]
@@ -23,6 +23,7 @@ def snapshot(
     wait: Wait = None,
     api: Api = None,
     json: Json = False,
+    over_quota: OverQuota = False,
 ) -> None:
     """Take a snapshot of an instance's disks, or remove one. The guest goes on running.
 
@@ -40,7 +41,9 @@ def snapshot(
     def send(one: str) -> Any:
         if remove is not None:
             return client.delete(path_of("instances", one, "snapshots", remove))
-        return post(client, path_of("instances", one, "snapshots"), given({"name": name}))
+        return post(
+            client, path_of("instances", one, "snapshots"), given({"name": name, "over_quota": over_quota or None})
+        )
 
     for found in change(client, expand(instance), send, wanted=SETTLED, wait_ms=wait, json=json):
         if not json:

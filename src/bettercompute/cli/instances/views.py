@@ -23,7 +23,8 @@ def summary(instance: Mapping[str, Any]) -> str:
     """Return `web-1: running on host-1, 10.213.0.2`."""
     if instance["state"] == "deleted":
         return f"{instance['name']}: deleted"
-    return ", ".join([f"{instance['name']}: {instance['state']} on {instance['node_id']}", *instance["addresses"]])
+    where = f" on {instance['node_id']}" if instance["node_id"] else ""
+    return ", ".join([f"{instance['name']}: {instance['state']}{where}", *instance["addresses"]])
 
 
 def plan_of(instance: Mapping[str, Any]) -> str:
@@ -67,6 +68,7 @@ def _notes(instance: Mapping[str, Any]) -> list[str]:
         "suspended": instance["suspended"],
         "backup overdue": instance.get("backup_overdue"),
         "rescue": instance["rescue_image"],
+        "left over": instance.get("left_over"),
     }
     return [note for note, applies in facts.items() if applies]
 
@@ -102,6 +104,9 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "reason": cause(instance),
             **dict(map(_workflow_fact, newest.values())),
             "owner": instance["owner"],
+            "plan": instance.get("plan") and f"{instance['plan']}, version {instance['plan_version']}",
+            "hostname": instance.get("hostname"),
+            "reference": instance.get("reference"),
             "node": instance["node_id"],
             "node offline since": dated(instance["host_away_since"]),
             "image": instance["image"],
@@ -109,6 +114,7 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "vcpus": instance["vcpus"],
             "memory": format_size(instance["memory_bytes"]),
             "gpus": ", ".join(instance.get("device_ids", ())),
+            "gpu model": instance.get("gpu_model"),
             "booking": instance.get("booking_id"),
             "disk": format_size(instance["disk_bytes"]),
             "volumes": "\n".join(

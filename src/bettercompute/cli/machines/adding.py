@@ -12,7 +12,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.instances.guest_files import read_bytes
+from bettercompute.cli.instances.guest_files import read_bytes, read_password
 from bettercompute.cli.node_names import fold
 from bettercompute.cli.options import Api, Json
 from bettercompute.text import files
@@ -211,19 +211,6 @@ def _decode_list(data: bytes) -> tuple[str, bool]:
             raise
     output.note("the list is not UTF-8, so it is read as Windows-1252")
     return files.decode(data.decode("cp1252").encode()), True
-
-
-def read_password(file: str | None, *, option: str = "--bmc-password-file") -> str | None:
-    """Return the one line of a password file, if one is given."""
-    if file is None:
-        return None
-    try:
-        password = files.decode(read_bytes(file)).strip("\n")
-    except ValueError as error:
-        raise typer.BadParameter(f"{option} {file}: {error}") from None
-    if not password or "\n" in password:
-        raise typer.BadParameter(f"{option} {file}: it must have one line, which is the password")
-    return password
 
 
 def _pairs(texts: Sequence[str] | None, *, option: str, example: str) -> dict[str, str]:

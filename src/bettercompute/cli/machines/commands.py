@@ -153,6 +153,7 @@ def show(machine: _Machine, api: Api = None, json: Json = False) -> None:
             "machine": found["name"],
             "state": found["state"],
             "tenant": found.get("tenant"),
+            "rented since": dated(found.get("rented_since")),
             "unconfirmed": f"since a restore: better-compute machines confirm {found['name']}"
             if found.get("unconfirmed")
             else None,

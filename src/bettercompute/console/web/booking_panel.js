@@ -11,6 +11,7 @@ import { h } from "./dom.js";
 import { asked, customer, draw, go, offer, want } from "./frame.js";
 import { entries, localMoment, moment } from "./inputs.js";
 import { openInBooking, PROVIDER } from "./instance_create.js";
+import { BUYER, orderDialog } from "./orders.js";
 import { facts, mark, missing, nodeLink, opened, quiet, table, time, withCode } from "./lists.js";
 import { dryRun, losses } from "./preview.js";
 import { counted, during, iso, listed, number, size, timeZone, when } from "./words.js";
@@ -40,10 +41,10 @@ function takeFocus(element) {
 export function bookingPanel(id) {
   const reading = read(`/v1/bookings/${encodeURIComponent(id)}`, EVERY_MS), booking = reading.value;
   const acts = booking && (booking.at_risk || isLive(booking)) && [
-    isLive(booking) && offer("Extend…", PROVIDER, () => extendDialog(booking)),
+    isLive(booking) && offer("Extend…", BUYER, () => extendDialog(booking)),
     offer("Repair…", PROVIDER, () => repairDialog(booking)),
-    offer("End…", PROVIDER, () => endDialog(booking)),
-    takesInstance(booking) && offer("Create instance…", PROVIDER, () => createInstance(booking)),
+    offer("End…", BUYER, () => endDialog(booking)),
+    takesInstance(booking) && offer("Create instance…", BUYER, () => createInstance(booking)),
   ];
   return sidePanel(
     `booking ${id}`,
@@ -68,6 +69,7 @@ const takesInstance = (booking) =>
 
 /** @param {Booking} booking */
 function createInstance(booking) {
+  if (customer()) return orderDialog({ booking_id: booking.booking_id });
   const node_id = booking.node_ids.includes(asked("node")) ? asked("node") : "";
   go("/console/instances");
   openInBooking(booking, node_id);
@@ -81,7 +83,7 @@ const named = (booking) => counted(booking.total_gpus, "GPU") + (booking.owner &
 
 /** @param {Booking} booking */
 function details(booking) {
-  const { state, at_risk, message, node_ids, vcpus, memory_bytes, binding, created_by } = booking;
+  const { state, at_risk, message, vcpus, memory_bytes, binding, created_by } = booking;
   const { starts_at, ends_at, booked_from, booked_until, booked_seconds, delivered_seconds } = booking;
   const parts = /** @type {Booking[]} */ (booking.allocations).filter((one) => !one.replaced_by);
   const first = parts.find((one) => one.node_id === asked("node")) ?? parts[0];
@@ -97,9 +99,7 @@ function details(booking) {
       booked: booked_until && booked_until !== ends_at && during(booked_from, booked_until),
       delivered: booked_seconds > 0 &&
         `${hours(delivered_seconds)} of ${hours(booked_seconds)} GPU-hours${isLive(booking) ? " so far" : ""}`,
-      size: `${node_ids.length > 1 ? `${number(node_ids.length)} nodes × ` : ""}${booking.gpus} ${
-        shortModel(booking.model)
-      }`,
+      size: `${parts.length > 1 ? `${number(parts.length)} nodes × ` : ""}${booking.gpus} ${shortModel(booking.model)}`,
       limits: [vcpus && counted(vcpus, "vCPU"), memory_bytes && `${size(memory_bytes)} of memory`].filter(Boolean).join(
         ", ",
       ),
@@ -115,14 +115,24 @@ function details(booking) {
         class: "part",
         mounted: () => seek(first.node_id),
       },
-      h("h3", null, "On ", customer() ? first.node_id : nodeLink(first.node_id), standing(first, booking)),
+      h(
+        "h3",
+        null,
+        "On ",
+        customer() ? first.node_id || "its first node" : nodeLink(first.node_id),
+        standing(first, booking),
+      ),
       allocation(first, booking),
     ),
     h(
       "div",
       null,
       parts.filter((one) => one !== first).map((one) =>
-        opened(one.allocation_id, ["On ", one.node_id, standing(one, booking)], () => allocation(one, booking))
+        opened(
+          one.allocation_id,
+          ["On ", one.node_id || "another node", standing(one, booking)],
+          () => allocation(one, booking),
+        )
       ),
     ),
   ];
@@ -183,7 +193,7 @@ function extendDialog(booking) {
 
 /** @param {Booking} booking */
 function endDialog(booking) {
-  const values = { typed: "" }, count = String(booking.total_gpus), where = listed(booking.node_ids);
+  const values = { typed: "" }, count = String(booking.total_gpus), where = listed(booking.node_ids) || "its nodes";
   formDialog(`End the booking of ${named(booking)}`, {
     button: "End",
     content: () => [

@@ -41,6 +41,10 @@ export const dialogView = () =>
 
 export const closeButton = () => h("button", { type: "button", onclick: closeDialog }, "Close");
 
+/** A secret that cannot be read again. @param {string} title @param {string} secret */
+export const showOnce = (title, secret, sentence = "It is shown only now.") =>
+  openDialog(title, () => [h("p", null, sentence), copyable(secret), h("div", { class: "buttons" }, closeButton())]);
+
 /** What stands beside a picture, so that the picture stays in sight.
  * @param {any} key @param {string} title @param {() => unknown} close @param {...any} content */
 export const sidePanel = (key, title, close, ...content) =>

@@ -17,6 +17,9 @@ export const OWNER_LABEL = "bc.dev/owner";
 /** The customer who is signed in, or "" for the provider. */
 export const customer = () => frame.me?.labels?.[OWNER_LABEL] ?? "";
 
+/** Whether that customer may order, and sees its cost. */
+export const hasSelfService = () => Boolean(frame.me?.self_service);
+
 export const draw = () => news.dispatchEvent(new Event("change"));
 
 /** Show another address of this page. @param {string} path */
@@ -46,12 +49,14 @@ export function want(wanted) {
 }
 
 /** `needs`: a role. `login`: as whom programs run. `whole`: closed to a token with a label scope.
- * `provider`: closed to a customer's token.
- * @typedef {{needs?: string, login?: string, whole?: boolean, provider?: boolean}} Right */
+ * `provider`: closed to a customer's token. `buyer`: open to one with self-service all the same.
+ * @typedef {{needs?: string, login?: string, whole?: boolean, provider?: boolean, buyer?: boolean}} Right */
 
 /** Why the token may not do this, or "". @param {Right} right */
-export function refusal({ needs = "viewer", login = "none", whole = false, provider = false }) {
+export function refusal({ needs = "viewer", login = "none", whole = false, provider = false, buyer = false }) {
   const me = /** @type {Me} */ (frame.me);
+  if (me.suspended && needs !== "viewer") return "Your account is suspended.";
+  if (buyer && hasSelfService()) return refusal({ needs: needs === "admin" ? "operator" : needs });
   if ((provider || whole) && customer()) {
     return `This is the provider's. Your token is for the instances of ${customer()}.`;
   }

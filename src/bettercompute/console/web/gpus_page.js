@@ -10,6 +10,7 @@ import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { address, asked, customer, offer, refusal, want } from "./frame.js";
 import { PROVIDER } from "./instance_create.js";
+import { bookDialog, BUYER, mayBook } from "./orders.js";
 import { hosts } from "./instances.js";
 import { findBox, findProblem, mark, missing, PAGE_ROWS, pageLinks, quiet, top, withCode } from "./lists.js";
 import { meets, misread, NODE_COLUMNS, parse } from "./selector.js";
@@ -121,8 +122,9 @@ export function gpusPage() {
   return [
     top(
       headline(view, models.length > 0),
-      findBox(customer() ? "Node, or state=active" : "Node, owner, or owner=acme,rack=7"),
+      findBox(customer() ? "e.g. state=active" : "Node, owner, or owner=acme,rack=7"),
       book && offer("Book…", PROVIDER, () => openBook()),
+      mayBook() && offer("Book…", BUYER, bookDialog),
     ),
     h(
       "div",
@@ -311,7 +313,7 @@ function days({ found, steps, total }) {
         h("ul", null, bookings.map(entry)),
       );
     }),
-    !all.length && quiet(customer() ? "Your provider books GPUs for you." : "Nothing is booked."),
+    !all.length && quiet(customer() && !mayBook() ? "Your provider books GPUs for you." : "Nothing is booked."),
     pageLinks(all.length > end && end),
   );
 }

@@ -5,13 +5,15 @@ import { readPlans } from "./backups_page.js";
 import { copyable } from "./copy.js";
 import { attempt, checkbox, choice, closeButton, field, fields, formDialog, openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { customer, offer } from "./frame.js";
+import { customer, offer, refusal } from "./frame.js";
 import { PROVIDER } from "./instance_create.js";
 import { whole } from "./inputs.js";
 import { imageChoice, keysField, limitFields, ruleFields, sizeFields, userDataField } from "./instance_fields.js";
 import { changeBody, instanceCommand, seedOf, typedOf } from "./instance_request.js";
-import { facts, quiet } from "./lists.js";
+import { facts, query, quiet } from "./lists.js";
+import { BUYER, planChoice, readSalesPlans } from "./orders.js";
 import { dryRun, losses } from "./preview.js";
+import { shellLine } from "./run_request.js";
 import { clock, counted, exactDuration, size } from "./words.js";
 
 /** An instance as `GET /v1/instances/ID` answers it. @typedef {Record<string, any>} Detail */
@@ -40,16 +42,18 @@ export function instanceActs(instance) {
   /** @param {string} name @param {import("./frame.js").Right} right @param {(instance: Detail) => unknown} open */
   const button = (name, right, open) => offer(name, right, () => open(instance));
   const more = [
-    !isMoving && button("Change…", PROVIDER, changeDialog),
+    !isMoving && button("Change…", BUYER, changeDialog),
+    !isMoving && state !== "lost" && !refusal(BUYER) && readSalesPlans().value?.items.length > 0 &&
+    button("Change the plan…", BUYER, planDialog),
     !suspended && button("Suspend…", PROVIDER, suspendDialog),
     canRebuild(instance) && button("Rebuild…", OPERATOR, rebuildDialog),
     canBoot && button("Password…", OPERATOR, passwordDialog),
     canRebuild(instance) &&
     (rescue_image ? button("End rescue…", OPERATOR, endRescueDialog) : button("Rescue…", OPERATOR, rescueDialog)),
     !isBusy(instance) && state !== "lost" &&
-    [button("Back up…", PROVIDER, backupDialog), button("Move…", PROVIDER, moveDialog)],
+    [button("Back up…", BUYER, backupDialog), button("Move…", PROVIDER, moveDialog)],
     button("Repair…", PROVIDER, repairDialog),
-    button("Delete…", PROVIDER, deleteDialog),
+    button("Delete…", BUYER, deleteDialog),
   ].flat().filter(Boolean);
   return [
     suspended && !isMoving && button("Lift the suspension…", PROVIDER, liftDialog),
@@ -67,11 +71,11 @@ export const pathOf = ({ instance_id }) => `/v1/instances/${instance_id}`;
 
 /** `destroys`: whether the name must be typed. `needsHost`: whether it waits while the host is away.
  * @param {Detail} instance @param {string} verb of the route and the command line
- * @param {{button: string, title?: string, content: () => any, body?: () => any, isReady?: () => boolean, destroys?: () => boolean, needsHost?: boolean}} form */
+ * @param {{button: string, title?: string, content: () => any, body?: () => any, why?: () => string, isReady?: () => boolean, destroys?: () => boolean, needsHost?: boolean}} form */
 function actDialog(
   instance,
   verb,
-  { button, title, content, body, isReady = () => true, destroys = () => false, needsHost = true },
+  { button, title, content, body, why = () => "", isReady = () => true, destroys = () => false, needsHost = true },
 ) {
   const { name, instance_id, host_away_since } = instance, values = { typed: "" };
   const method = { set: "PATCH", delete: "DELETE" }[verb] ?? "POST";
@@ -86,9 +90,13 @@ function actDialog(
     ],
     isReady: () => isReady() && (!destroys() || values.typed.trim().toLowerCase() === name),
     // By its id: another owner's instance may have the same name.
-    command: () => instanceCommand(verb, instance_id, body?.()),
+    command: () => instanceCommand(verb, instance_id, body?.()) + (why() && ` ${shellLine(["--why", why()])}`),
     submit: async (key) => {
-      const { password } = await ask(path, { method, body: body?.(), key: method === "POST" ? key : undefined });
+      const { password } = await ask(query(path, { why: why() }), {
+        method,
+        body: body?.(),
+        key: method === "POST" ? key : undefined,
+      });
       if (verb === "password" || verb === "rescue" && !body?.().off) showPassword(name, password);
     },
   });
@@ -107,25 +115,52 @@ const showPassword = (name, password) =>
 const says = (text) => () => h("p", null, text);
 
 /** @param {Detail} instance */
-const suspendDialog = (instance) =>
+function suspendDialog(instance) {
+  const values = { why: "" }, goesOn = isBusy(instance) ? ` The ${instance.workflow.type} goes on.` : "";
   actDialog(instance, "set", {
     button: "Suspend",
-    content: says(
-      `It stops, and its owner may only look at it.${
-        isBusy(instance) ? ` The ${instance.workflow.type} goes on.` : ""
-      }`,
-    ),
+    content: () => [
+      h("p", null, `It stops, and its owner may only look at it.${goesOn}`),
+      field("Why", values, "why", { placeholder: "for the audit log; the owner does not see it" }),
+    ],
     body: () => ({ suspended: true }),
+    why: () => values.why.trim(),
   });
+}
 
 /** @param {Detail} instance */
-const liftDialog = (instance) =>
+function liftDialog(instance) {
+  const values = { start: false };
   actDialog(instance, "set", {
     title: `Lift the suspension of ${instance.name}`,
     button: "Lift",
-    content: says("It stays stopped, and its owner may start it again."),
-    body: () => ({ suspended: false }),
+    content: () => [h("p", null, "Its owner may use it again."), checkbox("Start it", values, "start")],
+    body: () => ({ suspended: false, ...filled(values) }),
   });
+}
+
+/** @param {Detail} instance */
+function planDialog(instance) {
+  const values = { plan: instance.plan }, { network, disk_bytes, dedicated } = instance;
+  actDialog(instance, "set", {
+    title: `Change the plan of ${instance.name}`,
+    button: "Change",
+    content: () => [
+      planChoice(
+        values,
+        (plan) => plan.network === network && plan.disk_bytes >= disk_bytes && plan.dedicated === dedicated,
+      ),
+      h(
+        "p",
+        null,
+        instance.state === "running" && h("b", null, "The guest restarts if its size changes. "),
+        "A disk only grows, so there is no way back to a plan with a smaller one.",
+      ),
+    ],
+    body: () => ({ plan: values.plan, restart: true }),
+    isReady: () => Boolean(values.plan),
+  });
+}
 
 const CUT = "The guest loses its power at once, and what it has not written to its disks.";
 
@@ -240,7 +275,7 @@ function deleteDialog(instance) {
         null,
         h("b", null, `Everything on its ${disks} is lost.`),
         " Its addresses are given to others.",
-        owner && ` It belongs to ${owner}.`,
+        owner && !customer() && ` It belongs to ${owner}.`,
       ),
       protection(instance),
     ],
@@ -263,7 +298,7 @@ function changeDialog(instance) {
           ? "Disks only grow."
           : "Sizes and volumes change only while it is stopped. The rest takes effect at once.",
       ),
-      sizeFields(values, { disabled: !isStopped }),
+      !customer() && sizeFields(values, { disabled: !isStopped || Boolean(instance.plan) }),
       isStopped && [
         ids.map((/** @type {string} */ id) =>
           fields(
@@ -275,9 +310,9 @@ function changeDialog(instance) {
         ),
         field("Add volumes", values, "volumes", { placeholder: "e.g. 100GiB, 1TiB" }),
       ],
-      limitFields(values),
+      !customer() && limitFields(values),
       ruleFields(values),
-      h(
+      !customer() && h(
         "div",
         null,
         checkbox("Protected from delete and rebuild", values, "protected"),
@@ -308,10 +343,10 @@ export function backupDialog(instance) {
         "What has changed since its last backup goes into the store. A running guest runs on.",
       ),
       fields(
-        field("Name of the backup", values, "name", { placeholder: `${instance.name}-DATE-TIME` }),
+        !customer() && field("Name of the backup", values, "name", { placeholder: `${instance.name}-DATE-TIME` }),
         field("Keep only the newest", values, "keep", { placeholder: "all; or e.g. 7", inputmode: "numeric" }),
       ),
-      checkbox("Store everything, and begin a new chain", values, "whole"),
+      !customer() && checkbox("Store everything, and begin a new chain", values, "whole"),
       values.keep.trim() && h("p", null, h("b", null, "Older backups that no plan has made are deleted.")),
     ],
     body: () => ({ ...filled({ name: values.name, whole: values.whole }), keep: whole(values.keep) }),

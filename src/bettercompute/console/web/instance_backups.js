@@ -3,7 +3,7 @@
 import { ask } from "./api.js";
 import { attempt, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { customer, go, offer } from "./frame.js";
+import { customer, go, hasSelfService, offer } from "./frame.js";
 import {
   backupDialog,
   cancelDialog,
@@ -16,6 +16,7 @@ import {
 } from "./instance_acts.js";
 import { openClone, PROVIDER } from "./instance_create.js";
 import { mark, marked, pages, quiet, table, time, withCode } from "./lists.js";
+import { BUYER, orderDialog } from "./orders.js";
 import { shellLine } from "./run_request.js";
 import { clock, counted, size } from "./words.js";
 
@@ -46,7 +47,7 @@ export function workflowNote(instance) {
       "div",
       { class: "acts" },
       `A ${type} runs since ${clock(started_at)}: ${Object.hasOwn(STEPS, step) ? STEPS[step] : step}${copied}`,
-      offer("Cancel…", PROVIDER, () => cancelDialog(instance)),
+      offer("Cancel…", type === "backup" ? BUYER : PROVIDER, () => cancelDialog(instance)),
     ),
     message && quiet(withCode(message)),
   ];
@@ -56,6 +57,7 @@ export function workflowNote(instance) {
 export function backupsView(instance) {
   /** @param {any} backup */
   const clone = (backup) => () => {
+    if (customer()) return orderDialog({ image: backup.name, clone_of: backup.name, plan: instance.plan });
     go("/console/instances");
     openClone(instance, backup);
   };
@@ -75,8 +77,8 @@ export function backupsView(instance) {
           canRebuild(instance) && offer("Restore…", OPERATOR, () => restoreDialog(instance, backup)),
           backup.backup && backup.backup.state !== "verifying" && !isGone(instance) &&
             offer("Verify", PROVIDER, () => attempt(() => ask(`/v1/images/${backup.name}/verify`, { method: "POST" }))),
-          offer("Clone…", PROVIDER, clone(backup)),
-          offer("Delete…", { ...PROVIDER, whole: true }, () => deleteDialog(backup.name)),
+          offer("Clone…", BUYER, clone(backup)),
+          offer("Delete…", { ...BUYER, whole: true }, () => deleteDialog(backup.name)),
         ),
     });
   const { backup_plan, backup_due_at } = instance;
@@ -85,13 +87,13 @@ export function backupsView(instance) {
     h("p", null, `The plan ${backup_plan} backs it up. The next backup is due at ${clock(backup_due_at)}.`),
     pages(
       `/v1/images?backup_of=${instance.instance_id}&limit=500`,
-      customer() ? "There is no backup. Your provider makes them." : "There is no backup.",
+      customer() && !hasSelfService() ? "There is no backup. Your provider makes them." : "There is no backup.",
       list,
     ),
     h(
       "div",
       { class: "acts" },
-      !isGone(instance) && !isBusy(instance) && offer("Back up now…", PROVIDER, () => backupDialog(instance)),
+      !isGone(instance) && !isBusy(instance) && offer("Back up now…", BUYER, () => backupDialog(instance)),
       !isGone(instance) && offer("Choose a plan…", { ...PROVIDER, whole: true }, () => planChoiceDialog(instance)),
     ),
   ];

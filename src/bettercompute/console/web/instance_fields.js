@@ -3,6 +3,7 @@
 import { read } from "./api.js";
 import { shortModel } from "./bookings.js";
 import { checkbox, choice, field, fields } from "./dialog.js";
+import { customer } from "./frame.js";
 import { LIMITS } from "./instance_request.js";
 import { hosts } from "./instances.js";
 import { missing, quiet, withCode } from "./lists.js";
@@ -67,7 +68,7 @@ export const userDataField = (values, placeholder) => field("User data", values,
 /** @param {Values} values */
 export const ruleFields = (values) => [
   field("Allow in", values, "allow", { placeholder: "e.g. tcp/80, tcp/22@203.0.113.0/24" }),
-  field("Deny out", values, "deny_out", { placeholder: "e.g. tcp/25" }),
+  !customer() && field("Deny out", values, "deny_out", { placeholder: "e.g. tcp/25" }),
   checkbox("SSH only through the host", values, "ssh_host_only"),
 ];
 

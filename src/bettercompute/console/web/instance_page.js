@@ -101,11 +101,14 @@ function overview(one) {
       addresses: one.addresses.length > 0 &&
         [one.addresses.join(", "), h("span", { class: "quiet" }, ` in ${one.network}`)],
       owner: !customer() && ownerLink(one.owner),
+      "host name": one.hostname,
+      reference: one.reference,
       host: !customer() && nodeLink(one.node_id),
       made: [time(one.created_at), one.created_by && ` by ${one.created_by}`, one.protected && "; protected"],
       id: h("code", null, one.instance_id),
     }),
     facts({
+      plan: one.plan,
       size: joined(
         counted(one.vcpus, one.dedicated ? "dedicated vCPU" : "vCPU"),
         `${size(one.memory_bytes)} of memory${one.huge_pages ? " in huge pages" : ""}`,

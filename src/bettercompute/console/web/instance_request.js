@@ -73,6 +73,8 @@ const NUMBERS = {
 /** @type {Record<string, string>} */
 const TEXTS = {
   image: "--image",
+  plan: "--plan",
+  hostname: "--hostname",
   owner: "--owner",
   network: "--network",
   node_id: "--node",
@@ -173,9 +175,8 @@ export function instanceCommand(route, instance, body = {}) {
     ...each("--remove-volume", body.remove_volumes ?? []),
     ...RULES.flatMap((name) => each(option(name), body[name]?.length === 0 ? ["default"] : body[name] ?? [])),
     ...each("--ssh-key", body.ssh_keys ?? []),
-    ...[...SWITCHES, "off", "host_is_off", "force", "whole", "erase_first", "drop_snapshots"].flatMap((name) =>
-      name in body ? option(name, !body[name]) : []
-    ),
+    ...[...SWITCHES, "off", "host_is_off", "force", "whole", "erase_first", "drop_snapshots", "restart", "start"]
+      .flatMap((name) => name in body ? option(name, !body[name]) : []),
     ...verb === "rebuild" && body.volumes ? ["--volumes"] : [],
     ...verb === "backup"
       ? ["name", "keep"].flatMap((name) => body[name] === undefined ? [] : [option(name), String(body[name])])

@@ -3,9 +3,9 @@
 import { ask } from "./api.js";
 import { field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { customer, offer } from "./frame.js";
+import { customer, hasSelfService, offer } from "./frame.js";
 import { canRebuild, isBusy, isGone, OPERATOR, pathOf, protection } from "./instance_acts.js";
-import { PROVIDER } from "./instance_create.js";
+import { BUYER } from "./orders.js";
 import { marked, quiet, table, time } from "./lists.js";
 import { shellLine } from "./run_request.js";
 import { clock, size } from "./words.js";
@@ -23,7 +23,9 @@ export function snapshotsView(instance) {
   const { snapshots } = instance, isFree = !isGone(instance) && !isBusy(instance);
   return [
     snapshots.length === 0
-      ? quiet(customer() ? "There is no snapshot. Your provider takes them." : "There is no snapshot.")
+      ? quiet(
+        customer() && !hasSelfService() ? "There is no snapshot. Your provider takes them." : "There is no snapshot.",
+      )
       : table(snapshots, "name", {
         name: ({ name }) => name,
         state: ({ state }) => marked(state),
@@ -35,13 +37,13 @@ export function snapshotsView(instance) {
             { class: "acts" },
             one.state === "taken" && canRebuild(instance) &&
               offer("Revert…", OPERATOR, () => revertDialog(instance, one)),
-            one.state !== "removing" && isFree && offer("Remove…", PROVIDER, () => removeDialog(instance, one.name)),
+            one.state !== "removing" && isFree && offer("Remove…", BUYER, () => removeDialog(instance, one.name)),
           ),
       }),
     h(
       "div",
       null,
-      isFree && snapshots.length < SNAPSHOTS_MAX && offer("Take a snapshot…", PROVIDER, () => takeDialog(instance)),
+      isFree && snapshots.length < SNAPSHOTS_MAX && offer("Take a snapshot…", BUYER, () => takeDialog(instance)),
     ),
   ];
 }

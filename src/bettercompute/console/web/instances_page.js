@@ -10,6 +10,7 @@ import { severalDialog } from "./instance_several.js";
 import { awaySince, BROKEN, hosts, instances, isHost } from "./instances.js";
 import { findBox, findProblem, mark, missing, quiet, top, withCode } from "./lists.js";
 import { LongTable } from "./long_table.js";
+import { BUYER, orderDialog } from "./orders.js";
 import { meets, misread, NODE_COLUMNS, parse } from "./selector.js";
 import { are, clock, counted, number, size, utc } from "./words.js";
 
@@ -83,6 +84,7 @@ export function instancesPage() {
       findBox(customer() ? "Name, address, or state=stopped" : "Name, address, or owner=acme,rack=7"),
       text.trim() && found.length > 1 && offer("All found…", OPERATOR, () => severalDialog(found)),
       canCreate && offer("Create…", PROVIDER, () => openCreate()),
+      customer() && offer("Create…", BUYER, () => orderDialog()),
     ),
     h(
       "div",
@@ -102,6 +104,7 @@ export function instancesPage() {
 
 /** @param {boolean} canCreate */
 function firstStep(canCreate) {
+  if (customer() && !refusal(BUYER)) return "Press “Create…”, and choose a plan.";
   if (customer()) return "Your provider makes instances for you. They then appear here by themselves.";
   if (!canCreate) return "No host is on sale. On the page of a node, press “More” and “Enable…”.";
   return refusal(PROVIDER) ? "An operator can create one." : "Press “Create…”, or click on a host's column.";

@@ -64,6 +64,7 @@ const MARKS = {
   draining: "amber",
   expired: "amber",
   paused: "amber",
+  suspended: "amber",
   warning: "amber",
   ...Object.fromEntries(
     ["active", "connected", "deployed", "live", "ok", "running", "succeeded", "taken", "verified"].map((

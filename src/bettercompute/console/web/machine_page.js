@@ -114,6 +114,7 @@ function overview(one) {
       "switch port": one.port_at_boot ? "may be in the boot network" : "",
       power: powerView(one),
       tenant: one.tenant,
+      "rented since": time(one.rented_since),
       labels: labelled(one.labels),
       variables: labelled(one.variables),
       added: [time(one.created_at), ` by ${one.created_by}`],

@@ -1,14 +1,16 @@
 // @ts-check
 /** The frame around the views: where we are, whether the connection is good, and who is signed in. */
 import { ask, news, read, reread, RETRY_MS, session, SESSION_KEY } from "./api.js";
+import { accountPage } from "./account_page.js";
 import { approvalsPage } from "./approvals_page.js";
 import { calendarKeys } from "./calendar.js";
+import { customersPage } from "./customers_page.js";
 import { closeDialog, dialogView, openDialog } from "./dialog.js";
 import { h, render } from "./dom.js";
 import { guardDrafts } from "./drafts.js";
 import { fleet } from "./fleet.js";
 import { fleetPage } from "./fleet_page.js";
-import { customer, draw, frame, go, refusal } from "./frame.js";
+import { customer, draw, frame, go, hasSelfService, refusal } from "./frame.js";
 import { takeFreshness } from "./freshness.js";
 import { gpusPage } from "./gpus_page.js";
 import { healthPage } from "./health_page.js";
@@ -26,17 +28,27 @@ import { machinesPage } from "./machines_page.js";
 import { networksPage } from "./networks_page.js";
 import { nodePage } from "./node_page.js";
 import { overviewPage } from "./overview_page.js";
+import { mayBook } from "./orders.js";
 import { pauseBar } from "./pause_bar.js";
 import { runPage } from "./run_page.js";
 import { runsPage } from "./runs_page.js";
 import { settingsPage } from "./settings_page.js";
-import { returnFromIssuer, signIn, signInView, signOut, takeTokenFromAddress } from "./sign_in.js";
+import {
+  followLink,
+  returnFromIssuer,
+  signIn,
+  signInView,
+  signOut,
+  takeLinkFromAddress,
+  takeTokenFromAddress,
+} from "./sign_in.js";
 import { clock, labelled, timeZone } from "./words.js";
 import { zone } from "./zone.js";
 
 /** `whole`: closed to a token with a label scope. `provider`: closed to a customer's token.
+ * `buyer`: open to one with self-service all the same.
  * `below`: it is not in the bar, but belongs to this view.
- * @typedef {{name: string, page: (id: string) => any, whole?: boolean, provider?: boolean, below?: string}} View */
+ * @typedef {{name: string, page: (id: string) => any, whole?: boolean, provider?: boolean, buyer?: boolean, below?: string}} View */
 
 /** By the address below /console/. @type {Map<string, View>} */
 const VIEWS = new Map(Object.entries({
@@ -46,6 +58,8 @@ const VIEWS = new Map(Object.entries({
   gpus: { name: "GPUs", page: gpusPage },
   machines: { name: "Machines", page: machinesPage, whole: true },
   "machines/ID": { name: "", page: machinePage, whole: true, below: "machines" },
+  customers: { name: "Customers", page: customersPage, whole: true },
+  account: { name: "Account", page: accountPage, whole: true, buyer: true },
   images: { name: "Images", page: imagesPage, whole: true },
   networks: { name: "Networks", page: networksPage, whole: true },
   backups: { name: "Backups", page: backupsPage, whole: true },
@@ -97,7 +111,7 @@ function paint() {
   const bar = me && links(view.below ?? here),
     over = hasEnded ? h("div", { class: "over" }, signInView(start)) : dialogView();
   if (me && !customer()) fleet.freshness.show();
-  const pauses = me && !customer() && pauseBar();
+  const pauses = me && (customer() ? me.suspended && suspendedBar() : pauseBar());
   // After everything that reads.
   const freshness = takeFreshness();
   document.title = `${view.name || instance?.value?.name || id} · better-compute`;
@@ -129,6 +143,9 @@ function leaveFrontPage() {
   else if (frame.me?.labels || location.search) history.replaceState(null, "", `/console/nodes${location.search}`);
 }
 
+const suspendedBar = () =>
+  h("span", { class: "alarm" }, "Your account is suspended, so you can only look. Ask your provider why.");
+
 /** @param {string} problem */
 const resumingView = (problem) =>
   problem
@@ -151,7 +168,9 @@ const links = (current) =>
 function isInUse(path) {
   if (path === "machines") return hasSiteAgent();
   if (path === "instances") return fleet.hasInstances || customer();
+  if (path === "account") return hasSelfService();
   if (path !== "gpus") return true;
+  if (mayBook()) return true;
   return customer() ? read("/v1/bookings?all=true&limit=1", BOOKED_EVERY_MS).value?.items.length : fleet.hasGpus;
 }
 
@@ -270,6 +289,7 @@ addEventListener("popstate", () => {
   // After the drawing.
   queueMicrotask(() => document.querySelector("main")?.scrollTo(0, place));
 });
+addEventListener("hashchange", () => location.hash.startsWith("#link=") && location.reload());
 guardDrafts();
 addEventListener("resize", draw);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
@@ -288,10 +308,11 @@ fleet.addEventListener("change", drawSoon);
 setInterval(() => document.hidden || draw(), 1_000);
 
 zone.isUtc = localStorage.getItem(UTC_KEY) === "true";
-const given = takeTokenFromAddress();
+const given = takeTokenFromAddress(), link = takeLinkFromAddress();
 await returnFromIssuer();
 frame.me ??= await resume();
 if (!frame.me && given) await signIn(given);
+if (link) await followLink(link);
 firstName = frame.me?.name ?? "";
 draw();
 // A customer sees no node.

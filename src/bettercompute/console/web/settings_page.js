@@ -1,8 +1,7 @@
 // @ts-check
 /** Who and what has access: tokens, sessions, open tunnels, secrets, webhooks, and releases of bcd. */
 import { ask } from "./api.js";
-import { copyable } from "./copy.js";
-import { attempt, checkbox, choice, closeButton, field, fields, formDialog, openDialog } from "./dialog.js";
+import { attempt, checkbox, choice, closeButton, field, fields, formDialog, openDialog, showOnce } from "./dialog.js";
 import { h } from "./dom.js";
 import { act, draw, frame, go, LOGINS, OWNER_LABEL, refusal, ROLES } from "./frame.js";
 import { base64, duration_ms, entries, labels } from "./inputs.js";
@@ -46,13 +45,6 @@ const removal = (verb, right, { name, path, effect }) =>
       }),
   );
 
-/** @param {string} title @param {string} secret */
-const showOnce = (title, secret) =>
-  openDialog(
-    title,
-    () => [h("p", null, "It is shown only now."), copyable(secret), h("div", { class: "buttons" }, closeButton())],
-  );
-
 const apiTokens = () => [
   about(
     "For people and programs that use the API, the command line or this page.",
@@ -79,11 +71,13 @@ const apiTokens = () => [
 ];
 
 function tokenDialog() {
-  const values = { name: "", role: "viewer", login: "", labels: "", lasts: "", owner: "" };
+  const values = { name: "", role: "viewer", login: "", labels: "", lasts: "", owner: "", self_service: false };
   const body = () => {
     const { name, role, login, lasts } = values, owner = values.owner.trim();
-    /** @type {{owner?: string, login?: string | null, labels?: Record<string, string>}} */
-    const scope = owner ? { owner } : { login: login || null, labels: labels(values.labels) };
+    /** @type {{owner?: string, self_service?: boolean, login?: string | null, labels?: Record<string, string>}} */
+    const scope = owner
+      ? { owner, self_service: values.self_service }
+      : { login: login || null, labels: labels(values.labels) };
     return { name: name.trim(), role, ttl_ms: duration_ms(lasts), ...scope };
   };
   formDialog("New API token", {
@@ -98,21 +92,25 @@ function tokenDialog() {
         placeholder: "an owner of instances; empty: for the provider",
       }),
       values.owner.trim()
-        ? quiet(
-          "It sees this customer's instances and no node. As an operator it also starts, stops, rebuilds and enters them.",
-        )
+        ? [
+          quiet(
+            "It sees this customer's instances and no node. As an operator it also starts, stops, rebuilds and enters them.",
+          ),
+          checkbox("Self-service: it may order and delete, and sees its cost", values, "self_service"),
+        ]
         : fields(
           choice("Login on nodes", values, "login", [{ value: "", text: "the default" }, ...LOGINS]),
           field("Only nodes with", values, "labels", { placeholder: "rack=7; empty: all" }),
         ),
     ],
     command: () => {
-      const { name, role, ttl_ms, owner, login, labels = {} } = body();
+      const { name, role, ttl_ms, owner, self_service, login, labels = {} } = body();
       const options = Object.entries({ role, owner, login, ttl: ttl_ms && lasting(ttl_ms) });
       return shellLine([
         ...["better-compute", "api-token", "create", name || "NAME"],
         ...options.flatMap(([option, value]) => value ? [`--${option}`, value] : []),
         ...Object.entries(labels).flatMap((pair) => ["--label", pair.join("=")]),
+        ...self_service ? ["--self-service"] : [],
       ]);
     },
     submit: async () => {

@@ -1,6 +1,7 @@
 // @ts-check
 /** Signing in: an API token or a company account gives a session, which this browser keeps. */
 import { ask, RETRY_MS, session } from "./api.js";
+import { formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { draw, frame } from "./frame.js";
 
@@ -21,6 +22,28 @@ export function takeTokenFromAddress() {
 
 /** @param {string} token */
 export const signIn = (token) => attempt(() => ask("/v1/sessions", { method: "POST", token }).then(keep));
+
+/** The code of a shop's link in the address. It leaves the address at once. */
+export function takeLinkFromAddress() {
+  const code = /^#link=(\w+)$/.exec(location.hash)?.[1] ?? "";
+  if (code) history.replaceState(null, "", location.pathname + location.search);
+  return code;
+}
+
+/** @param {string} code @returns {Promise<void>} */
+const redeem = (code) => ask("/v1/sessions/link", { method: "POST", body: { code }, token: "none" }).then(keep);
+
+/** Follow a shop's link. One who is signed in is asked first: a link must not put its reader into another's account.
+ * @param {string} code */
+export async function followLink(code) {
+  if (!frame.me) return void await attempt(() => redeem(code));
+  const { name } = frame.me;
+  formDialog("Sign in with this link", {
+    button: "Sign in",
+    content: () => h("p", null, `You are signed in as ${name}. The link signs you in to a customer's account instead.`),
+    submit: () => redeem(code).then(() => location.assign("/console/")),
+  });
+}
 
 /** @param {{token: string}} made */
 async function keep({ token }) {

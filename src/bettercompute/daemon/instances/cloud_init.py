@@ -19,6 +19,12 @@ from bettercompute.protocol import messages
 __all__ = ["cidata_disk", "cidata_files", "document", "without_editor_marks"]
 
 _PASSWORD_HASH = re.compile(r"\$[A-Za-z0-9./$=]+")
+# sshd takes the first value that it reads, and cloud images forbid passwords in a file with a higher number. It is
+# written once, so that the customer can take it back.
+_SSH_PASSWORD_HOOK = (
+    "cloud-init-per once ssh_password sh -c 'mkdir -p /etc/ssh/sshd_config.d && "  # noqa: S105 - a script
+    'printf "PasswordAuthentication yes\\nPermitRootLogin yes\\n" >/etc/ssh/sshd_config.d/00-root-password.conf\'\n'
+)
 
 
 def cidata_files(entry: messages.InstanceSpec, seed: Seed) -> dict[str, bytes]:
@@ -28,10 +34,11 @@ def cidata_files(entry: messages.InstanceSpec, seed: Seed) -> dict[str, bytes]:
         # Under another id cloud-init replaces the host keys and runs the user data again. But only then does it
         # configure the network again.
         "instance-id": f"{entry.instance_id}-{_digest(*addresses)}",
-        "local-hostname": entry.name or entry.instance_id,
+        "local-hostname": entry.hostname or entry.name or entry.instance_id,
         "public-keys": list(entry.ssh_authorized_keys),
     }
     hooks = _password_hook(entry.password_ref, seed.password_hash) + (_nvlink_hook(seed) if entry.device_ids else "")
+    hooks += _SSH_PASSWORD_HOOK if entry.ssh_password and seed.password_hash else ""
     return {
         "meta-data": document(meta_data),
         "network-config": document(_network_config(entry, seed)),

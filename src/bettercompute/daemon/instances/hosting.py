@@ -35,6 +35,7 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_CPU_LIMIT,
     capabilities.INSTANCE_CONNECTION_LIMIT,
     capabilities.INSTANCE_SHUTDOWN,
+    capabilities.INSTANCE_SEED_OPTIONS,
     capabilities.INSTANCE_BACKUP_CHAINS,
     capabilities.INSTANCE_SNAPSHOTS,
 )

@@ -10,7 +10,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.backups.stores import check_name
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import chains
-from bettercompute.store import backup_plans, controller_runs
+from bettercompute.store import backup_plans, catalog, controller_runs
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.text.quoting import shown
@@ -72,6 +72,9 @@ async def remove(context: ServiceContext, transaction: Transaction, name: str, *
     if counts := (await backup_plans.counts(transaction)).get(name):
         cure = "give them another with `better-compute instances set NAME --backup-plan PLAN`, or `none`"
         raise refuse(Reason.CONFLICT, f"instances follow plan {name} ({counts[0]:,}): {cure}")
+    if sold := [one.name for one in await catalog.plans(transaction) if one.backup_plan == name]:
+        cure = f"first run `better-compute plans set {sold[0]} --backup-plan none`"
+        raise refuse(Reason.CONFLICT, f"the plan {sold[0]} gives new instances the backup plan {name}: {cure}")
     await backup_plans.delete(transaction, name)
     await _record(context, transaction, "remove", plan, asked_by=asked_by)
 

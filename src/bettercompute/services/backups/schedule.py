@@ -20,7 +20,7 @@ from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.backups import plans, verification
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import backups, chains, workflows
-from bettercompute.store import backup_plans, controller_runs, images, instance_workflows, instances, outbox
+from bettercompute.store import backup_plans, controller_runs, customers, images, instance_workflows, instances, outbox
 from bettercompute.store import backups as streamed
 from bettercompute.store.database import Transaction
 from bettercompute.store.instance_workflows import Workflow
@@ -115,9 +115,12 @@ async def _begin(context: ServiceContext, transaction: Transaction, *, instance_
     if instance is None or instance.state in _GONE:
         await backup_plans.leave(transaction, instance_id)
         return
-    if not instance.entry.made:  # there is nothing to lose yet
+    # Without disks there is nothing to lose yet. Copies of a suspended customer's guest would push the others out.
+    if not instance.entry.made or await customers.is_suspended(transaction, instance.entry.owner):
         due_at_ms = rules.next_due_ms(plan, instance_id, after_ms=now_ms)
-        await backup_plans.set_member(transaction, replace(member, due_at_ms=due_at_ms), try_at_ms=due_at_ms)
+        await backup_plans.set_member(
+            transaction, replace(member, due_at_ms=due_at_ms, overdue=False), try_at_ms=due_at_ms
+        )
         return
     # Nobody has asked for this very backup, so a pause of all kinds holds it too.
     if verdict := await may_continue(transaction, actor=None, kinds=(ALL_KINDS, SNAPSHOT_KIND), restored=False):
@@ -142,7 +145,9 @@ async def _keep_and_verify(
     made = [
         Made(name=name, asked_at_ms=one.order.asked_at_ms, is_damaged=bool(one.damage)) for name, one in own.items()
     ]
-    surplus = rules.surplus(plan, made)
+    owners = {backup.order.owner for backup in own.values()}
+    is_paused = any([await customers.is_suspended(transaction, owner) for owner in owners])
+    surplus = [] if is_paused else rules.surplus(plan, made)
     await backups.remove_surplus(context, transaction, surplus, asked_by=_actor(plan), why="the plan does not keep it")
     if plan.verify_every_ms and now_ms - verified_at_ms >= plan.verify_every_ms - _VERIFY_SLACK_MS:
         with contextlib.suppress(Refused):  # the backup or its instance has just been removed

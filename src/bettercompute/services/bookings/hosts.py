@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from bettercompute.billing.meters import Kind
 from bettercompute.capacity import assignments, rearranging
 from bettercompute.capacity.assignments import Node, Reading
 from bettercompute.capacity.booking_states import DEVICE_FAULT, Allocation, State
@@ -20,8 +21,9 @@ from bettercompute.protocol.validation import validate_message
 from bettercompute.services.bookings import rows
 from bettercompute.services.capacity import calendar
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import bookings, capacity, capacity_gpus, instances
+from bettercompute.store import bookings, capacity, capacity_gpus, instances, intervals
 from bettercompute.store.database import Transaction
+from bettercompute.store.intervals import Adopted
 
 __all__ = ["Taken", "give_up", "take"]
 
@@ -82,6 +84,7 @@ async def take(
         node, map(assignments.found_again, found.allocations), foreign=found.foreign_ids, owners=owners
     )
     new = await _insert_forgotten(transaction, node, reading, found.allocations)
+    await _doubt_additions(transaction, reading, found.allocations)
     reading = await _leave_faults(context, transaction, node, reading)
     after = assignments.advance(node, reading)
     await rows.write(context, transaction, after, before=found.allocations, new=new)
@@ -129,6 +132,19 @@ async def _leave_faults(context: ServiceContext, transaction: Transaction, node:
     given = {key: {device.device_id: device.parent_id for device in its} for key, its in moves.items()}
     moved = [replace(one, devices=given.get(one.allocation_id, one.devices)) for one in reading.allocations]
     return replace(reading, allocations=moved)
+
+
+async def _doubt_additions(transaction: Transaction, reading: Reading, before: Sequence[Allocation]) -> None:
+    """Keep from the ledger what only the node says was booked: an allocation, or more of its GPUs or time."""
+    stored = {one.allocation_id: one for one in before}
+    for one in (one for one in reading.allocations if one.allocation_id in reading.adopted):
+        old = stored.get(one.allocation_id)
+        is_more = old is None or one.starts_at_ms < old.starts_at_ms or not one.devices.keys() <= old.devices.keys()
+        if is_more or (old is not None and one.ends_at_ms > old.ends_at_ms):
+            since_ms = one.starts_at_ms if is_more or old is None else old.ends_at_ms
+            await intervals.doubt(
+                transaction, Adopted(one.booking_id, Kind.BOOKING, one.owner, "", one.node_id, since_ms)
+            )
 
 
 async def _insert_forgotten(

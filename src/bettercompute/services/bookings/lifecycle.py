@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
+from bettercompute.billing import quotas
+from bettercompute.billing.quotas import Holding
 from bettercompute.capacity import assignments, entries
 from bettercompute.capacity import calendar as rules
 from bettercompute.capacity.booking_states import (
@@ -25,11 +27,13 @@ from bettercompute.delivery import selectors
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import owners
 from bettercompute.services.bookings import rows
 from bettercompute.services.capacity import calendar, room
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import bookings, capacity, controller_runs, instances
+from bettercompute.store import bookings, capacity, controller_runs, customers, instances
 from bettercompute.store.bookings import Booking, Filter
+from bettercompute.store.customers import Customer
 from bettercompute.store.database import Database, Queries, Transaction
 from bettercompute.store.errors import Conflict
 from bettercompute.store.instances import EVERYTHING, Scope
@@ -88,17 +92,23 @@ async def create(
     *,
     owner: str = "",
     selector: str = "",
+    over_quota: bool = False,
     asked_by: str,
 ) -> Booking:
     """Book GPUs on all nodes or on none. `selector` is the text of the demand's, which a repair needs again."""
     entries.check_owner(owner)
     demand = rules.checked(replace(demand, owner=owner), now_ms=await controller_runs.now_ms(transaction))
+    customer = await owners.admit(transaction, owner)
+    limited = None if over_quota else customer
+    held = Holding() if limited is None else await customers.holding(transaction, owner, with_backups=False)
+    _check_quota(limited, held, gpus=demand.gpus * demand.nodes)
     new_id = context.world.ids.uuid7
     booking_id = new_id()
     await bookings.insert(
         transaction, demand, booking_id=booking_id, owner=owner, selector=selector, created_by=asked_by
     )
-    await calendar.book(transaction, demand, booking_id=booking_id, new_id=new_id)
+    booked = await calendar.book(transaction, demand, booking_id=booking_id, new_id=new_id)
+    _check_quota(limited, held, gpus=sum(len(one.device_ids) for one in booked))  # a whole node may have more
     [booking] = await rows.settle(context, transaction, [booking_id], new=[booking_id])
     asked = {name: getattr(booking, name) for name in ("gpus", "model", "vcpus", "memory_bytes", "binding")}
     times = {"starts_at": rules.format_time(booking.starts_at_ms), "ends_at": rules.format_time(booking.ends_at_ms)}
@@ -116,11 +126,13 @@ async def extend(
     asked_by: str,
 ) -> Booking:
     """Let a booking keep its GPUs until a later time, if they are free or later bookings can have others."""
+    owners.check_active(await owners.hold(transaction, (await _get(transaction, booking_id)).owner))
     before = await _lock(transaction, booking_id)
     if lost := [one.node_id for one in before.allocations if _is_lost(one, before)]:
         raise refuse(
             Reason.CONFLICT,
             f"node {lost[0]} of this booking was declared lost: run `better-compute bookings repair {booking_id}`",
+            for_customer="a machine of this booking has failed: ask your provider to replace it",
         )
     rearrange = partial(rows.rearrange, context, reason="gave-way")
     await calendar.extend(transaction, booking_id, until_ms, scope=scope, rearrange=rearrange)
@@ -128,6 +140,7 @@ async def extend(
     if booking.ends_at_ms != before.ends_at_ms:
         times = {"before": rules.format_time(before.ends_at_ms), "ends_at": rules.format_time(booking.ends_at_ms)}
         await _record(context, transaction, booking, "extend", asked_by=asked_by, details=times)
+        await rows.announce_end(context, transaction, booking, before_ms=before.ends_at_ms, asked_by=asked_by)
     return booking
 
 
@@ -139,7 +152,10 @@ async def end(context: ServiceContext, transaction: Transaction, booking_id: str
         await rows.write(context, transaction, ended, before=before.allocations)
         details = {"before": rules.format_time(before.ends_at_ms)}
         await _record(context, transaction, before, "end", asked_by=asked_by, details=details)
-    return await _get(transaction, booking_id)
+    after = await _get(transaction, booking_id)
+    if after.ends_at_ms != before.ends_at_ms:
+        await rows.announce_end(context, transaction, after, before_ms=before.ends_at_ms, asked_by=asked_by)
+    return after
 
 
 async def repair(
@@ -216,6 +232,11 @@ async def repair(
     after = await _get(transaction, booking_id)
     await _record(context, transaction, after, "repair", asked_by=asked_by, details=details)
     return Repair(booking=after, moves=moves, loses=loses)
+
+
+def _check_quota(customer: Customer | None, held: Holding, *, gpus: int) -> None:
+    if customer is not None:
+        quotas.check(customer.quotas, held, Holding(gpus=gpus), customer=customer.name)
 
 
 async def _get(queries: Queries, booking_id: str) -> Booking:

@@ -9,13 +9,14 @@ from typing import Any
 from bettercompute import telemetry
 from bettercompute.capacity.booking_states import Allocation, cause_of, is_at_risk, state_of
 from bettercompute.capacity.rearranging import Moves, Slot
+from bettercompute.models.times import rfc3339
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.store import bookings, capacity_gpus, outbox
 from bettercompute.store.bookings import Booking
 from bettercompute.store.database import Transaction
 
-__all__ = ["rearrange", "settle", "write"]
+__all__ = ["announce_end", "rearrange", "settle", "write"]
 
 
 async def write(
@@ -65,9 +66,7 @@ async def settle(
         if booking.state is not old.state or is_new:
             booking, cause = replace(booking, state_since_ms=old.now_ms), cause_of(old.allocations)
             details = {"before": None if is_new else old.state.value, "reason": cause.reason if cause else ""}
-            # A token that is limited to some nodes reads the events of these nodes.
-            node_id = booking.node_ids[0] if len(booking.node_ids) == 1 else None
-            events.append(_event(context, telemetry.EVENT_BOOKING_CHANGED, booking, node_id, details))
+            events.append(_event(context, telemetry.EVENT_BOOKING_CHANGED, booking, _only_node(booking), details))
         changed += [booking] if booking != old else []
         settled.append(booking)
     await bookings.set_states(transaction, changed)
@@ -91,6 +90,21 @@ async def rearrange(
         details = {"nodeId": node_id, "allocationId": key, "deviceIds": device_ids, "reason": reason}
         events.append(_event(context, telemetry.EVENT_BOOKING_GPUS_CHANGED, booking, node_id, details))
     await outbox.publish(transaction, events)
+
+
+async def announce_end(
+    context: ServiceContext, transaction: Transaction, booking: Booking, *, before_ms: int, asked_by: str
+) -> None:
+    """Publish that somebody has given a booking another end."""
+    details = {"before": rfc3339(before_ms), "after": rfc3339(booking.ends_at_ms), "by": asked_by, "reason": ""}
+    await outbox.publish(
+        transaction, [_event(context, telemetry.EVENT_BOOKING_END_CHANGED, booking, _only_node(booking), details)]
+    )
+
+
+def _only_node(booking: Booking) -> str | None:
+    """A token that is limited to some nodes reads the events of these nodes."""
+    return booking.node_ids[0] if len(booking.node_ids) == 1 else None
 
 
 def _event(

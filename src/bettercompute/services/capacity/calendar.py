@@ -234,4 +234,5 @@ async def _check_extension(
         Reason.NO_ROOM,
         f"the booking cannot last until {format_time(more.ends_at_ms)}, because {obstacle}: {shorter}make another "
         f"booking; {advice}",
+        for_customer=f"its GPUs are sold out from {format_time(until_ms)}: {shorter}make another booking",
     )

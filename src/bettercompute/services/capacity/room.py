@@ -105,17 +105,26 @@ async def preview(queries: Queries, demand: Demand) -> Outcome:
 
 
 async def resize(
-    transaction: Transaction, *, allocation_id: str, node_id: str, demand: Demand, before: Demand | None = None
+    transaction: Transaction,
+    *,
+    allocation_id: str,
+    node_id: str,
+    demand: Demand,
+    before: Demand | None = None,
+    may_run: bool = False,
 ) -> Placed:
-    """Change an allocation where it is, and mark its host. Raises NO_ROOM if it grows by more than is free there."""
+    """Change an allocation where it is, and mark its host. Raises NO_ROOM if it grows by more than is free there.
+
+    While its guest `may_run` with the former size, it gives nothing up.
+    """
     await lock_host(transaction, node_id)
     held = await capacity.allocation(transaction, allocation_id=allocation_id)
     hosts = await capacity.hosts(transaction, node_ids=[node_id], label_keys=demand.label_keys)
     if held is None or not hosts or held.node_id != node_id or held.state == "ended":
         raise Bug(f"allocation {allocation_id} is resized, but it does not count on {node_id}")
     share = placement.refit(hosts[0], held.share, demand, before)
-    if share != held.share:
-        await capacity.put_allocation(transaction, allocation_id=allocation_id, node_id=node_id, share=share)
+    if (kept := share.covering(held.share) if may_run else share) != held.share:
+        await capacity.put_allocation(transaction, allocation_id=allocation_id, node_id=node_id, share=kept)
         await settle(transaction, [node_id])
     return Placed(node_id=node_id, runtime=demand.runtime, placement=share.placement)
 

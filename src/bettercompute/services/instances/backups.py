@@ -7,14 +7,16 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from bettercompute.billing.quotas import Holding
 from bettercompute.capacity import backup_chains
 from bettercompute.capacity.backup_store import file_of, not_kept
 from bettercompute.capacity.images import check_name
 from bettercompute.delivery.interruptions import NODE_REVOKED, Cancel, Wait
-from bettercompute.errors import Refused, Unavailable
+from bettercompute.errors import Refused, ToldToCustomers, Unavailable
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
+from bettercompute.services import owners
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import chains, copies, damage, rows, store_checks, workflows
 from bettercompute.store import backup_plans, controller_runs, images, instance_workflows, instances, store_files
@@ -29,6 +31,7 @@ from bettercompute.workflows.copying import Copied, Failed
 __all__ = ["TYPE", "begin", "confirm", "remove_surplus", "take_step"]
 
 TYPE: Final = "backup"
+_NOT_OFFERED: Final = "this instance cannot be backed up where it is: ask your provider"
 
 
 async def begin(
@@ -42,6 +45,7 @@ async def begin(
     store: str | None = None,
     whole: bool = False,
     plan: Plan | None = None,
+    over_quota: bool = False,
 ) -> Workflow:
     """Begin a backup. When it has succeeded, only the newest `keep` stay of those that no plan has made.
 
@@ -51,7 +55,10 @@ async def begin(
         member := (await backup_plans.members(transaction, [instance.instance_id])).get(instance.instance_id)
     ):
         store = (await backup_plans.every(transaction))[member.plan].store
-    chosen = await chains.choose_store(context, transaction, [instance.node_id], name=store)
+    if plan is None and not over_quota:
+        await _check_quota(transaction, instance, keep=keep)
+    with ToldToCustomers(_NOT_OFFERED):
+        chosen = await chains.choose_store(context, transaction, [instance.node_id], name=store)
     held = await rows.hold(transaction, instance)
     entry = held.entry
     backups = len(await images.backups(transaction, entry.instance_id))
@@ -64,9 +71,10 @@ async def begin(
     data = {"image": name, "keep": keep, "allocation_id": entry.allocation_id, "whole": whole}
     if plan is not None:
         data |= {"plan": plan.name, "bits_per_second": plan.bits_per_second}
-    workflow = await workflows.begin(
-        context, transaction, held, workflow_type=TYPE, asked_by=asked_by, step="copying", data=data, store=chosen
-    )
+    with ToldToCustomers(_NOT_OFFERED):
+        workflow = await workflows.begin(
+            context, transaction, held, workflow_type=TYPE, asked_by=asked_by, step="copying", data=data, store=chosen
+        )
     await context.record(
         transaction,
         actor=asked_by,
@@ -149,6 +157,17 @@ async def remove_surplus(
     """Remove those of these backups that nothing is being made from. A parent's files stay while they are needed."""
     for removed in await images.delete_unused(transaction, names):
         await context.record(transaction, actor=asked_by, action="image.remove", target=f"image/{removed}", why=why)
+
+
+async def _check_quota(transaction: Transaction, instance: Instance, *, keep: int | None) -> None:
+    """Refuse a backup that its owner has no quota for. One that replaces an older one needs none."""
+    if (customer := await owners.hold(transaction, instance.entry.owner)) is not None:
+        own = [
+            one
+            for one in await images.backups(transaction, instance.instance_id)
+            if not one.created_by.startswith("backup-plan/")
+        ]
+        await owners.check_quota(transaction, customer, Holding(backups=int(keep is None or len(own) < keep)))
 
 
 async def _fault_in_store(context: ServiceContext, workflow: Workflow) -> str:

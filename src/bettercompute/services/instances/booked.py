@@ -162,7 +162,11 @@ async def _check_passable(queries: Queries, one: Allocation) -> None:
     passable = topology.passable(booked, among=host.devices)
     if (device := next((device for device in booked if device not in passable), None)) is not None:
         why = printable(device.no_passthrough) or f"{device.device_id} shares its IOMMU group: book all GPUs of that"
-        raise refuse(Reason.CONFLICT, f"no instance can have the booking's GPUs on {one.node_id}, because {why}")
+        raise refuse(
+            Reason.CONFLICT,
+            f"no instance can have the booking's GPUs on {one.node_id}, because {why}",
+            for_customer="no instance can have the GPUs of this booking: ask your provider",
+        )
 
 
 def _is_booked(entry: messages.InstanceSpec) -> bool:

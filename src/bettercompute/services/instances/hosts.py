@@ -22,7 +22,7 @@ from bettercompute.services.bookings import hosts as bookings
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import booked as booked_instances
-from bettercompute.services.instances import losses, networks, rows
+from bettercompute.services.instances import losses, metering, networks, rows
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.store import capacity, conditions, instance_samples, instances
 from bettercompute.store import specs as stored_specs
@@ -145,6 +145,7 @@ def _read(body: messages.AttestedReportBody, before: dict[str, Instance], *, now
 async def _forget(transaction: Transaction, instance_ids: Sequence[str]) -> None:
     """Remove instances that have left this host, and let the hosts report again that were refused for having them."""
     await instances.remove(transaction, instance_ids)
+    await metering.forget(transaction, instance_ids)
     for instance_id in instance_ids:
         await networks.release(transaction, instance_id)
     await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)

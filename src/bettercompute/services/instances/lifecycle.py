@@ -11,21 +11,29 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
+from bettercompute import telemetry
+from bettercompute.billing import plans
+from bettercompute.billing.meters import holding_of
+from bettercompute.billing.plans import Plan
 from bettercompute.capacity import backup_chains, backup_store, changes, entries, sections, snapshots
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.placement import Demand, demand_of
 from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State, is_paused
+from bettercompute.delivery.differences import differences
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Bug, Refused, Unavailable
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import owners
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import booked, chains, images, moves, networks, relocation, rows, workflows
+from bettercompute.services.customers import catalog
+from bettercompute.services.instances import booked, chains, images, moves, networks, relocation, rows, sales, workflows
+from bettercompute.services.instances.sales import NO_ORDER, Order
 from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.store import controller_runs, instance_workflows, instances, rebuilds
+from bettercompute.store import controller_runs, customers, instance_workflows, instances, rebuilds
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image
 from bettercompute.store.instances import Instance
@@ -38,6 +46,7 @@ __all__ = [
     "change",
     "create",
     "demand",
+    "follow_owner",
     "rebuild",
     "remove_snapshot",
     "rescue",
@@ -73,6 +82,7 @@ class Asker:
     """The labels to which a token of the provider is limited."""
     why: str = ""
     """The reason, for the audit log."""
+    over_quota: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,6 +120,7 @@ async def create(
     user_data: bytes = b"",
     settings: Settings,
     placing: Placing,
+    order: Order = NO_ORDER,
 ) -> Instance:
     """Find room for an instance and store it. Without a size, its disk is 10 GiB or as large as its image needs.
 
@@ -120,8 +131,13 @@ async def create(
     entries.check_user_data(user_data)
     if placing.booking_id:
         owner = await booked.owner_in(transaction, placing.booking_id, asked=owner)
+    customer, plan = await owners.admit(transaction, owner), None
+    if order.plan or asker.is_customer:
+        plan = await catalog.find_plan(transaction, order.plan, ordered_by=customer if asker.is_customer else None)
+        settings, placing = plans.settings_for(plan, settings), _placing_for(plan, placing)
     ids = asker.context.world.ids
     entry = _draft(name, settings, volume_id=partial(_volume_id, asker))
+    sales.enter(entry, order, plan)
     entry.booking_id = placing.booking_id
     entry.instance_id, entry.allocation_id, entry.owner = ids.uuid7(), ids.uuid7(), owner
     entry.ssh_authorized_keys[:] = entries.parse_ssh_keys(ssh_keys)
@@ -135,8 +151,16 @@ async def create(
     if settings.disk_bytes is None:
         least_bytes = 0 if source.backup_of else entry.root_disk_bytes
         entry.root_disk_bytes = entries.checked_disk(max(least_bytes, source.disk_bytes or 0))
-    entries.check_fits_image(disk_bytes=entry.root_disk_bytes, image=image, image_bytes=source.disk_bytes)
+    cure = "give" if plan is None else "choose a plan with"
+    entries.check_fits_image(disk_bytes=entry.root_disk_bytes, image=image, image_bytes=source.disk_bytes, cure=cure)
     needed = await _demand(transaction, entry, placing)
+    if customer is not None and not asker.over_quota:
+        addresses = (
+            0 if customer.quotas["addresses"] is None else await networks.public_ipv4s(transaction, placing.network)
+        )
+        await owners.check_quota(
+            transaction, customer, holding_of(entry)._replace(addresses=addresses, gpus=placing.gpus)
+        )
 
     entry.changed_at_ms = await instances.lock_name(transaction, name, owner=owner)
     for other, state in (await instances.named(transaction, name, owner=owner)).items():
@@ -154,6 +178,7 @@ async def create(
     entry.networks.append(await networks.lease(transaction, placing.network, instance_id=entry.instance_id))
     if user_data:
         entry.user_data_ref = await _put_secret(asker, transaction, entry, "user-data", user_data)
+    entry.password_ref = await _put_secret(asker, transaction, entry, "password", order.shadow_hash.encode())
     details = {
         "image": image,
         "vcpus": entry.vcpus,
@@ -162,6 +187,7 @@ async def create(
         "addresses": entries.plain_addresses(entry),
     } | ({"device_ids": list(entry.device_ids)} if entry.device_ids else {})
     details |= {"booking_id": entry.booking_id} if entry.booking_id else {}
+    details |= {key: value for key in ("plan", "hostname", "reference") if (value := getattr(entry, key))}
     return await _store(asker, transaction, entry, node_id=placed.node_id, before=None, verb="create", details=details)
 
 
@@ -329,18 +355,52 @@ async def rescue(
     return await _change(asker, transaction, instance, edit, verb="rescue", details=details)
 
 
-async def update(asker: Asker, transaction: Transaction, instance: Instance, settings: Settings) -> Instance:
-    """Set sizes, volumes, rules, limits, protection and suspension."""
+async def update(
+    asker: Asker,
+    transaction: Transaction,
+    instance: Instance,
+    settings: Settings,
+    *,
+    plan: str | None = None,
+    restart: bool = False,
+) -> Instance:
+    """Set the plan, sizes, volumes, rules, limits, protection and suspension.
+
+    With `restart`, a running guest gets another size by a restart, once its host is known to have the room.
+    """
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        changes.apply(entry, held.state, settings, volume_id=partial(_volume_id, asker))
+        if settings.suspended is False:
+            owners.check_active(await owners.hold(transaction, entry.owner))
+        ordered_by = await customers.find(transaction, entry.owner) if asker.is_customer else None
+        wanted = await sales.switch_plan(transaction, entry, held, plan, settings, ordered_by=ordered_by)
+        changes.apply(entry, held.state, wanted, volume_id=partial(_volume_id, asker), may_restart=restart)
         await _resize(transaction, entry, held)
 
     asked = {name: getattr(settings, name) for name in Settings.__dataclass_fields__}
     values = {name: value for name, value in asked.items() if value or (value is not None and "volumes" not in name)}
+    values |= {} if plan is None else {"plan": plan}
     counts_as = "suspend" if values.keys() == {"suspended"} else ""
     return await _change(
         asker, transaction, instance, edit, verb="set", details={"values": values}, counts_as=counts_as
+    )
+
+
+async def follow_owner(asker: Asker, transaction: Transaction, instance: Instance, *, suspended: bool) -> Instance:
+    """Suspend an instance because its owner is, or undo that."""
+
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        if not suspended:
+            changes.resume_with_owner(entry, held.state)
+            return
+        runs = entry.state == messages.INSTANCE_STATE_RUNNING and held.state is not State.OFF
+        if (workflow := await instance_workflows.running(transaction, held.instance_id)) is not None:
+            runs = runs or (workflow.data.get("runs", False) and not workflow.stays_stopped)
+        changes.suspend_with_owner(entry, runs=runs)
+
+    details = {"values": {"suspended": suspended}, "with_owner": True}
+    return await _change(
+        asker, transaction, instance, edit, verb="set", details=details, counts_as="suspend" if suspended else ""
     )
 
 
@@ -358,9 +418,12 @@ async def _change(
 
     A running workflow judges the request by `counts_as`, if that is given, and else by its verb.
     """
+    customer = await owners.hold(transaction, instance.entry.owner)
     held = await rows.hold(transaction, instance)
     if asker.is_customer and held.entry.suspended:
         raise refuse(Reason.ACCESS_DENIED, f"instance {held.entry.name} is suspended: ask your provider why")
+    if asker.is_customer:
+        owners.check_active(customer)
     workflow = await instance_workflows.running(transaction, held.instance_id)
     if workflow is not None and not sharing.admits(workflow.type, counts_as or verb):
         raise workflows.busy(held, workflow, is_customer=asker.is_customer)
@@ -378,6 +441,8 @@ async def _change(
             await _record(asker, transaction, entry, node_id=held.node_id, verb=verb, details={})
     if is_unchanged:
         return held
+    if not asker.over_quota:
+        await owners.check_quota(transaction, customer, holding_of(entry).less(holding_of(held.entry)))
     is_forced_stop = verb == "stop" and entry.forced_at_ms != held.entry.forced_at_ms
     if workflow is not None and (is_forced_stop or entry.suspended != held.entry.suspended):
         informed = moves.with_entry(workflow, before=held.entry, after=entry)
@@ -386,7 +451,21 @@ async def _change(
         keep = [ref for ref in (entry.user_data_ref, entry.password_ref) if ref]
         await instance_secrets.delete(transaction, instance_id=entry.instance_id, keep=keep)
     await room.mark(transaction, [held.node_id])
-    return await _store(asker, transaction, entry, node_id=held.node_id, before=held, verb=verb, details=details or {})
+    details = {**(details or {}), **await _announce(asker, transaction, entry, held)}
+    return await _store(asker, transaction, entry, node_id=held.node_id, before=held, verb=verb, details=details)
+
+
+async def _announce(
+    asker: Asker, transaction: Transaction, entry: messages.InstanceSpec, held: Instance
+) -> Mapping[str, Any]:
+    """Publish the old and the new values of what a request has changed besides the state, and return them."""
+    changed = differences(sales.terms_of(held.entry), sales.terms_of(entry))
+    if not changed["after"]:
+        return {}
+    subject = {"instanceId": entry.instance_id, "name": entry.name, "owner": entry.owner, "reference": entry.reference}
+    payload = {**subject, "nodeId": held.node_id, "by": asker.name, "why": asker.why, **changed}
+    await asker.context.announce(transaction, telemetry.EVENT_INSTANCE_SETTINGS_CHANGED, payload, node_id=held.node_id)
+    return changed
 
 
 async def _store(
@@ -483,8 +562,23 @@ async def _resize(transaction: Transaction, entry: messages.InstanceSpec, held: 
             node_id=held.node_id,
             demand=demand_of(entry),
             before=demand_of(held.entry),
+            may_run=entry.resizing,
         )
         _set_placement(entry, placed)
+
+
+def _placing_for(plan: Plan, placing: Placing) -> Placing:
+    """Return where an instance with a plan may go. A request may narrow that, but not contradict it."""
+    fixed: dict[str, Any] = {
+        "network": plan.network,
+        "dedicated": plan.dedicated,
+        "gpus": plan.gpus,
+        "model": plan.gpu_model,
+    }
+    if any(getattr(placing, name) not in (value, getattr(Placing(), name)) for name, value in fixed.items()):
+        cure = "leave out --network, --dedicated and --gpus"
+        raise refuse(Reason.BAD_REQUEST, f"plan {plan.name} fixes the network, the processors and the GPUs: {cure}")
+    return replace(placing, selector=(*placing.selector, *plan.requirements), **fixed)
 
 
 def _draft(name: str, settings: Settings, *, volume_id: Callable[[], str]) -> messages.InstanceSpec:

@@ -29,6 +29,7 @@ __all__ = [
     "find",
     "lease",
     "lease_spare",
+    "public_ipv4s",
     "release",
     "remove",
     "requirements",
@@ -123,6 +124,12 @@ async def requirements(queries: Queries, name: str) -> tuple[selectors.Requireme
     """Return what a host must meet to use the network. Refuses an unknown name."""
     network = await find(queries, name)
     return selectors.parse(network.selector) if network.selector else ()
+
+
+async def public_ipv4s(queries: Queries, name: str) -> int:
+    """Return how many public IPv4 addresses an instance gets of a network."""
+    network = await find(queries, name)
+    return 0 if network.nat else sum(ranges[0].version == 4 for ranges in network.families)
 
 
 async def why_exhausted(queries: Queries, name: str) -> str:

@@ -16,7 +16,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import booked, networks, rows
-from bettercompute.store import capacity, instances
+from bettercompute.store import capacity, catalog, instances
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 
@@ -49,10 +49,13 @@ async def demand(
     queries: Queries, entry: messages.InstanceSpec, destination: Destination, *, avoid: Sequence[str]
 ) -> Demand:
     """Return what an instance needs of its next host."""
+    plan = await catalog.plan(queries, entry.plan, version=entry.plan_version) if entry.plan else None
+    # The plan's selector says what was sold, such as a site. Who names a host overrules it.
+    sold = () if plan is None or destination.node_id else plan.requirements
     needed = replace(
         await room.demand_like(queries, entry),
         node_id=destination.node_id,
-        selector=destination.selector,
+        selector=(*destination.selector, *sold),
         scope=destination.scope,
         network=await networks.requirements(queries, entry.networks[0].name),
         avoid=tuple(avoid),

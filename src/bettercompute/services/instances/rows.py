@@ -1,4 +1,4 @@
-"""Write instances together with what follows from their states: the allocation's state, and the events."""
+"""Write instances together with what follows from their states: the allocation's state, intervals and events."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import networks
+from bettercompute.services.instances import metering, networks
 from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.store import instances, outbox
 from bettercompute.store.database import Transaction
@@ -32,7 +32,12 @@ async def hold(transaction: Transaction, instance: Instance) -> Instance:
         await instances.lock(transaction, instance.instance_id)
     held = await instances.get(transaction, instance.instance_id)
     if held is None or held.node_id != instance.node_id:
-        raise refuse(Reason.CONFLICT, f"instance {instance.entry.name} has just left {instance.node_id}: try again")
+        name = instance.entry.name
+        raise refuse(
+            Reason.CONFLICT,
+            f"instance {name} has just left {instance.node_id}: try again",
+            for_customer=f"instance {name} has just moved: try again",
+        )
     return held
 
 
@@ -52,9 +57,13 @@ async def write(
     """
     items = [_as_lost(item) if _is_given_up(item, before.get(item.entry.instance_id)) else item for item in items]
     changed = [item for item in items if not _is_stored(item, before.get(item.entry.instance_id))]
-    if not changed:
-        return
-    await instances.put(transaction, changed, created_by=created_by, part_of=part_of)
+    if changed:
+        await instances.put(transaction, changed, created_by=created_by, part_of=part_of)
+    if part_of is None:
+        hidden = {key for key, old in before.items() if old.part_of is not None}
+        counted = {item.entry.instance_id: item for item in (*filter(metering.runs_unreported, items), *changed)}
+        shown = [item for key, item in counted.items() if key not in hidden]
+        await metering.follow(transaction, shown, node_id=node_id, before=before)
     events = []
     for item in changed:
         entry, old = item.entry, before.get(item.entry.instance_id)

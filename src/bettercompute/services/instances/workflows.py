@@ -87,8 +87,9 @@ async def begin(
 def busy(instance: Instance, workflow: Workflow, *, is_customer: bool = False) -> Refused:
     """Return the refusal of a request that must wait for a workflow."""
     name = instance.entry.name
+    problem = f"a {workflow.type} of instance {name} is running: wait until it has ended"
     cure = "" if is_customer else f", or run `better-compute instances {workflow.type} {name} --cancel`"
-    return refuse(Reason.CONFLICT, f"a {workflow.type} of instance {name} is running: wait until it has ended{cure}")
+    return refuse(Reason.CONFLICT, problem + cure, for_customer=problem)
 
 
 async def cancel(

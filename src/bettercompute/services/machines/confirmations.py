@@ -10,8 +10,9 @@ from dataclasses import dataclass
 
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import ON_MACHINES
+from bettercompute.services import owners
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import bmc_passwords, lookup, occupants, tenants, write_offs
+from bettercompute.services.machines import bmc_passwords, lookup, occupants, rentals, tenants, write_offs
 from bettercompute.services.machines.lookup import MACHINES_MAX, refuse_each
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.store import audit, machine_workflows, machines, nodes
@@ -51,6 +52,7 @@ async def confirm(
     if tenant and own:
         raise refuse(Reason.BAD_REQUEST, "a machine is a tenant's or your own: give --owner or --no-owner, not both")
     tenants.check_name(tenant)
+    await owners.admit(transaction, tenant, also_suspended=True)
     await machines.lock(transaction)
     found = await machines.summaries(transaction, names=names)
     if unknown := sorted(set(names) - {one.name for one in found}):
@@ -75,6 +77,8 @@ async def confirm(
         return confirmed
     await machines.confirm(transaction, names=names)
     await _record_taken(transaction, list(taken), tenant=tenant, asked_by=asked_by)
+    for machine in taken.values():
+        await rentals.begin(context, transaction, machine, tenant=tenant)
     # Workflows log in to BMCs too, and the processes that run them have no key to derive a password with.
     await bmc_passwords.offer_candidates(context, transaction, secrets, found)
     details = {

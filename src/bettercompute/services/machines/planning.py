@@ -16,7 +16,7 @@ from bettercompute.metal.disk_choice import DiskRefused
 from bettercompute.metal.network_config import Template
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, Status, refuse
-from bettercompute.services import occupancy
+from bettercompute.services import occupancy, owners
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.machines import bmc_passwords, lookup, port_profiles, tenants
 from bettercompute.services.machines.agents import agent_of, why_none
@@ -55,6 +55,7 @@ async def plan(context: ServiceContext, transaction: Transaction, request: Machi
             "this installation does not sign commands, and machines take only signed ones: set `command_signing = "
             "true` in [pki] of the configuration of every api and worker process, and restart them",
         )
+    await owners.admit(transaction, request.tenant)
     found = await _choose(transaction, request)
     chosen = [machine for machine in found if not machine.unconfirmed]
     if request.names is not None or not chosen:

@@ -23,6 +23,7 @@ from bettercompute.services.machines import (
     bmcs,
     lookup,
     port_profiles,
+    rentals,
     tenants,
     write_offs,
 )
@@ -153,6 +154,7 @@ async def add(
         replaced = [name for name in passwords if name in stored]
         await bmc_commands.withdraw(context, transaction, [*outdated, *replaced], asked_by=asked_by)
         await machines.put(transaction, changed, created_by=asked_by)
+        await rentals.follow_labels(transaction, changed)
         await stored_bmcs.forget(transaction, names=[*(machine.name for machine in readdressed), *exchanged])
         await machines.forget_hardware(transaction, names=exchanged)
         if unconfirmed:
@@ -199,6 +201,7 @@ async def remove(
             bmc_commands.check_passwords_known([machine], cure=_CHOOSE_OR_FORGET)
         await write_offs.write_off_rest(context, transaction, machine, actor=asked_by)
         await bmc_passwords.restart_searches(transaction, [machine])
+        await rentals.end(context, transaction, name)
         await machines.delete(transaction, name=name)
         await machine_secrets.delete_referenced(transaction, [machine.bmc_password_ref, machine.bmc_next_password_ref])
         await context.record(

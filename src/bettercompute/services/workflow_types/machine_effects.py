@@ -33,7 +33,7 @@ from bettercompute.services.attestors import provisioned
 from bettercompute.services.commands import planned
 from bettercompute.services.commands.planned import PlannedCommand
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.machines import bmcs, write_offs
+from bettercompute.services.machines import bmcs, rentals, write_offs
 from bettercompute.services.machines.requests import ERASING
 from bettercompute.services.workflow_types.machine_commands import REBOOT_KIND, Terms, for_bmc
 from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
@@ -140,6 +140,8 @@ class Effects:
             case Effect.REVOKE_NODE:
                 await self._revoke_node()
             case Effect.WIPE:
+                if self.running.rented and not self.terms.image and workflow.target.all_disks:
+                    await rentals.end(self.context, self.transaction, workflow.name)
                 await self._send_or_release(WIPE_KIND, within_ms=_WRITE_SENT_WITHIN_MS)
             case Effect.WRITE:
                 await self._send_or_release(IMAGE_KIND, within_ms=_WRITE_SENT_WITHIN_MS)
@@ -213,6 +215,7 @@ class Effects:
             await tenant_disks.add(self.transaction, left, machine=machine.name, tenant=machine.tenant)
             await write_offs.write_off_rest(self.context, self.transaction, machine, actor=self.rollout.created_by)
         await machines.set_tenant(self.transaction, name=machine.name, tenant=tenant)
+        await rentals.end(self.context, self.transaction, machine.name)
         await self.context.record(
             self.transaction,
             actor=self.rollout.created_by,
@@ -300,6 +303,8 @@ class Effects:
         else:
             await machine_workflows.revoke_credentials(self.transaction, name=machine.name, revoked_by=ACTOR)
         await self._set_state(MachineState.DEPLOYED, image=self.terms.image)
+        if self.terms.tenant:
+            await rentals.begin(self.context, self.transaction, machine, tenant=self.terms.tenant)
 
     async def _make_token(self, machine: Machine) -> None:
         """Let the written system join once, under the machine's name and from its hardware."""

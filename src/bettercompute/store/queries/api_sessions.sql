@@ -37,3 +37,16 @@ RETURNING session_id;
 -- name: api_sessions.delete_expired
 -- other: retention; there are a few for each operator
 DELETE FROM api_sessions WHERE expires_at < compute_now() RETURNING session_id;
+
+-- name: api_sessions.add_link
+-- other: an admin's request, which also clears the links that nobody has used
+WITH cleared AS (DELETE FROM sign_in_links WHERE sha256 = ANY (ARRAY (
+  SELECT sha256 FROM sign_in_links WHERE expires_at < compute_now() ORDER BY sha256 FOR UPDATE SKIP LOCKED)))
+INSERT INTO sign_in_links (sha256, token_id, expires_at) VALUES (:sha256, :token_id, compute_now() + ms(:lifetime_ms))
+RETURNING to_ms(expires_at) AS expires_at_ms;
+
+-- name: api_sessions.use_link
+-- other: of two requests, one gets the row
+DELETE FROM sign_in_links l USING api_tokens t
+ WHERE l.sha256 = :sha256 AND l.expires_at > compute_now() AND t.token_id = l.token_id AND t.revoked_at IS NULL
+RETURNING t.token_id, t.name;

@@ -2,8 +2,8 @@
 
 -- name: api_tokens.insert
 -- other: created by an administrator, or by `dev` for its user
-INSERT INTO api_tokens (token_id, name, sha256, role, login, label_scope, created_by, expires_at)
-VALUES (:token_id, :name, :sha256, :role, :login, :label_scope::text::jsonb, :created_by,
+INSERT INTO api_tokens (token_id, name, sha256, role, login, label_scope, self_service, created_by, expires_at)
+VALUES (:token_id, :name, :sha256, :role, :login, :label_scope::text::jsonb, :self_service, :created_by,
   compute_now() + ms(:lifetime_ms))
 ON CONFLICT (name) DO NOTHING
 RETURNING token_id;
@@ -11,26 +11,35 @@ RETURNING token_id;
 -- name: api_tokens.find
 -- other: read for each request
 SELECT token_id, name, role, login, label_scope::text AS label_scope, to_ms(created_at) AS created_at_ms, created_by,
-       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms
+       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms, self_service
   FROM api_tokens
  WHERE sha256 = :sha256 AND revoked_at IS NULL AND (expires_at IS NULL OR expires_at > compute_now());
 
 -- name: api_tokens.list
 -- other: read
 SELECT token_id, name, role, login, label_scope::text AS label_scope, to_ms(created_at) AS created_at_ms, created_by,
-       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms
+       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms, self_service
   FROM api_tokens ORDER BY name;
 
 -- name: api_tokens.page
 -- other: read
 SELECT token_id, name, role, login, label_scope::text AS label_scope, to_ms(created_at) AS created_at_ms, created_by,
-       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms
+       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms, self_service
   FROM api_tokens WHERE name > :after ORDER BY name LIMIT :page_size;
+
+-- name: api_tokens.of_owner
+-- other: read; a customer's tokens that are valid, or are less than a day old
+SELECT token_id, name, role, login, label_scope::text AS label_scope, to_ms(created_at) AS created_at_ms, created_by,
+       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms, self_service
+  FROM api_tokens
+ WHERE label_scope ->> 'bc.dev/owner' = :owner
+   AND (revoked_at IS NULL AND coalesce(expires_at > compute_now(), true) OR created_at > compute_now() - ms(86400000))
+ ORDER BY name;
 
 -- name: api_tokens.newest_named
 -- other: read; a longer number is a higher one, and `:` follows the digits
 SELECT token_id, name, role, login, label_scope::text AS label_scope, to_ms(created_at) AS created_at_ms, created_by,
-       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms
+       to_ms(expires_at) AS expires_at_ms, to_ms(revoked_at) AS revoked_at_ms, self_service
   FROM api_tokens WHERE name = :name OR (name > :name || '~' AND name < :name || '~:')
  ORDER BY length(name) DESC, name DESC LIMIT 1;
 

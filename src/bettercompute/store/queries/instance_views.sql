@@ -45,5 +45,9 @@ SELECT EXISTS (SELECT FROM instances WHERE state <> 'deleted') OR EXISTS (
 SELECT id, payload::text AS payload, to_ms(created_at) AS at_ms
   FROM outbox
  WHERE type = 'instance.changed' AND payload ->> 'instanceId' = :instance_id AND id < :before
+UNION ALL
+SELECT id, payload::text, to_ms(created_at)
+  FROM outbox
+ WHERE type = 'instance.settings-changed' AND payload ->> 'instanceId' = :instance_id AND id < :before
  ORDER BY id DESC
  LIMIT :page_size;

@@ -4,6 +4,7 @@
 -- other: read
 SELECT i.entry, a.node_id, i.reported, i.state, i.reason, i.message, to_ms(i.state_since) AS state_since_ms,
        to_ms(i.created_at) AS created_at_ms, i.created_by, i.part_of, a.given_up,
+       coalesce((SELECT max(d.model) FROM allocation_devices d WHERE d.allocation_id = a.allocation_id), '') AS gpu_model,
        CASE WHEN n.state <> 'connected' AND i.state <> 'deleted'
             THEN to_ms(coalesce(s.disconnected_at, s.last_seen, n.state_changed_at)) END AS host_away_since_ms
   FROM instances i JOIN allocations a USING (allocation_id)
@@ -24,6 +25,7 @@ SELECT i.instance_id
    AND (:with_deleted::boolean OR i.state <> 'deleted') AND i.part_of IS NULL
    AND (:owner::text IS NULL OR i.owner = :owner)
    AND (:name::text IS NULL OR i.name = :name)
+   AND (:reference::text IS NULL OR i.reference = :reference AND i.reference <> '')
    AND (:state::text IS NULL OR i.state = :state)
    AND (:node_id::text IS NULL OR a.node_id = :node_id)
    AND NOT {outside_scope a.node_id}
@@ -69,14 +71,27 @@ SELECT instance_id, count(*) AS count FROM addresses WHERE instance_id = ANY (:i
 -- name: instances.put
 -- other: under the host's lock
 INSERT INTO instances AS i
-       (instance_id, allocation_id, entry, name, owner, reported, state, reason, message, created_by, part_of)
-SELECT u.*, :created_by, :part_of
+       (instance_id, allocation_id, entry, name, owner, reported, state, reason, message, reference, suspension,
+        held_instances, held_vcpus, held_memory_bytes, held_disk_bytes, held_addresses, held_gpus, held_snapshots,
+        created_by, part_of, counted_in)
+SELECT u.*, :created_by, :part_of, pg_current_xact_id()
   FROM unnest(:instance_ids::text[], :allocation_ids::text[], :entries::bytea[], :names::text[], :owners::text[],
-              :reported::smallint[], :states::text[], :reasons::text[], :messages::text[]) AS u
+              :reported::smallint[], :states::text[], :reasons::text[], :messages::text[], :references::text[],
+              :suspensions::text[], :instances::integer[], :vcpus::integer[], :memory_bytes::bigint[],
+              :disk_bytes::bigint[], :addresses::integer[], :gpus::integer[], :snapshots::integer[]) AS u
 ON CONFLICT (instance_id) DO UPDATE
   SET allocation_id = excluded.allocation_id, entry = excluded.entry, reported = excluded.reported,
-      state = excluded.state, reason = excluded.reason, message = excluded.message,
+      state = excluded.state, reason = excluded.reason, message = excluded.message, reference = excluded.reference,
+      suspension = excluded.suspension, held_instances = excluded.held_instances, held_vcpus = excluded.held_vcpus,
+      held_memory_bytes = excluded.held_memory_bytes, held_disk_bytes = excluded.held_disk_bytes,
+      held_addresses = excluded.held_addresses, held_gpus = excluded.held_gpus,
+      held_snapshots = excluded.held_snapshots, counted_in = excluded.counted_in,
       state_since = CASE WHEN i.state = excluded.state THEN i.state_since ELSE compute_now() END;
+
+-- name: instances.lock_uncounted
+-- other: out of the order of locks, so it waits for none
+SELECT instance_id FROM instances WHERE counted_in IS DISTINCT FROM written_in
+ ORDER BY instance_id LIMIT :page_size FOR NO KEY UPDATE SKIP LOCKED;
 
 -- name: instances.lock
 -- other: stands in for the host's lock when the node was forgotten
@@ -117,13 +132,16 @@ SELECT c.enabled, t.attested_body, to_ms(compute_now()) AS now_ms,
  WHERE c.node_id = :node_id;
 
 -- name: instances.put_usage
--- other: keeps the highest sums of the day, so a repeated report changes nothing
+-- other: keeps the highest sums of the day, so a repeated report changes nothing; one for a closed day counts later
 INSERT INTO usage AS s (allocation_id, instance_id, running_ms, cpu_ms, received_bytes, sent_bytes, day)
 SELECT u.allocation_id, coalesce((SELECT i.part_of FROM instances i WHERE i.instance_id = u.id), u.id),
-       u.running_ms, u.cpu_ms, u.received_bytes, u.sent_bytes, (at_ms(:at_ms::bigint) AT TIME ZONE 'UTC')::date
-  FROM unnest(:allocation_ids::text[], :instance_ids::text[], :running_ms::bigint[], :cpu_ms::bigint[],
+       u.running_ms, u.cpu_ms, u.received_bytes, u.sent_bytes, greatest(signed.day, l.open_day)
+  FROM ledger_state l, (SELECT (at_ms(:at_ms::bigint) AT TIME ZONE 'UTC')::date AS day) signed, unnest(:allocation_ids::text[], :instance_ids::text[], :running_ms::bigint[], :cpu_ms::bigint[],
               :received_bytes::bigint[], :sent_bytes::bigint[])
        AS u (allocation_id, id, running_ms, cpu_ms, received_bytes, sent_bytes)
+ WHERE signed.day >= coalesce(l.open_day, signed.day) OR NOT EXISTS (
+         SELECT FROM usage e
+          WHERE e.allocation_id = u.allocation_id AND e.running_ms >= u.running_ms AND e.sent_bytes >= u.sent_bytes)
 ON CONFLICT (allocation_id, day) DO UPDATE
   SET running_ms = greatest(s.running_ms, excluded.running_ms), cpu_ms = greatest(s.cpu_ms, excluded.cpu_ms),
       received_bytes = greatest(s.received_bytes, excluded.received_bytes),

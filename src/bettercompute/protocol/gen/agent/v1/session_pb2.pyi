@@ -1885,6 +1885,15 @@ class InstanceSpec(_message.Message):
     REVERT_TO_MS_FIELD_NUMBER: _builtins.int
     REVERTED_AT_MS_FIELD_NUMBER: _builtins.int
     ERASES_FOR_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    SSH_PASSWORD_FIELD_NUMBER: _builtins.int
+    PLAN_FIELD_NUMBER: _builtins.int
+    PLAN_VERSION_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    LEFT_OVER_FIELD_NUMBER: _builtins.int
+    SUSPENDED_WITH_OWNER_FIELD_NUMBER: _builtins.int
+    STARTS_AT_RESUME_FIELD_NUMBER: _builtins.int
+    RESIZING_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Names the instance."""
     allocation_id: _builtins.str
@@ -1939,6 +1948,24 @@ class InstanceSpec(_message.Message):
     """`changed_at_ms` of the entry that asked for that. A host that has carried that entry out does not revert again."""
     erases_for: _builtins.int
     """The `rebuilds` for which a host without room may erase the old disks, once it has read the whole backup; 0: none."""
+    hostname: _builtins.str
+    """The guest's full host name; empty: `name`. Needs `instance.seed-options`."""
+    ssh_password: _builtins.bool
+    """The guest's SSH server is told to take root's password. Needs `instance.seed-options`."""
+    plan: _builtins.str
+    """The plan that it was sold at; empty: none. The host only keeps this field and the following ones, as above."""
+    plan_version: _builtins.int
+    """The version of that plan."""
+    reference: _builtins.str
+    """What a shop calls its order."""
+    left_over: _builtins.bool
+    """A move or a repair has left it behind. It is not billed until somebody starts it."""
+    suspended_with_owner: _builtins.bool
+    """It is suspended because its owner is."""
+    starts_at_resume: _builtins.bool
+    """That suspension has stopped it, so its end starts it."""
+    resizing: _builtins.bool
+    """The guest may still run with its former size, whose room is kept until this entry has been carried out."""
     @_builtins.property
     def image(self) -> Global___InstanceImage:
         """The image."""
@@ -2018,10 +2045,19 @@ class InstanceSpec(_message.Message):
         revert_to_ms: _builtins.int = ...,
         reverted_at_ms: _builtins.int = ...,
         erases_for: _builtins.int = ...,
+        hostname: _builtins.str = ...,
+        ssh_password: _builtins.bool = ...,
+        plan: _builtins.str = ...,
+        plan_version: _builtins.int = ...,
+        reference: _builtins.str = ...,
+        left_over: _builtins.bool = ...,
+        suspended_with_owner: _builtins.bool = ...,
+        starts_at_resume: _builtins.bool = ...,
+        resizing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "limits", b"limits", "network_policy", b"network_policy", "placement", b"placement", "rescue_image", b"rescue_image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "erases_for", b"erases_for", "forced_at_ms", b"forced_at_ms", "image", b"image", "instance_id", b"instance_id", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "protected", b"protected", "rebuilds", b"rebuilds", "rescue_image", b"rescue_image", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "snapshots", b"snapshots", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "state", b"state", "suspended", b"suspended", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "erases_for", b"erases_for", "forced_at_ms", b"forced_at_ms", "hostname", b"hostname", "image", b"image", "instance_id", b"instance_id", "left_over", b"left_over", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "protected", b"protected", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "snapshots", b"snapshots", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,135 @@
+"""`/v1/plans` and `/v1/prices`. See docs/customers/plans.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Annotated, Any
+
+from fastapi import APIRouter, Depends, Path, Query
+
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.idempotent import Once
+from bettercompute.api.ledger import exact
+from bettercompute.api.paging import PAGE_ROWS, Limit, Page
+from bettercompute.billing import tariff
+from bettercompute.billing.amounts import parse_amount
+from bettercompute.billing.plans import Plan
+from bettercompute.models.billing import PlanChange, PlanRequest, PlanShape, PricesChange, PricesShape
+from bettercompute.models.fields import Id
+from bettercompute.services.customers import accounts, catalog
+from bettercompute.store import catalog as stored_catalog
+from bettercompute.store import ledger
+from bettercompute.store.customers import Customer
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = ["router"]
+
+_Name = Annotated[Id, Path(description="The plan's name.")]
+_Viewer = Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.NO_NODES, customers=Customers.SELF_SERVICE))]
+_Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
+
+router = APIRouter(prefix="/v1", tags=["billing"])
+
+
+@router.get("/plans")
+async def list_plans(
+    context: Context,
+    caller: _Viewer,
+    after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
+    limit: Limit = PAGE_ROWS,
+) -> Page[PlanShape]:
+    """List the plans that are on sale, by name. A customer sees those that it may order."""
+    database = context.database
+    customer, currency = await _customer(database, caller), (await ledger.state(database)).currency
+    later = [plan for plan in await stored_catalog.plans(database) if plan.name > (after or "")]
+    page = [plan for plan in later if customer is None or plan.name in customer.plans][:limit]
+    return Page(
+        items=[_shape(plan, caller, currency) for plan in page], next=page[-1].name if len(page) == limit else None
+    )
+
+
+@router.post("/plans", status_code=201)
+async def add_plan(request: PlanRequest, context: Context, caller: _Admin, once: Once) -> PlanShape:
+    """Put a plan on sale. Adding the same one again changes nothing."""
+
+    async def work(transaction: Transaction) -> PlanShape:
+        added = await catalog.add_plan(context, transaction, Plan(**_values(request)), asked_by=caller.name)
+        return _shape(added, caller, (await ledger.state(transaction)).currency)
+
+    return await once(PlanShape, work)
+
+
+@router.get("/plans/{name}")
+async def get_plan(name: _Name, context: Context, caller: _Viewer) -> PlanShape:
+    """Show the version of a plan that is on sale."""
+    plan = await catalog.find_plan(context.database, name, ordered_by=await _customer(context.database, caller))
+    return _shape(plan, caller, (await ledger.state(context.database)).currency)
+
+
+@router.patch("/plans/{name}")
+async def update_plan(name: _Name, request: PlanChange, context: Context, caller: _Admin, once: Once) -> PlanShape:
+    """Put a new version on sale, with what the request names. Instances keep their version and its price."""
+
+    async def work(transaction: Transaction) -> PlanShape:
+        changed = await catalog.update_plan(context, transaction, name, _values(request), asked_by=caller.name)
+        return _shape(changed, caller, (await ledger.state(transaction)).currency)
+
+    return await once(PlanShape, work)
+
+
+@router.delete("/plans/{name}", status_code=204)
+async def remove_plan(name: _Name, context: Context, caller: _Admin) -> None:
+    """Take a plan off sale. Its instances keep it, at its price."""
+    await context.database.retrying(partial(catalog.remove_plan, context, name=name, asked_by=caller.name))
+
+
+@router.get("/prices")
+async def get_prices(context: Context, caller: _Viewer) -> PricesShape:
+    """Show the prices outside plans."""
+    return await _prices(context.database, caller)
+
+
+@router.patch("/prices")
+async def update_prices(request: PricesChange, context: Context, caller: _Admin, once: Once) -> PricesShape:
+    """Change prices from now on, also for what customers have. Bookings keep the price that they were made at."""
+    asked = request.model_dump(include=set(tariff.ITEMS), exclude_unset=True)
+    asked |= {tariff.GPU + model: price for model, price in request.gpus.items()}
+    asked |= {tariff.MACHINE + plan: price for plan, price in request.machines.items()}
+
+    async def work(transaction: Transaction) -> PricesShape:
+        prices = {key: None if price is None else parse_amount(price) for key, price in asked.items()}
+        await catalog.set_prices(context, transaction, prices, currency=request.currency, asked_by=caller.name)
+        return await _prices(transaction, caller)
+
+    return await once(PricesShape, work)
+
+
+async def _customer(queries: Queries, caller: Principal) -> Customer | None:
+    return None if caller.owner is None else await accounts.find(queries, caller.owner)
+
+
+def _values(request: PlanChange) -> dict[str, Any]:
+    values = request.model_dump(exclude_unset=True)
+    return values | {name: parse_amount(values[name]) for name in ("hourly", "monthly") if values.get(name)}
+
+
+def _shape(plan: Plan, caller: Principal, currency: str) -> PlanShape:
+    hidden = {} if caller.owner is None else {"selector": ""}
+    return PlanShape(**catalog.terms_of(plan) | hidden, currency=currency)
+
+
+async def _prices(queries: Queries, caller: Principal) -> PricesShape:
+    prices = {key: exact(price) for key, price in (await catalog.prices(queries)).items()}
+    return PricesShape(
+        currency=(await ledger.state(queries)).currency,
+        gpus=_named(prices, tariff.GPU),
+        # A machine's price is agreed with its customer, whose name the plan may have.
+        machines=_named(prices, tariff.MACHINE) if caller.owner is None else {},
+        **{key: prices.get(key) for key in tariff.ITEMS},
+    )
+
+
+def _named(prices: Mapping[str, Any], prefix: str) -> dict[str, Any]:
+    return {key.removeprefix(prefix): price for key, price in sorted(prices.items()) if key.startswith(prefix)}

@@ -1,0 +1,204 @@
+"""`/v1/customers`: the records of owners, and `/v1/account`: a customer's own. See docs/customers/customers.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Annotated, Final
+
+from fastapi import APIRouter, Depends, Path, Query, Request
+
+from bettercompute.api.auth import Customers, Principal, Role, require
+from bettercompute.api.context import ApiContext, Context
+from bettercompute.api.idempotent import Once
+from bettercompute.api.ledger import exact
+from bettercompute.api.paging import PAGE_ROWS, Limit, Page
+from bettercompute.billing import charges
+from bettercompute.models.customers import (
+    CustomerChange,
+    CustomerRequest,
+    CustomerShape,
+    LinkRequest,
+    LinkShape,
+    SuspensionRequest,
+)
+from bettercompute.models.fields import Id
+from bettercompute.models.model import Model
+from bettercompute.models.times import rfc3339
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.api_tokens import SECRET_BYTES
+from bettercompute.services.customers import accounts, tokens
+from bettercompute.services.instances import suspension
+from bettercompute.store import customers, ledger
+from bettercompute.store.customers import Customer, CustomerState
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = ["router"]
+
+_NOT_OFF_MAX: Final = 100
+
+_Name = Annotated[Id, Path(description="The customer's name, with the case that it has.")]
+_Viewer = Annotated[Principal, Depends(require(Role.VIEWER))]
+_Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
+
+# An owner's name may have a slash.
+router = APIRouter(prefix="/v1", tags=["customers"])
+
+
+class _Expiry(Model):
+    expires_at_ms: int
+
+
+@router.get("/account")
+async def get_account(
+    context: Context, caller: Annotated[Principal, Depends(require(Role.VIEWER, customers=Customers.SELF_SERVICE))]
+) -> CustomerShape:
+    """Show the caller's own quotas, and what it holds."""
+    if caller.owner is None:
+        raise refuse(
+            Reason.NOT_FOUND, "this token is the provider's: `better-compute customers show NAME` shows an account"
+        )
+    return await _read(context.database, caller.owner, caller)
+
+
+@router.get("/customers")
+async def list_customers(
+    context: Context,
+    caller: _Viewer,
+    after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
+    limit: Limit = PAGE_ROWS,
+) -> Page[CustomerShape]:
+    """List customers by name. Owners without a record are not among them."""
+    page = await customers.page(context.database, after=after or "", page_size=limit)
+    return Page(items=await _shapes(context.database, page, caller), next=page[-1].name if len(page) == limit else None)
+
+
+@router.post("/customers", status_code=201)
+async def add_customer(request: CustomerRequest, context: Context, caller: _Admin, once: Once) -> CustomerShape:
+    """Give an owner a record. What it has already counts against its quotas."""
+
+    async def work(transaction: Transaction) -> CustomerShape:
+        await accounts.add(
+            context, transaction, request.name, plans=request.plans or (), limits=request.quotas, asked_by=caller.name
+        )
+        return await _read(transaction, request.name, caller)
+
+    return await once(CustomerShape, work)
+
+
+@router.get("/customers/{name:path}")
+async def get_customer(name: _Name, context: Context, caller: _Viewer) -> CustomerShape:
+    """Show a customer."""
+    return await _read(context.database, name, caller)
+
+
+@router.patch("/customers/{name:path}")
+async def update_customer(
+    name: _Name, request: CustomerChange, context: Context, caller: _Admin, once: Once
+) -> CustomerShape:
+    """Change a customer's plans or quotas. A quota below what it holds stops nothing."""
+
+    async def work(transaction: Transaction) -> CustomerShape:
+        await accounts.update(
+            context, transaction, name, plans=request.plans, limits=request.quotas, asked_by=caller.name
+        )
+        return await _read(transaction, name, caller)
+
+    return await once(CustomerShape, work)
+
+
+@router.delete("/customers/{name:path}", status_code=204)
+async def remove_customer(name: _Name, context: Context, caller: _Admin) -> None:
+    """Remove a customer who holds nothing, and revoke its tokens. Its name is never used again."""
+    await context.database.retrying(partial(accounts.remove, context, name=name, asked_by=caller.name))
+
+
+@router.post("/customers/{name:path}/suspend")
+async def suspend_customer(
+    name: _Name, context: Context, caller: _Admin, once: Once, request: SuspensionRequest | None = None
+) -> CustomerShape:
+    """Let a customer only look, end its tunnels, stop its guests, and pause its backup plans."""
+    return await once(CustomerShape, partial(_set_suspended, context, caller, name, request, suspended=True))
+
+
+@router.post("/customers/{name:path}/resume")
+async def resume_customer(
+    name: _Name, context: Context, caller: _Admin, once: Once, request: SuspensionRequest | None = None
+) -> CustomerShape:
+    """End a suspension, and start the guests that it has stopped. Instances that were suspended singly stay so."""
+    return await once(CustomerShape, partial(_set_suspended, context, caller, name, request, suspended=False))
+
+
+@router.post("/customers/{name:path}/links", status_code=201)
+async def add_customer_link(
+    name: _Name, context: Context, caller: _Admin, once: Once, http: Request, request: LinkRequest | None = None
+) -> LinkShape:
+    """Make a link that signs a customer in to the web console. It is good once, for 5 minutes by default."""
+    asked = request or LinkRequest()
+
+    async def work(transaction: Transaction, secret: bytes) -> _Expiry:
+        expires_at_ms = await tokens.add_link(
+            context,
+            transaction,
+            name,
+            role=asked.role,
+            self_service=asked.self_service,
+            lifetime_ms=asked.ttl_ms,
+            secret=secret,
+            asked_by=caller.name,
+        )
+        return _Expiry(expires_at_ms=expires_at_ms)
+
+    expiry, secret = await once.with_secret(_Expiry, work, size_bytes=SECRET_BYTES)
+    path = f"/console/#link={tokens.link_code(secret)}"
+    return LinkShape(url=str(http.base_url).rstrip("/") + path, path=path, expires_at=rfc3339(expiry.expires_at_ms))
+
+
+async def _set_suspended(
+    context: ApiContext,
+    caller: Principal,
+    name: str,
+    request: SuspensionRequest | None,
+    transaction: Transaction,
+    *,
+    suspended: bool,
+) -> CustomerShape:
+    why = "" if request is None else request.why
+    await accounts.set_suspended(context, transaction, name, suspended=suspended, why=why, asked_by=caller.name)
+    await suspension.take_step(context, transaction, name=name)  # most customers have no more instances than that takes
+    return await _read(transaction, name, caller)
+
+
+async def _read(queries: Queries, name: str, caller: Principal) -> CustomerShape:
+    return (await _shapes(queries, [await accounts.find(queries, name)], caller))[0]
+
+
+async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal) -> list[CustomerShape]:
+    state = await ledger.state(queries)
+    month = charges.day_at(state.now_ms).replace(day=1)
+    booked = await ledger.booked(
+        queries, [one.name for one in found], from_day=month, until_day=charges.month_after(month)
+    )
+    shapes = []
+    for one in found:
+        belongings, is_suspended = await customers.belongings(queries, one.name), one.state is CustomerState.SUSPENDED
+        held = await customers.holding(queries, one.name, with_bookings=belongings["bookings"] > 0)
+        shapes.append(
+            CustomerShape(
+                name=one.name,
+                state=one.state,
+                state_since=rfc3339(one.state_since_ms),
+                why=one.why if is_suspended and caller.owner is None else "",
+                plans=list(one.plans),
+                quotas=dict(one.quotas),
+                held=held._asdict(),
+                bookings=belongings["bookings"],
+                machines=belongings["machines"],
+                settled=not one.unsettled,
+                not_off=await customers.not_off(queries, one.name, page_size=_NOT_OFF_MAX) if is_suspended else [],
+                booked_amount=exact(booked[one.name]),
+                currency=state.currency,
+                created_at=rfc3339(one.created_at_ms),
+            )
+        )
+    return shapes

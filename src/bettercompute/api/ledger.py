@@ -1,0 +1,185 @@
+"""`/v1/ledger`: what customers owe, and for what. See docs/customers/billing.md."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from datetime import date
+from decimal import Decimal
+from typing import Annotated, Any, Final
+
+from fastapi import APIRouter, Depends, Query
+from pydantic import AfterValidator
+
+from bettercompute.api.auth import Customers, Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.idempotent import Once
+from bettercompute.api.instances import narrowed, owner_for
+from bettercompute.api.paging import PAGE_ROWS, Limit, Page
+from bettercompute.billing import charges
+from bettercompute.billing.amounts import format_amount, parse_amount
+from bettercompute.billing.charges import Charge, Line
+from bettercompute.billing.meters import Kind
+from bettercompute.models.billing import AcceptRequest, AdoptedShape, CostShape, CostsShape, CreditRequest, LineShape
+from bettercompute.models.fields import Id, Text
+from bettercompute.models.times import rfc3339
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.ledger import corrections, days
+from bettercompute.store import intervals, ledger
+from bettercompute.store.database import Transaction
+from bettercompute.store.intervals import Adopted
+
+__all__ = ["exact", "router"]
+
+_MONTH: Final = re.compile(r"2[0-9]{3}-(0[1-9]|1[0-2])")
+_CURSOR: Final = re.compile(r"([0-9-]{10})_([0-9]{1,18})")
+_KINDS: Final = [str(kind) for kind in Kind]
+
+
+def _check_month(text: str) -> str:
+    if not _MONTH.fullmatch(text):
+        raise ValueError("is no month: write it as 2027-01")
+    return text
+
+
+_Month = Annotated[
+    Annotated[Text, AfterValidator(_check_month)] | None, Query(description="Such as `2027-01`, in UTC.")
+]
+_After = Annotated[Id | None, Query(description="The previous page's `next`.")]
+_Reader = Annotated[Principal, Depends(require(Role.VIEWER, customers=Customers.SELF_SERVICE))]
+_Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
+
+router = APIRouter(prefix="/v1/ledger", tags=["billing"])
+
+
+@router.get("")
+async def list_ledger(
+    context: Context,
+    caller: _Reader,
+    after: _After = None,
+    limit: Limit = PAGE_ROWS,
+    owner: Annotated[
+        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
+    ] = None,
+    month: _Month = None,
+    from_day: Annotated[date | None, Query(alias="from", description="The first day (UTC).")] = None,
+    until: Annotated[date | None, Query(description="The day after the last one.")] = None,
+) -> Page[LineShape]:
+    """List lines by day. A day is complete once the event `ledger.day-closed` has named it."""
+    if month is not None and (from_day or until):
+        raise refuse(Reason.BAD_REQUEST, "give a month, or from and until, but not both")
+    if from_day is not None and until is not None and until <= from_day:
+        raise refuse(Reason.BAD_REQUEST, f"until ({until}) is the day after the last one: give one after {from_day}")
+    if month is not None:
+        until = charges.month_after(from_day := _first_day(month))
+    if (scope := narrowed(caller, owner)) is None:
+        return Page(items=[], next=None)
+    start = max(_cursor(after), (from_day or date.min, 0))
+    page = await ledger.lines(
+        context.database, owner=scope.owner, after=start, until_day=until or date.max, page_size=limit
+    )
+    currency, following = (await ledger.state(context.database)).currency, None
+    if len(page) == limit:
+        position, last = next(reversed(page.items()))
+        following = f"{last.day}_{position}"
+    return Page(items=[_line_shape(line, currency) for line in page.values()], next=following)
+
+
+@router.get("/costs")
+async def get_costs(
+    context: Context,
+    caller: _Reader,
+    owner: Annotated[Text | None, Query(description="The customer. Empty: what has no owner.")] = None,
+    month: _Month = None,
+) -> CostsShape:
+    """Add up an owner's month, by default this one, with what is not booked yet."""
+    if owner is None and caller.owner is None:
+        raise refuse(Reason.BAD_REQUEST, "costs are added up for one customer: give `owner`")
+    owner = owner_for(caller, owner)
+    found = await days.costs(context.database, owner, month=None if month is None else _first_day(month))
+    currency = found.state.currency
+    order = sorted(
+        found.sums,
+        key=lambda one: (not one.name, one.name, one.resource_id, _KINDS.index(one.kind), one.item, one.price or 0),
+    )
+    return CostsShape(
+        owner=owner,
+        month=f"{found.month:%Y-%m}",
+        currency=currency,
+        amount=exact(sum(amount for _, amount in found.sums.values())),
+        booked_amount=exact(found.booked),
+        closed=found.state.unclosed_day >= charges.month_after(found.month),
+        items=[CostShape(**_fields(charge, *found.sums[charge], currency=currency)) for charge in order],
+    )
+
+
+@router.post("/credits", status_code=201)
+async def add_credit(request: CreditRequest, context: Context, caller: _Admin, once: Once) -> LineShape:
+    """Give a customer money back, or charge it, by a line of today."""
+    amount = parse_amount(request.amount) * (1 if request.charge else -1)
+
+    async def work(transaction: Transaction) -> LineShape:
+        line = await corrections.credit(
+            context, transaction, request.owner, amount, why=request.why, asked_by=caller.name
+        )
+        return _line_shape(line, (await ledger.state(transaction)).currency)
+
+    return await once(LineShape, work)
+
+
+@router.get("/adopted")
+async def list_adopted(
+    context: Context,
+    _: Annotated[Principal, Depends(require(Role.VIEWER))],
+    after: _After = None,
+    limit: Limit = PAGE_ROWS,
+) -> Page[AdoptedShape]:
+    """List the instances and bookings that are not billed, because only their hosts say what they are."""
+    page = await intervals.open_doubts(context.database, after=after or "", page_size=limit)
+    return Page(items=list(map(_adopted_shape, page)), next=page[-1].resource_id if len(page) == limit else None)
+
+
+@router.post("/accept")
+async def accept_adopted(request: AcceptRequest, context: Context, caller: _Admin, once: Once) -> Page[AdoptedShape]:
+    """Bill adopted instances and bookings. The next day that is closed gets what was left out."""
+
+    async def work(transaction: Transaction) -> Page[AdoptedShape]:
+        decided = await corrections.decide(
+            context, transaction, request.resource_ids, waive=request.waive, asked_by=caller.name
+        )
+        return Page(items=list(map(_adopted_shape, decided)), next=None)
+
+    return await once(Page[AdoptedShape], work)
+
+
+def exact(millionths: int) -> Decimal:
+    """Return an amount or a quantity for an answer."""
+    return Decimal(format_amount(millionths))
+
+
+def _first_day(month: str) -> date:
+    return date.fromisoformat(f"{month}-01")
+
+
+def _cursor(text: str | None) -> tuple[date, int]:
+    if text is None:
+        return date.min, 0
+    if found := _CURSOR.fullmatch(text):
+        with contextlib.suppress(ValueError):
+            return date.fromisoformat(found[1]), int(found[2])
+    raise refuse(Reason.BAD_REQUEST, "after: invalid cursor; pass the previous page's `next` unchanged")
+
+
+def _fields(charge: Charge, quantity: int, amount: int, *, currency: str) -> dict[str, Any]:
+    numbers = {"quantity": quantity, "amount": amount, "price": charge.price, "cap": charge.cap}
+    amounts = {name: None if number is None else exact(number) for name, number in numbers.items()}
+    return charge._asdict() | amounts | {"unit": charges.UNITS[charge.kind], "currency": currency}
+
+
+def _line_shape(line: Line, currency: str) -> LineShape:
+    fields = _fields(line.charge, line.quantity, line.amount, currency=currency)
+    return LineShape(line_id=line.line_id.hex(), day=line.day, **fields)
+
+
+def _adopted_shape(one: Adopted) -> AdoptedShape:
+    return AdoptedShape(**one._asdict(), since=rfc3339(one.since_ms))

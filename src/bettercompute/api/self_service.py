@@ -1,0 +1,96 @@
+"""What a self-service customer may send, and what it reads of a refusal. See docs/customers/self-service.md.
+
+A field or a parameter that is not listed here is refused, so a new one is the provider's until somebody decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, get_args
+
+from pydantic import BaseModel
+from starlette.requests import HTTPConnection, Request
+
+from bettercompute.errors import BetterComputeError, Refused
+from bettercompute.models import api_tokens, bookings, customers, instances
+from bettercompute.protocol.statuses import Reason, refuse
+
+__all__ = ["FIELDS", "PARAMETERS", "body_of", "check", "redacted"]
+
+FIELDS: Final[Mapping[type[BaseModel], str]] = {
+    instances.InstanceRequest: "name image plan owner booking_id volumes ssh_keys user_data allow ssh_host_only "
+    "hostname password ssh_password reference",
+    instances.SettingsRequest: "plan restart start add_volumes grow_volumes remove_volumes allow ssh_host_only",
+    instances.StopRequest: "force",
+    instances.RebuildRequest: "image ssh_keys user_data volumes erase_first",
+    instances.RescueRequest: "image off",
+    instances.PasswordRequest: "password",
+    instances.SnapshotRequest: "name",
+    instances.RevertRequest: "snapshot",
+    # The names of images are shared by all customers, so a refusal would tell of another's.
+    instances.BackupRequest: "keep",
+    bookings.BookingRequest: "gpus model nodes starts_at ends_at duration_ms owner",
+    bookings.ExtendRequest: "ends_at",
+    api_tokens.ApiTokenRequest: "name role ttl_ms owner self_service",
+    customers.ServerPowerRequest: "action",
+}
+PARAMETERS: Final = frozenset(
+    [
+        "after",
+        "limit",
+        "owner",
+        "name",
+        "reference",
+        "state",
+        "all",
+        "from",
+        "until",
+        "since",
+        "from_ms",
+        "until_ms",
+        "month",
+        "period",
+        "instance_id",
+        "backup_of",
+        "why",
+        "report",
+        "from_offset",
+    ]
+)
+
+_SOLD_OUT: Final = "this is sold out at the moment: choose a smaller size or another plan, or try again later"
+
+
+def body_of(route: Any) -> type[BaseModel] | None:
+    """Return the model of a route's body."""
+    field = getattr(route, "body_field", None)
+    annotation = None if field is None else field.field_info.annotation
+    return next((one for one in (annotation, *get_args(annotation)) if hasattr(one, "model_fields")), None)
+
+
+async def check(request: HTTPConnection) -> None:
+    """Refuse what only the provider may send. A field that has its default says nothing, as clients send those."""
+    refused = [name for name in request.query_params if name not in PARAMETERS]
+    model = body_of(request.scope["route"])
+    if model is not None and isinstance(request, Request):
+        try:
+            body = await request.json()
+        except (ValueError, RecursionError):
+            body = None  # the route refuses it
+        for name, value in body.items() if isinstance(body, dict) else ():
+            field = model.model_fields.get(name)
+            if (
+                field
+                and name not in FIELDS.get(model, "").split()
+                and value != field.get_default(call_default_factory=True)
+            ):
+                refused.append(name)
+    if refused:
+        raise refuse(Reason.ACCESS_DENIED, f"only your provider may give {', '.join(refused)}: leave that out")
+
+
+def redacted(error: BetterComputeError) -> BetterComputeError:
+    """Return an error without what it says of hosts."""
+    if error.reason == Reason.NO_ROOM:
+        return refuse(Reason.SOLD_OUT, error.for_customer or _SOLD_OUT)
+    return Refused(error.for_customer, status=error.status, reason=error.reason) if error.for_customer else error

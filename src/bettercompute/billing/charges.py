@@ -1,0 +1,227 @@
+"""Turn what was used into lines of the ledger. See docs/customers/billing.md.
+
+A charge adds up a month's use of one thing at one price, exactly. A line is what the charge has cost so far, less what
+is already booked. So rounding never accumulates.
+"""
+
+from __future__ import annotations
+
+import calendar
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import date, timedelta
+from typing import Final, NamedTuple
+
+from bettercompute.billing.amounts import MILLION
+from bettercompute.billing.meters import Interval, Kind, Meter
+from bettercompute.billing.tariff import GIB, UNPRICED, Per, Rate, Tariff
+from bettercompute.capacity.deliveries import DAY_MS, Delivery, sums_of
+
+__all__ = [
+    "UNITS",
+    "Charge",
+    "Doubt",
+    "Line",
+    "Total",
+    "Use",
+    "book",
+    "day_at",
+    "month_after",
+    "of_booking",
+    "of_interval",
+    "of_traffic",
+    "start_ms",
+]
+
+_EPOCH: Final = date(1970, 1, 1)
+_HOUR_MS: Final = 3_600_000
+_ID_BYTES: Final = 16
+# The traffic that a plan includes has a charge, which counts it, and no line.
+_INCLUDED: Final = "included"
+_IN_BYTES: Final = (Kind.VOLUME, Kind.SNAPSHOT, Kind.BACKUP)
+
+UNITS: Final[Mapping[str, str]] = {
+    **dict.fromkeys((Kind.INSTANCE, Kind.MACHINE, Kind.ADDRESS), "hours"),
+    **dict.fromkeys(_IN_BYTES, "GiB-hours"),
+    **dict.fromkeys((Kind.GPU, Kind.BOOKING), "GPU-hours"),
+    Kind.TRAFFIC: "GB",
+    Kind.CREDIT: "",
+}
+"""Of the quantities of each kind."""
+
+
+class Charge(NamedTuple):
+    """One thing of a resource, at one price, in one month."""
+
+    resource_id: str
+    owner: str
+    name: str
+    reference: str
+    month: date
+    kind: str
+    item: str = ""
+    plan_version: int = 0
+    vcpus: int = 0
+    memory_bytes: int = 0
+    disk_bytes: int = 0
+    price: int | None = None
+    per: str = ""
+    cap: int | None = None
+
+    @property
+    def charge_id(self) -> bytes:
+        """Return an id that follows from its fields alone."""
+        return hashlib.blake2b("\0".join(map(str, self)).encode(), digest_size=_ID_BYTES).digest()
+
+
+Use = tuple[Charge, int]
+"""Size times milliseconds, or bytes of traffic."""
+
+
+class Total(NamedTuple):
+    """What is booked of a charge."""
+
+    used: int = 0
+    amount: int = 0
+
+
+class Line(NamedTuple):
+    """What one day adds to a charge, in millionths."""
+
+    line_id: bytes
+    day: date
+    charge: Charge
+    quantity: int
+    amount: int
+
+
+class Doubt(NamedTuple):
+    """A time for which only a host says what a resource was. Root on that host may have invented it."""
+
+    since_ms: int
+    noted_on: date
+    waived_at_ms: int | None = None
+    """The time until then is never billed."""
+    accepted_on: date | None = None
+    """The first day that is closed without the doubt. It also gets what the days before it have left out."""
+
+
+def day_at(at_ms: int) -> date:
+    """Return the day in UTC."""
+    return _EPOCH + timedelta(days=at_ms // DAY_MS)
+
+
+def start_ms(day: date) -> int:
+    """Return the first moment of a day."""
+    return (day - _EPOCH).days * DAY_MS
+
+
+def month_after(day: date) -> date:
+    """Return the first day of the next month."""
+    return day.replace(day=calendar.monthrange(day.year, day.month)[1]) + timedelta(days=1)
+
+
+def of_interval(
+    interval: Interval, tariff: Tariff, doubts: Sequence[Doubt], *, day: date, until_ms: int
+) -> Iterator[Use]:
+    """Yield what a day adds for an interval, in whole seconds. `until_ms` is the day's end, or now."""
+    from_ms = min([start_ms(day), *(doubt.since_ms for doubt in doubts if doubt.accepted_on == day)])
+    until_ms = min(until_ms, until_ms if interval.until_ms is None else interval.until_ms)
+    for first_ms, last_ms in _vouched(max(from_ms, interval.since_ms), until_ms, doubts, day=day):
+        at_ms, stop_ms = first_ms // 1000 * 1000, last_ms // 1000 * 1000
+        while at_ms < stop_ms:
+            month = day_at(at_ms).replace(day=1)
+            end_ms = min(stop_ms, start_ms(month_after(month)))
+            for begin_ms, finish_ms, rate in tariff.spans(interval.meter, at_ms, end_ms):
+                yield _charge(interval, month, rate), interval.meter.size * (finish_ms - begin_ms)
+            at_ms = end_ms
+
+
+def of_booking(
+    booked: Interval,
+    delivery: Delivery,
+    device_ids: Sequence[str],
+    tariff: Tariff,
+    doubts: Sequence[Doubt],
+    *,
+    day: date,
+    made_at_ms: int,
+) -> Iterator[Use]:
+    """Yield all that a node has delivered of a booking within `booked`, since a late report changes earlier days.
+
+    A booking keeps the price that it was made at. One that was made without a price follows the list.
+    """
+    assert booked.until_ms is not None
+    agreed, month = tariff.rate(booked.meter, at_ms=made_at_ms), day_at(made_at_ms).replace(day=1)
+    for first_ms, last_ms in _vouched(booked.since_ms, booked.until_ms, doubts, day=day):
+        spans = tariff.spans(booked.meter, first_ms, last_ms) if agreed == UNPRICED else [(first_ms, last_ms, agreed)]
+        for from_ms, until_ms, rate in spans:
+            delivered_ms = sums_of(delivery, device_ids, from_ms=from_ms, until_ms=until_ms).delivered_ms
+            yield _charge(booked, month, rate), delivered_ms
+
+
+def of_traffic(
+    instance: Interval, tariff: Tariff, doubts: Sequence[Doubt], *, day: date, sent_bytes: int, earlier_bytes: int
+) -> Iterator[Use]:
+    """Yield a day's outgoing traffic, by the plan and the price of its end. `earlier_bytes` are of the same month."""
+    from_ms = start_ms(day)
+    # The first report of an adopted instance has the traffic of its whole life.
+    if any(doubt.noted_on == day for doubt in doubts) or not _vouched(from_ms, from_ms + DAY_MS, doubts, day=day):
+        return
+    plan = tariff.plan_of(instance.meter)
+    allowed_bytes = 0 if plan is None else plan.traffic_bytes
+    within = sent_bytes if allowed_bytes is None else min(sent_bytes, max(allowed_bytes - earlier_bytes, 0))
+    month, beyond = day.replace(day=1), instance._replace(meter=Meter(Kind.TRAFFIC))
+    if within:
+        yield _charge(instance._replace(meter=Meter(Kind.TRAFFIC, _INCLUDED)), month, UNPRICED), within
+    if sent_bytes > within:
+        yield _charge(beyond, month, tariff.rate(beyond.meter, at_ms=from_ms + DAY_MS - 1)), sent_bytes - within
+
+
+def book(uses: Iterable[Use], totals: dict[bytes, Total], *, day: date) -> tuple[list[Line], dict[Charge, Total]]:
+    """Add a day's uses to the totals of their charges. Return its lines, and the totals that have changed."""
+    sums: dict[Charge, int] = {}
+    for charge, used in uses:
+        sums[charge] = sums.get(charge, 0) + used
+    lines, changed = [], {}
+    for charge, used in sums.items():
+        key = charge.charge_id
+        before = totals.get(key, Total())
+        so_far = used if charge.kind == Kind.BOOKING else before.used + used
+        if so_far == before.used:
+            continue
+        after = totals[key] = changed[charge] = Total(so_far, _cost(charge, so_far))
+        if (charge.kind, charge.item) != (Kind.TRAFFIC, _INCLUDED):
+            line_id = hashlib.blake2b(key + day.isoformat().encode(), digest_size=_ID_BYTES).digest()
+            quantity = _quantity(charge.kind, so_far) - _quantity(charge.kind, before.used)
+            lines.append(Line(line_id, day, charge, quantity, after.amount - before.amount))
+    return lines, changed
+
+
+def _vouched(from_ms: int, until_ms: int, doubts: Sequence[Doubt], *, day: date) -> list[tuple[int, int]]:
+    """Return the parts of a time that may be billed on a day."""
+    parts = []
+    for doubt in sorted(doubts, key=lambda doubt: doubt.since_ms):
+        if doubt.accepted_on is None or doubt.accepted_on > day:
+            parts.append((from_ms, min(until_ms, doubt.since_ms)))
+            from_ms = until_ms if doubt.waived_at_ms is None else max(from_ms, doubt.waived_at_ms)
+    return [(first_ms, last_ms) for first_ms, last_ms in (*parts, (from_ms, until_ms)) if first_ms < last_ms]
+
+
+def _charge(interval: Interval, month: date, rate: Rate) -> Charge:
+    kind, item, _, *sizes = interval.meter
+    return Charge._make((*interval[:4], month, kind, item, *sizes, *rate))
+
+
+def _cost(charge: Charge, used: int) -> int:
+    if charge.price is None:
+        return 0
+    if charge.per == Per.TB:
+        return charge.price * used // 10**12
+    per_ms = _HOUR_MS if charge.per == Per.HOUR else start_ms(month_after(charge.month)) - start_ms(charge.month)
+    cost = charge.price * used // (per_ms * (GIB if charge.kind in _IN_BYTES else 1))
+    return cost if charge.cap is None else min(cost, charge.cap)
+
+
+def _quantity(kind: str, used: int) -> int:
+    return used * MILLION // (10**9 if kind == Kind.TRAFFIC else _HOUR_MS * (GIB if kind in _IN_BYTES else 1))

@@ -1,0 +1,85 @@
+"""What is counted of a resource, and what of it counts against a quota."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import NamedTuple
+
+from bettercompute.billing.quotas import Holding
+from bettercompute.capacity import snapshots
+from bettercompute.protocol import messages
+
+__all__ = ["Interval", "Kind", "Meter", "holding_of", "meters_of"]
+
+
+class Kind(StrEnum):
+    """What a line of the ledger is for."""
+
+    INSTANCE = "instance"
+    VOLUME = "volume"
+    SNAPSHOT = "snapshot"
+    ADDRESS = "address"
+    GPU = "gpu"
+    BACKUP = "backup"
+    TRAFFIC = "traffic"
+    BOOKING = "booking"
+    MACHINE = "machine"
+    CREDIT = "credit"
+
+
+class Meter(NamedTuple):
+    """One thing of a resource that costs money for as long as it is held."""
+
+    kind: str
+    item: str = ""
+    """The plan of an instance or a machine, or the model of GPUs."""
+    size: int = 1
+    """Bytes, or a number of things."""
+    plan_version: int = 0
+    """Not 0: an instance's plan has its price."""
+    vcpus: int = 0
+    memory_bytes: int = 0
+    disk_bytes: int = 0
+
+
+class Interval(NamedTuple):
+    """The time in which a meter did not change."""
+
+    resource_id: str
+    owner: str
+    name: str
+    reference: str
+    meter: Meter
+    since_ms: int = 0
+    until_ms: int | None = None
+    """None: it lasts."""
+
+
+def holding_of(entry: messages.InstanceSpec) -> Holding:
+    """Return what an instance takes of its owner's quotas. Its booking holds the GPUs that it has from there."""
+    if entry.left_over:
+        return Holding()
+    return Holding(
+        instances=1,
+        vcpus=entry.vcpus,
+        memory_bytes=entry.memory_bytes,
+        disk_bytes=entry.root_disk_bytes + sum(one.size_bytes for one in entry.volumes if not one.deleted),
+        addresses=sum(":" not in address for card in entry.networks if not card.nat for address in card.addresses),
+        gpus=0 if entry.booking_id else len(entry.device_ids),
+        snapshots=len(snapshots.kept(entry)),
+    )
+
+
+def meters_of(entry: messages.InstanceSpec, *, gpu_model: str) -> set[Meter]:
+    """Return what an instance costs money for, once its host has made it."""
+    if entry.left_over or entry.state == messages.INSTANCE_STATE_DELETED:
+        return set()
+    held = holding_of(entry)
+    meters = [
+        Meter(Kind.INSTANCE, entry.plan, 1, entry.plan_version, entry.vcpus, entry.memory_bytes, entry.root_disk_bytes),
+        Meter(Kind.VOLUME, size=held.disk_bytes - entry.root_disk_bytes),
+        Meter(Kind.SNAPSHOT, size=sum(one.size_bytes for one in snapshots.kept(entry) if one.taken)),
+        Meter(Kind.ADDRESS, size=held.addresses),
+        Meter(Kind.GPU, gpu_model, held.gpus, entry.plan_version),
+    ]
+    return {meter for meter in meters if meter.size}

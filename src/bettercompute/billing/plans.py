@@ -1,0 +1,123 @@
+"""Plans: what an instance gets, and what it costs. See docs/customers/plans.md."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from bettercompute.capacity import entries, rules, settings
+from bettercompute.capacity.changes import Settings
+from bettercompute.capacity.defaults import DEFAULT_MEMORY_BYTES, DEFAULT_NETWORK
+from bettercompute.delivery import selectors
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text.quantities import format_size
+from bettercompute.text.quoting import shown
+
+__all__ = ["NO_PLAN", "Plan", "check_sizes_kept", "check_switch", "checked", "settings_for"]
+
+NO_PLAN: Final = "none"
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_SIZES: Final = ("vcpus", "memory_bytes", "disk_bytes")
+_LIMITS: Final = ("bandwidth_bits_per_second", "disk_iops", "disk_bytes_per_second", "cpu_percent", "connections")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """One version of a plan. It never changes, because instances and lines of the ledger name it."""
+
+    name: str
+    version: int = 1
+    vcpus: int = 1
+    memory_bytes: int = DEFAULT_MEMORY_BYTES
+    disk_bytes: int = entries.DEFAULT_DISK_BYTES
+    network: str = DEFAULT_NETWORK
+    selector: str = ""
+    dedicated: bool = False
+    gpus: int = 0
+    gpu_model: str = ""
+    bandwidth_bits_per_second: int = 0
+    disk_iops: int = 0
+    disk_bytes_per_second: int = 0
+    cpu_percent: int = 0
+    connections: int = 0
+    deny_out: Sequence[str] = ()
+    backup_plan: str = ""
+    traffic_bytes: int | None = None
+    """The outgoing traffic of a month that costs nothing more. None: all of it."""
+    hourly: int | None = None
+    monthly: int | None = None
+    """In millionths. Beside `hourly`, it is the most that a month costs."""
+
+    @property
+    def requirements(self) -> tuple[selectors.Requirement, ...]:
+        """Return what its hosts must meet."""
+        return selectors.parse(self.selector) if self.selector else ()
+
+
+def checked(plan: Plan) -> Plan:
+    """Return a plan with its sizes rounded as an instance's are, or refuse it."""
+    if not _NAME.fullmatch(plan.name) or plan.name.lower() == NO_PLAN:
+        cure = "use up to 63 letters, digits, dots, hyphens and underscores, other than the word none"
+        raise refuse(Reason.BAD_REQUEST, f"{shown(plan.name)} cannot name a plan: {cure}")
+    if plan.gpu_model and not plan.gpus:
+        raise refuse(Reason.BAD_REQUEST, "a model of GPU was given without GPUs: add --gpus N")
+    if plan.hourly and plan.monthly is not None and plan.monthly < plan.hourly:
+        raise refuse(Reason.BAD_REQUEST, "a month would cost less than an hour: swap --hourly and --monthly")
+    settings.check({name: getattr(plan, name) for name in _LIMITS})
+    rules.egress(plan.deny_out)
+    return replace(
+        plan,
+        vcpus=entries.checked_vcpus(plan.vcpus),
+        memory_bytes=entries.checked_memory(plan.memory_bytes),
+        disk_bytes=entries.checked_disk(plan.disk_bytes),
+        deny_out=tuple(plan.deny_out),
+    )
+
+
+def settings_for(plan: Plan, asked: Settings, *, denied: Sequence[str] = ()) -> Settings:
+    """Return a request's settings with those of a plan. A limit in the request overrides the plan's.
+
+    `denied` are the rules for outgoing traffic that stay, so that a customer cannot shed them by changing the plan.
+    """
+    if any(getattr(asked, name) not in (None, getattr(plan, name)) for name in _SIZES):
+        raise refuse(Reason.BAD_REQUEST, f"plan {plan.name} fixes the size: leave out --vcpus, --memory and --disk")
+    values = {name: getattr(plan, name) for name in (*_SIZES, *_LIMITS) if getattr(asked, name) is None}
+    denied = denied if asked.deny_out is None else asked.deny_out
+    return replace(asked, **values, deny_out=list(dict.fromkeys([*denied, *plan.deny_out])))
+
+
+def check_switch(entry: messages.InstanceSpec, plan: Plan) -> None:
+    """Refuse a plan that an instance cannot get where it is."""
+    if plan.disk_bytes < entry.root_disk_bytes:
+        disks = f"its disk of {format_size(entry.root_disk_bytes)} cannot shrink to {format_size(plan.disk_bytes)}"
+        raise _no_switch(entry, plan, disks)
+    if plan.network != entry.networks[0].name:
+        raise _no_switch(entry, plan, f"its addresses are of the network {entry.networks[0].name}, not {plan.network}")
+    if plan.gpus != (0 if entry.booking_id else len(entry.device_ids)):
+        raise _no_switch(entry, plan, "an instance keeps its number of GPUs")
+    if plan.dedicated != bool(entry.placement.cpus):
+        raise _no_switch(entry, plan, "only one of the two has dedicated processors")
+
+
+def check_sizes_kept(entry: messages.InstanceSpec, asked: Settings) -> None:
+    """Refuse other sizes for an instance with a plan, whose price would not follow them."""
+    present = (entry.vcpus, entry.memory_bytes, entry.root_disk_bytes)
+    if entry.plan and any(getattr(asked, name) not in (None, has) for name, has in zip(_SIZES, present, strict=True)):
+        raise refuse(
+            Reason.CONFLICT,
+            f"instance {entry.name} has the plan {entry.plan}, which fixes its size: give another --plan, or add "
+            f"--plan {NO_PLAN}",
+        )
+
+
+def _no_switch(entry: messages.InstanceSpec, plan: Plan, why: str) -> Refused:
+    return refuse(
+        Reason.CONFLICT,
+        f"instance {entry.name} cannot change to plan {plan.name}, because {why}: choose another plan, or create a "
+        "new instance and copy the data",
+    )

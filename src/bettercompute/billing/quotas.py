@@ -1,0 +1,81 @@
+"""How much a customer may hold. See docs/customers/self-service.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text.quantities import format_size
+from bettercompute.text.quoting import shown
+
+__all__ = ["DEFAULTS", "Holding", "Quotas", "changed", "check", "is_limited", "show", "word_for"]
+
+Quotas = Mapping[str, int | None]
+"""By the fields of `Holding`. None: no limit."""
+
+
+class Holding(NamedTuple):
+    """What a customer holds, or what a request adds to that."""
+
+    instances: int = 0
+    vcpus: int = 0
+    memory_bytes: int = 0
+    disk_bytes: int = 0
+    addresses: int = 0
+    gpus: int = 0
+    snapshots: int = 0
+    backups: int = 0
+
+    def less(self, other: Holding) -> Holding:
+        """Return the difference."""
+        return Holding(*(mine - theirs for mine, theirs in zip(self, other, strict=True)))
+
+
+DEFAULTS: Final[Quotas] = dict.fromkeys(Holding._fields) | {"gpus": 0, "snapshots": 0, "backups": 0}
+
+# A smaller limit of a size is a number whose unit was forgotten.
+_BYTES_MIN: Final = 1 << 20
+
+
+def word_for(name: str) -> str:
+    """Return what `--quota` calls a quota."""
+    return name.removesuffix("_bytes")
+
+
+def show(name: str, value: int | None) -> str:
+    """Return a limit or a use for people."""
+    return "no limit" if value is None else format_size(value) if value and name.endswith("_bytes") else f"{value:,}"
+
+
+def changed(quotas: Quotas, asked: Quotas) -> dict[str, int | None]:
+    """Return quotas with other limits, or refuse those."""
+    for name, limit in asked.items():
+        if name not in DEFAULTS:
+            raise refuse(Reason.BAD_REQUEST, f"there is no quota {shown(name)}: there are {', '.join(DEFAULTS)}")
+        if limit is not None and (limit < 0 or (name.endswith("_bytes") and 0 < limit < _BYTES_MIN)):
+            cure = "a size with its unit, such as 64GiB" if name.endswith("_bytes") else "0 or more"
+            raise refuse(Reason.BAD_REQUEST, f"the quota {word_for(name)} cannot be {limit}: give {cure}")
+    return {**DEFAULTS, **quotas, **asked}
+
+
+def is_limited(quotas: Quotas, more: Holding) -> bool:
+    """Return whether a request asks for more of something that has a limit."""
+    return any(asked > 0 and quotas[name] is not None for name, asked in more._asdict().items())
+
+
+def check(quotas: Quotas, held: Holding, more: Holding, *, customer: str) -> None:
+    """Refuse a request that exceeds a quota. What it does not add to may be above its limit."""
+    for name, has, asked in zip(Holding._fields, held, more, strict=True):
+        if asked > 0 and (limit := quotas[name]) is not None and has + asked > limit:
+            word = word_for(name)
+            problem = (
+                f"the quota {word} of {customer} is {show(name, limit)}, with {show(name, has)} in use, and this "
+                f"needs {show(name, asked)} more"
+            )
+            raise refuse(
+                Reason.OVER_QUOTA,
+                f"{problem}: raise it with `better-compute customers set {customer} --quota {word}=N`, or add "
+                "--over-quota",
+                for_customer=f"{problem}: give something up, or ask your provider to raise it",
+            )

@@ -1,0 +1,112 @@
+"""Which price applies to what, and when. See docs/customers/plans.md."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+from bettercompute.billing.meters import Kind, Meter
+from bettercompute.billing.plans import Plan
+from bettercompute.capacity import gpus
+
+__all__ = ["ANY", "GIB", "GPU", "ITEMS", "MACHINE", "UNPRICED", "Per", "PriceList", "Rate", "Tariff"]
+
+GIB: Final = 1 << 30
+
+ITEMS: Final = ("vcpu", "memory_gib", "disk_gib", "volume_gib", "snapshot_gib", "backup_gib", "address", "traffic_tb")
+"""The keys of a price list, besides those that begin with `GPU` or `MACHINE`."""
+GPU: Final = "gpu:"
+MACHINE: Final = "machine:"
+ANY: Final = "*"
+"""The model or plan that stands for all without a price of their own."""
+
+_MONTHLY: Final[Mapping[str, str]] = {
+    Kind.VOLUME: "volume_gib",
+    Kind.SNAPSHOT: "snapshot_gib",
+    Kind.BACKUP: "backup_gib",
+    Kind.ADDRESS: "address",
+}
+
+
+class Per(StrEnum):
+    """What a price is for."""
+
+    HOUR = "hour"
+    MONTH = "month"
+    TB = "TB"
+
+
+class Rate(NamedTuple):
+    """A price in millionths, and the most that it comes to in a month."""
+
+    price: int | None
+    per: str
+    cap: int | None = None
+
+
+UNPRICED: Final = Rate(None, "")
+
+
+class PriceList(NamedTuple):
+    """All prices outside plans, from a whole second on."""
+
+    since_ms: int
+    prices: Mapping[str, int]
+
+
+class Tariff:
+    """Every version of the plans and of the price list."""
+
+    def __init__(self, plans: Iterable[Plan], price_lists: Sequence[PriceList]) -> None:
+        self._plans = {(plan.name, plan.version): plan for plan in plans}
+        self._starts_ms = [one.since_ms for one in price_lists]
+        self._prices: list[Mapping[str, int]] = [{}, *(one.prices for one in price_lists)]
+
+    def plan_of(self, meter: Meter) -> Plan | None:
+        """Return the plan of an instance. None: it has none, or a restored database has forgotten it."""
+        return self._plans.get((meter.item, meter.plan_version))
+
+    def spans(self, meter: Meter, from_ms: int, until_ms: int) -> Iterator[tuple[int, int, Rate]]:
+        """Cut a time where the price list changes, and yield each part with its rate."""
+        while from_ms < until_ms:
+            following = bisect_right(self._starts_ms, from_ms)
+            end_ms = min(until_ms, self._starts_ms[following]) if following < len(self._starts_ms) else until_ms
+            yield from_ms, end_ms, self.rate(meter, at_ms=from_ms)
+            from_ms = end_ms
+
+    def rate(self, meter: Meter, *, at_ms: int) -> Rate:
+        """Return the rate of a meter at a moment."""
+        prices = self._prices[bisect_right(self._starts_ms, at_ms)]
+        if meter.kind == Kind.INSTANCE:
+            return _of_plan(self.plan_of(meter)) if meter.plan_version else _by_size(meter, prices)
+        if meter.kind in (Kind.GPU, Kind.BOOKING):
+            return UNPRICED if meter.plan_version else _rate(_of_model(meter.item, prices), Per.HOUR)
+        if meter.kind == Kind.MACHINE:
+            named = (price for key, price in prices.items() if key.casefold() == MACHINE + meter.item.casefold())
+            return _rate(next(named, prices.get(MACHINE + ANY)), Per.MONTH)
+        if meter.kind == Kind.TRAFFIC:
+            return _rate(prices.get("traffic_tb"), Per.TB)
+        return _rate(prices.get(_MONTHLY[meter.kind]), Per.MONTH)
+
+
+def _rate(price: int | None, per: Per) -> Rate:
+    return UNPRICED if price is None else Rate(price, per)
+
+
+def _of_plan(plan: Plan | None) -> Rate:
+    if plan is None:
+        return UNPRICED
+    return _rate(plan.monthly, Per.MONTH) if plan.hourly is None else Rate(plan.hourly, Per.HOUR, plan.monthly)
+
+
+def _by_size(meter: Meter, prices: Mapping[str, int]) -> Rate:
+    sizes = {"vcpu": meter.vcpus * GIB, "memory_gib": meter.memory_bytes, "disk_gib": meter.disk_bytes}
+    parts = [prices[key] * size for key, size in sizes.items() if key in prices]
+    return Rate(sum(parts) // GIB, Per.MONTH) if parts else UNPRICED
+
+
+def _of_model(model: str, prices: Mapping[str, int]) -> int | None:
+    names = [key.removeprefix(GPU) for key in prices if key.startswith(GPU)]
+    return prices.get(GPU + (gpus.closest_name(model, names) or ANY))

@@ -1,0 +1,223 @@
+"""`better-compute customers` and `better-compute account`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import typer
+
+from bettercompute.billing.quotas import DEFAULTS, show, word_for
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.customers import ledger
+from bettercompute.cli.durations import parse_duration_ms
+from bettercompute.cli.instances import options
+from bettercompute.cli.instances.changes import polls, post, remove_each
+from bettercompute.cli.instances.options import NoWait, Wait, given, split
+from bettercompute.cli.options import Api, Csv, Json, Why, Wide
+from bettercompute.cli.tables import Column
+from bettercompute.cli.times import dated
+from bettercompute.text.quoting import shown
+
+__all__ = ["account_app", "app"]
+
+app = typer.Typer(no_args_is_help=True, help="Customers: their quotas, and their suspension.")
+account_app = typer.Typer(no_args_is_help=True, help="For a customer: your quotas, and your cost so far.")
+
+_QUOTAS = {word_for(name): name for name in DEFAULTS}
+
+_Name = Annotated[str, typer.Argument(help="The owner of its instances, bookings and tokens.")]
+_Plans = Annotated[
+    list[str] | None,
+    typer.Option("--plans", "--plan", metavar="PLANS", help="Those that it may order itself: a,b or none."),
+]
+_Quota = Annotated[
+    list[str] | None,
+    typer.Option("--quota", metavar="NAME=LIMIT", help=f"Of {', '.join(_QUOTAS)}. A limit may be `unlimited`."),
+]
+
+
+@app.command()
+def add(
+    name: _Name, plans: _Plans = None, quota: _Quota = None, _wait: NoWait = None, api: Api = None, json: Json = False
+) -> None:
+    """Give an owner a record. Its quotas of gpus, snapshots and backups are 0 unless you name them.
+
+    \b
+    Example:
+      better-compute customers add acme --plans small,large --quota instances=10,memory=64GiB,disk=1TiB
+    """
+    _show(post(ApiClient.from_environment(api), "/v1/customers", _request(plans, quota) | {"name": name}), json=json)
+    if not json:
+        output.note(f"next: better-compute customers link {name} --self-service")
+
+
+@app.command("set")
+def set_customer(
+    name: _Name, plans: _Plans = None, quota: _Quota = None, _wait: NoWait = None, api: Api = None, json: Json = False
+) -> None:
+    """Replace a customer's plans, or change some of its quotas. A lower quota stops nothing.
+
+    \b
+    Example:
+      better-compute customers set acme --quota gpus=8,backups=20
+    """
+    if not (request := _request(plans, quota)):
+        raise typer.BadParameter("nothing to change: give --plans or --quota")
+    _show(ApiClient.from_environment(api).patch(path_of("customers", name), request), json=json)
+
+
+@app.command("list")
+def list_customers(api: Api = None, json: Json = False, wide: Wide = False, csv: Csv = False) -> None:
+    """List customers, what they hold, and what this month's closed days come to."""
+    output.check_one_format(json=json, csv=csv)
+    found = ApiClient.from_environment(api).pages("/v1/customers")
+    if json:
+        for customer in found:
+            output.print_json(customer)
+        return
+    counts = ("instances", "vcpus", "memory_bytes", "gpus")
+    output.print_table(
+        ["name", Column(name="state", state=True), *map(word_for, counts), "machines", "booked", "currency", "plans"],
+        (
+            [
+                *(one["name"], one["state"], *(_use(one, name) for name in counts), one["machines"]),
+                *(ledger.number(one["booked_amount"]), one["currency"], ",".join(one["plans"])),
+            ]
+            for one in found
+        ),
+        wide=wide,
+        csv=csv,
+        empty="no customers: `better-compute customers add` gives an owner a record",
+    )
+
+
+@app.command("show")
+def show_customer(name: _Name, api: Api = None, json: Json = False) -> None:
+    """Show a customer with its quotas and its cost so far."""
+    client = ApiClient.from_environment(api)
+    _show_with_cost(client, client.get(path_of("customers", name)), json=json)
+
+
+@account_app.command("show")
+def show_account(api: Api = None, json: Json = False) -> None:
+    """Show your quotas, and what this month has cost so far."""
+    client = ApiClient.from_environment(api)
+    _show_with_cost(client, client.get("/v1/account"), json=json)
+
+
+@app.command()
+def suspend(name: _Name, why: Why = None, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+    """Let a customer only look, end its tunnels, stop its guests, and pause its backup plans. Billing goes on.
+
+    \b
+    Example:
+      better-compute customers suspend acme --why 'unpaid since March' --wait 2m
+    """
+    customer = _switch(ApiClient.from_environment(api), name, "suspend", why=why, wait_ms=wait, json=json)
+    if customer["bookings"] or customer["machines"]:
+        output.note("its bookings and rented machines go on: `bookings end` and `machines power` stop them")
+
+
+@app.command()
+def resume(name: _Name, why: Why = None, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+    """End a suspension, and start the guests that it has stopped."""
+    _switch(ApiClient.from_environment(api), name, "resume", why=why, wait_ms=wait, json=json)
+
+
+@app.command()
+def link(
+    name: _Name,
+    role: Annotated[str, typer.Option(help="operator, or viewer.")] = "operator",
+    self_service: Annotated[bool, typer.Option("--self-service", help="It may order, and sees its cost.")] = False,
+    ttl: Annotated[str, typer.Option(metavar="DURATION", help="How long the link is good, up to 1h.")] = "5m",
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Print a link that signs a customer in to the web console, once."""
+    client = ApiClient.from_environment(api)
+    request = {"role": role, "self_service": self_service, "ttl_ms": parse_duration_ms(ttl, option="--ttl")}
+    made = post(client, path_of("customers", name, "links"), request)
+    made["url"] = client.address.rstrip("/") + made["path"]
+    if json:
+        output.print_json(made)
+    else:
+        output.print_output(made["url"] + "\n")
+        output.note(f"it is good once, until {dated(made['expires_at'])}")
+
+
+@app.command()
+def remove(
+    name: Annotated[list[str], typer.Argument(help="One or several.")],
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Remove customers who hold nothing, and revoke their tokens. Their names are never used again."""
+    remove_each(ApiClient.from_environment(api), "customers", name, json=json)
+
+
+def _request(plans: list[str] | None, quota: list[str] | None) -> dict[str, Any]:
+    quotas = dict(map(_limit, split(quota) or ()))
+    return given({"plans": [] if plans == ["none"] else split(plans), "quotas": quotas or None})
+
+
+def _limit(text: str) -> tuple[str, int | None]:
+    word, equals, value = (part.strip() for part in text.partition("="))
+    if not equals:
+        raise typer.BadParameter(f"--quota {shown(text)}: write NAME=LIMIT, with no comma inside a number")
+    if (name := _QUOTAS.get(word.lower())) is None:
+        raise typer.BadParameter(f"there is no quota {shown(word)}: there are {', '.join(_QUOTAS)}")
+    if value.lower() == "unlimited":
+        return name, None
+    if name.endswith("_bytes"):
+        return name, options.size(value)
+    if not (value.isascii() and value.isdigit() and len(value) < 13):
+        raise typer.BadParameter(f"the quota {word} cannot be {shown(value)}: give 0 or more, or `unlimited`")
+    return name, int(value)
+
+
+def _switch(client: ApiClient, name: str, verb: str, *, why: str | None, wait_ms: int | None, json: bool) -> Any:
+    customer = post(client, path_of("customers", name, verb), given({"why": why}))
+    for _ in () if wait_ms is None else polls(until_s=time.monotonic() + wait_ms / 1000):
+        customer = client.get(path_of("customers", name))
+        if customer["settled"] and not customer["not_off"]:
+            break
+    _show(customer, json=json)
+    if wait_ms is not None and (customer["not_off"] or not customer["settled"]):
+        output.fail(
+            f"not all instances of {name} have followed yet; the work goes on, as `customers show {name}` tells"
+        )
+    return customer
+
+
+def _use(customer: Mapping[str, Any], name: str) -> str:
+    limit = customer["quotas"][name]
+    return show(name, customer["held"][name]) + ("" if limit is None else f" of {show(name, limit)}")
+
+
+def _show_with_cost(client: ApiClient, customer: Mapping[str, Any], *, json: bool) -> None:
+    costs = client.get("/v1/ledger/costs", owner=customer["name"])
+    _show({**customer, "amount": costs["amount"]}, json=json)
+
+
+def _show(customer: Mapping[str, Any], *, json: bool) -> None:
+    if json:
+        output.print_json(customer)
+        return
+    unlimited = {name: ", no limit" if limit is None else "" for name, limit in customer["quotas"].items()}
+    output.print_facts(
+        {
+            "name": customer["name"],
+            "state": f"{customer['state']} since {dated(customer['state_since'])}",
+            "why": output.one_line(customer["why"]),
+            "not off yet": ", ".join(customer["not_off"]),
+            "plans": ", ".join(customer["plans"]) or "none",
+            **{word_for(name): _use(customer, name) + unlimited[name] for name in customer["quotas"]},
+            "bookings": customer["bookings"] or None,
+            "machines": customer["machines"] or None,
+            "this month": f"{customer['amount']} {customer['currency']} so far" if "amount" in customer else None,
+        }
+    )

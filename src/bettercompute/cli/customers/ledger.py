@@ -1,0 +1,196 @@
+"""`better-compute ledger`: what customers owe, and for what."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from decimal import Decimal
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.instances.changes import post
+from bettercompute.cli.instances.options import NoWait
+from bettercompute.cli.instances.usage import day_of
+from bettercompute.cli.options import Api, Csv, Json, Wide
+from bettercompute.cli.tables import Column
+from bettercompute.cli.times import relative
+from bettercompute.text.quantities import format_size
+
+__all__ = ["app", "number"]
+
+app = typer.Typer(no_args_is_help=True, help="What customers owe, and for what.")
+
+_NUMBERS: Final = ("quantity", "price", "cap", "amount")
+_FIELDS: Final = (
+    *("owner", "kind", "name", "item", "quantity", "unit", "price", "per", "cap", "amount", "currency"),
+    *("plan_version", "vcpus", "memory_bytes", "disk_bytes", "reference", "resource_id"),
+)
+_ACCEPTED_AT_ONCE: Final = 500
+
+_Month = Annotated[str | None, typer.Option(metavar="YYYY-MM", help="A month in UTC, such as 2027-01.")]
+
+
+def number(text: str | None) -> Decimal | None:
+    """Return an amount as a number, because CSV guards a text that begins with a minus."""
+    return None if text is None else Decimal(text)
+
+
+@app.command("list")
+def list_lines(
+    owner: Annotated[str | None, typer.Option(help="Only this customer's.")] = None,
+    month: _Month = None,
+    first: Annotated[
+        str | None, typer.Option("--since", "--from", parser=day_of, metavar="DAY", help="The first day, in UTC.")
+    ] = None,
+    until: Annotated[
+        str | None, typer.Option(parser=day_of, metavar="DAY", help="The first day that does not count any more.")
+    ] = None,
+    api: Api = None,
+    json: Json = False,
+    wide: Wide = False,
+    csv: Csv = False,
+) -> None:
+    """List the lines of the ledger by day. A day gets its lines an hour after its end, in UTC.
+
+    \b
+    Example:
+      better-compute ledger list --owner acme --month 2027-01 --csv
+    """
+    output.check_one_format(json=json, csv=csv)
+    found = ApiClient.from_environment(api).pages(
+        "/v1/ledger", owner=owner, month=month, until=until, **{"from": first}
+    )
+    if json:
+        for line in found:
+            output.print_json(line)
+        return
+    empty = "no lines: a day is booked an hour after its end, and `ledger costs` includes today"
+    _print(found, before=("day",), after=("line_id",), wide=wide, csv=csv, empty=empty)
+
+
+@app.command()
+def costs(
+    owner: Annotated[str | None, typer.Option(help="The customer. A customer's own token needs none.")] = None,
+    month: _Month = None,
+    api: Api = None,
+    json: Json = False,
+    wide: Wide = False,
+    csv: Csv = False,
+) -> None:
+    """Add up one customer's month, by default this one, up to now.
+
+    \b
+    Example:
+      better-compute ledger costs --owner acme --month 2027-01
+    """
+    output.check_one_format(json=json, csv=csv)
+    found = ApiClient.from_environment(api).get("/v1/ledger/costs", owner=owner, month=month)
+    if json:
+        output.print_json(found)
+        return
+    _print(found["items"], wide=wide, csv=csv, empty="nothing was counted")
+    output.note(f"{found['month']}: {found['amount']} {found['currency']}" + ("" if found["closed"] else " so far"))
+
+
+@app.command(context_settings={"ignore_unknown_options": True})  # so that a negative amount gets its own refusal
+def credit(
+    customer: Annotated[str, typer.Argument(help="As `customers list` shows it.")],
+    amount: Annotated[str, typer.Argument(help="Such as 2.50.")],
+    why: Annotated[str, typer.Option(help="The text of the line, which the customer reads.")],
+    charge: Annotated[bool, typer.Option("--charge", help="The customer owes the amount instead.")] = False,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Give a customer money back, by a line of today. Lines never change, so --charge undoes a wrong one.
+
+    \b
+    Example:
+      better-compute ledger credit acme 2.50 --why 'outage on 3 January'
+    """
+    request = {"owner": customer, "amount": amount, "why": why, "charge": charge}
+    line = post(ApiClient.from_environment(api), "/v1/ledger/credits", request)
+    if json:
+        output.print_json(line)
+    else:
+        output.console.print(f"{line['owner']}: {line['amount']} {line['currency']} on {line['day']}")
+
+
+@app.command()
+def adopted(api: Api = None, json: Json = False, wide: Wide = False) -> None:
+    """List the instances and bookings that are not billed, because only their hosts knew of them."""
+    _print_adopted(ApiClient.from_environment(api).pages("/v1/ledger/adopted"), json=json, wide=wide)
+
+
+@app.command()
+def accept(
+    ids: Annotated[list[str] | None, typer.Argument(help="As `ledger adopted` shows them.")] = None,
+    everything: Annotated[bool, typer.Option("--all", help="All that wait.")] = False,
+    waive: Annotated[bool, typer.Option("--waive", help="Bill nothing for the time until now.")] = False,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Bill adopted instances and bookings as their hosts describe them. Compare them with your orders first."""
+    if bool(ids) == everything:
+        raise typer.BadParameter("give either ids that `ledger adopted` shows, or --all")
+    client = ApiClient.from_environment(api)
+    ids, decided = ids or [one["resource_id"] for one in client.pages("/v1/ledger/adopted")], []
+    for start in range(0, len(ids), _ACCEPTED_AT_ONCE):
+        request = {"resource_ids": ids[start : start + _ACCEPTED_AT_ONCE], "waive": waive}
+        decided += post(client, "/v1/ledger/accept", request)["items"]
+    _print_adopted(decided, json=json, wide=False)
+
+
+def _print_adopted(found: Iterable[Mapping[str, Any]], *, json: bool, wide: bool) -> None:
+    if json:
+        for one in found:
+            output.print_json(one)
+        return
+    output.print_table(
+        ["id", "kind", "owner", "name", "node", Column(name="since", show=relative)],
+        ([one[name] for name in ("resource_id", "kind", "owner", "name", "node_id", "since")] for one in found),
+        wide=wide,
+        empty="nothing waits for the ledger",
+    )
+
+
+def _print(
+    found: Iterable[Mapping[str, Any]],
+    *,
+    before: Sequence[str] = (),
+    after: Sequence[str] = (),
+    wide: bool,
+    csv: bool,
+    empty: str,
+) -> None:
+    if csv or not output.on_terminal():
+        names = (*before, *_FIELDS, *after)
+        rows = ([number(one[name]) if name in _NUMBERS else one[name] for name in names] for one in found)
+        output.print_table(names, rows, csv=csv, empty=empty)
+        return
+    output.print_table(
+        [*before, "owner", "name", "kind", Column(name="what", text=True), "quantity", "price", "amount"],
+        (
+            [
+                *(one[name] for name in (*before, "owner")),
+                *(one["name"] or one["resource_id"][:13] * (one["kind"] != "credit"), one["kind"], _what(one)),
+                f"{one['quantity']} {one['unit']}" if one["unit"] else "",
+                f"{one['price']}/{one['per']}" if one["price"] else "",
+                one["amount"],
+            ]
+            for one in found
+        ),
+        order=("amount", *before, "name", "kind", "owner", "quantity", "what", "price"),
+        wide=wide,
+        empty=empty,
+    )
+
+
+def _what(one: Mapping[str, Any]) -> str:
+    if one["kind"] != "instance" or one["item"]:
+        return str(one["item"])
+    sizes = f"{format_size(one['memory_bytes'])}, {format_size(one['disk_bytes'])} disk"
+    return f"{output.pluralize(one['vcpus'], 'vCPU')}, {sizes}"

@@ -1,0 +1,194 @@
+"""`better-compute plans`: the sizes and prices of instances."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.capacity.settings import SETTINGS
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.instances import options
+from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.options import NoWait, given, split
+from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.text.quantities import format_size
+
+__all__ = ["app"]
+
+app = typer.Typer(no_args_is_help=True, help="The sizes and prices at which instances are sold.")
+
+# The options that go into a request as they are, with the names of their fields.
+_FIELDS: Final = {
+    **{name: name for name in ("vcpus", "network", "dedicated", "gpus", "disk_iops", "connections")},
+    "memory": "memory_bytes",
+    "disk": "disk_bytes",
+    "cpu_limit": "cpu_percent",
+    "bandwidth": "bandwidth_bits_per_second",
+    "disk_rate": "disk_bytes_per_second",
+}
+
+_Name = Annotated[str, typer.Argument(help="The name for --plan, such as small.")]
+_Disk = Annotated[int | None, typer.Option(parser=options.size, metavar="SIZE", help="Its disk. Default: 10GiB.")]
+_Traffic = Annotated[
+    str | None,
+    typer.Option(metavar="SIZE", help="The outgoing traffic of a month that is included. Default: unlimited."),
+]
+_Hourly = Annotated[str | None, typer.Option(metavar="PRICE", help="For an hour, such as 0.008, or none.")]
+_Monthly = Annotated[
+    str | None, typer.Option(metavar="PRICE", help="For a month, or none. With --hourly, the most that a month costs.")
+]
+_Selector = Annotated[str | None, typer.Option(help="Only hosts with these labels, also after a move, or none.")]
+_Dedicated = Annotated[bool | None, typer.Option(help="Give it processors that no other instance uses.")]
+_Gpus = Annotated[int | None, typer.Option(min=0, metavar="N", help="Whole GPUs, which its price includes.")]
+_GpuModel = Annotated[str | None, typer.Option(metavar="MODEL", help="Only such GPUs, e.g. H100, or none.")]
+_DenyOut = Annotated[
+    list[str] | None, typer.Option(metavar="RULE", help="Block this outgoing traffic, e.g. tcp/25, or none.")
+]
+
+
+@app.command()
+def add(
+    name: _Name,
+    vcpus: options.Vcpus = None,
+    memory: options.Memory = None,
+    disk: _Disk = None,
+    network: options.Network = None,
+    traffic: _Traffic = None,
+    hourly: _Hourly = None,
+    monthly: _Monthly = None,
+    selector: _Selector = None,
+    dedicated: _Dedicated = None,
+    gpus: _Gpus = None,
+    gpu_model: _GpuModel = None,
+    bandwidth: options.Bandwidth = None,
+    disk_iops: options.DiskIops = None,
+    disk_rate: options.DiskRate = None,
+    cpu_limit: options.CpuLimit = None,
+    connections: options.Connections = None,
+    deny_out: _DenyOut = None,
+    backup_plan: options.BackupPlan = None,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Put a plan on sale.
+
+    \b
+    Example:
+      better-compute plans add small --vcpus 2 --memory 4GiB --disk 40GiB --traffic 2TB --hourly 0.008 --monthly 5
+    """
+
+    request = _request(locals())
+    _show(post(ApiClient.from_environment(api), "/v1/plans", request | {"name": name}), json=json)
+
+
+@app.command("set")
+def set_plan(
+    name: _Name,
+    vcpus: options.Vcpus = None,
+    memory: options.Memory = None,
+    disk: _Disk = None,
+    network: options.Network = None,
+    traffic: _Traffic = None,
+    hourly: _Hourly = None,
+    monthly: _Monthly = None,
+    selector: _Selector = None,
+    dedicated: _Dedicated = None,
+    gpus: _Gpus = None,
+    gpu_model: _GpuModel = None,
+    bandwidth: options.Bandwidth = None,
+    disk_iops: options.DiskIops = None,
+    disk_rate: options.DiskRate = None,
+    cpu_limit: options.CpuLimit = None,
+    connections: options.Connections = None,
+    deny_out: _DenyOut = None,
+    backup_plan: options.BackupPlan = None,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Put a new version of a plan on sale. Instances keep theirs until `instances set --plan` names it again.
+
+    \b
+    Example:
+      better-compute plans set small --hourly 0.009 --monthly 6
+    """
+    if not (request := _request(locals())):
+        raise typer.BadParameter("nothing to change: give an option, such as --monthly 6; --help lists them")
+    _show(ApiClient.from_environment(api).patch(path_of("plans", name), request), json=json)
+
+
+@app.command("list")
+def list_plans(api: Api = None, json: Json = False, wide: Wide = False) -> None:
+    """List the plans that are on sale. A customer sees those that it may order."""
+    found = ApiClient.from_environment(api).pages("/v1/plans")
+    if json:
+        for plan in found:
+            output.print_json(plan)
+        return
+    columns = ["name", "vcpus", "memory", "disk", "hourly", "monthly", "traffic", "gpus", "network", "version"]
+    rows = ([facts[column] for column in columns] for facts in map(_facts, found))
+    output.print_table(columns, rows, wide=wide, empty="no plans are on sale")
+
+
+@app.command()
+def show(name: _Name, api: Api = None, json: Json = False) -> None:
+    """Show the version of a plan that is on sale."""
+    _show(ApiClient.from_environment(api).get(path_of("plans", name)), json=json)
+
+
+@app.command()
+def remove(
+    name: Annotated[list[str], typer.Argument(help="One or several.")],
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Take plans off sale. Their instances keep them, at their prices."""
+    remove_each(ApiClient.from_environment(api), "plans", name, json=json)
+
+
+def _request(typed: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields for the options of `add` or `set`."""
+    request = given({field: typed[option] for option, field in _FIELDS.items()})
+    request |= given({name: options.plan_named(typed[name]) for name in ("selector", "gpu_model", "backup_plan")})
+    request |= given({"deny_out": [] if typed["deny_out"] == ["none"] else split(typed["deny_out"])})
+    request |= {
+        name: None if typed[name] == "none" else typed[name]
+        for name in ("hourly", "monthly")
+        if typed[name] is not None
+    }
+    if (traffic := typed["traffic"]) is not None:
+        request["traffic_bytes"] = None if traffic.strip().lower() == "unlimited" else options.size(traffic)
+    return request
+
+
+def _show(plan: Mapping[str, Any], *, json: bool) -> None:
+    if json:
+        output.print_json(plan)
+    else:
+        output.print_facts(_facts(plan))
+
+
+def _facts(plan: Mapping[str, Any]) -> dict[str, Any]:
+    traffic = plan["traffic_bytes"]
+    return {
+        "name": plan["name"],
+        "version": plan["version"],
+        "vcpus": f"{plan['vcpus']} dedicated" if plan["dedicated"] else plan["vcpus"],
+        "memory": format_size(plan["memory_bytes"]),
+        "disk": format_size(plan["disk_bytes"]),
+        "gpus": f"{plan['gpus']} {plan['gpu_model']}".strip() if plan["gpus"] else "",
+        **{name: f"{plan[name]} {plan['currency']}" if plan[name] else "" for name in ("hourly", "monthly")},
+        "traffic": "unlimited" if traffic is None else f"{traffic / 10**12:g} TB",
+        "network": plan["network"],
+        "hosts": plan["selector"],
+        "limits": ", ".join(
+            row.number.show(plan[name]) for name, row in SETTINGS.items() if row.number and plan.get(name)
+        ),
+        "deny out": ", ".join(plan["deny_out"]),
+        "backup plan": plan["backup_plan"],
+    }

@@ -1,0 +1,100 @@
+"""`better-compute prices`: the prices outside plans."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient
+from bettercompute.cli.instances.options import NoWait, given
+from bettercompute.cli.options import Api, Json
+
+__all__ = ["app"]
+
+app = typer.Typer(no_args_is_help=True, help="The prices of everything outside plans.")
+
+_UNITS: Final = {
+    "vcpu": "a vCPU without a plan, for a month",
+    "memory_gib": "a GiB of memory without a plan, for a month",
+    "disk_gib": "a GiB of a root disk without a plan, for a month",
+    "volume_gib": "a GiB of volumes, for a month",
+    "snapshot_gib": "a GiB that snapshots reserve, for a month",
+    "backup_gib": "a GiB of backups in a store, for a month",
+    "address": "a public IPv4 address, for a month",
+    "traffic_tb": "a TB of outgoing traffic beyond the plan",
+}
+
+
+def _price(name: str) -> Any:
+    return typer.Option(metavar="PRICE", help=f"Of {_UNITS[name]}.")
+
+
+@app.command("set")
+def set_prices(
+    vcpu: Annotated[str | None, _price("vcpu")] = None,
+    memory_gib: Annotated[str | None, _price("memory_gib")] = None,
+    disk_gib: Annotated[str | None, _price("disk_gib")] = None,
+    volume_gib: Annotated[str | None, _price("volume_gib")] = None,
+    snapshot_gib: Annotated[str | None, _price("snapshot_gib")] = None,
+    backup_gib: Annotated[str | None, _price("backup_gib")] = None,
+    address: Annotated[str | None, _price("address")] = None,
+    traffic_tb: Annotated[str | None, _price("traffic_tb")] = None,
+    gpu: Annotated[
+        list[str] | None, typer.Option(metavar="[MODEL=]PRICE", help="Of a GPU, for an hour; may be repeated.")
+    ] = None,
+    machine: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="[PLAN=]PRICE", help="Of a machine with the label plan=PLAN, for a month; may be repeated."
+        ),
+    ] = None,
+    currency: Annotated[str | None, typer.Option(help="Such as USD, until the ledger has an amount.")] = None,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Change prices from now on, also for what customers have. The price `none` removes one.
+
+    \b
+    Examples:
+      better-compute prices set --volume-gib 0.04 --backup-gib 0.01 --address 1.50 --traffic-tb 1
+      better-compute prices set --gpu H100=2.50 --gpu 'A100 80GB=1.40' --machine epyc-64=199
+    """
+    typed = (vcpu, memory_gib, disk_gib, volume_gib, snapshot_gib, backup_gib, address, traffic_tb)
+    request: dict[str, Any] = {
+        name: _amount(text) for name, text in given(dict(zip(_UNITS, typed, strict=True))).items()
+    }
+    request |= given({"gpus": _by_name(gpu), "machines": _by_name(machine), "currency": currency})
+    if not request:
+        raise typer.BadParameter("nothing to change: give an option, such as --address 1.50; --help lists them")
+    _show(ApiClient.from_environment(api).patch("/v1/prices", request), json=json)
+
+
+@app.command()
+def show(api: Api = None, json: Json = False) -> None:
+    """Show the prices. What has none is counted, and costs nothing."""
+    _show(ApiClient.from_environment(api).get("/v1/prices"), json=json)
+
+
+def _amount(text: str) -> str | None:
+    return None if text.strip().lower() == "none" else text
+
+
+def _by_name(texts: list[str] | None) -> dict[str, str | None] | None:
+    pairs = (text.rpartition("=") for text in texts or ())
+    return {name.strip() or "*": _amount(price) for name, _, price in pairs} or None
+
+
+def _show(prices: Mapping[str, Any], *, json: bool) -> None:
+    if json:
+        output.print_json(prices)
+        return
+    rows = [(name.replace("_", "-"), prices[name], unit) for name, unit in _UNITS.items() if prices[name]]
+    rows += [(f"gpu {model}", price, "a GPU, for an hour") for model, price in prices["gpus"].items()]
+    rows += [(f"machine {plan}", price, "a machine, for a month") for plan, price in prices["machines"].items()]
+    output.print_table(
+        ["item", prices["currency"], "of"], rows, empty=f"no prices; the currency is {prices['currency']}"
+    )

@@ -1,0 +1,137 @@
+"""`client.plans`, `client.prices` and `client.ledger`. An amount is a text or a `Decimal`, never a float."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from datetime import date
+from decimal import Decimal
+from typing import Any
+
+from bettercompute.client.area import Area, call, listing
+from bettercompute.client.session import Transport, given, path_of
+from bettercompute.client.units import Size, in_bytes
+from bettercompute.models.billing import AdoptedShape, CostsShape, LineShape, PlanShape, PricesShape
+from bettercompute.models.pages import Page
+
+__all__ = ["Ledger", "Plans", "Prices"]
+
+
+class Plans(Area[Transport]):
+    """The sizes and prices at which instances are sold. `fields` are the others of `PlanChange`."""
+
+    @call
+    async def add(
+        self,
+        /,
+        name: str,
+        *,
+        memory: Size | None = None,
+        disk: Size | None = None,
+        traffic: Size | None = None,
+        idempotency_key: str | None = None,
+        **fields: Any,
+    ) -> PlanShape:
+        """Put a plan on sale. Adding the same one again changes nothing."""
+        body = _exactly(fields) | _sizes(memory, disk, traffic) | {"name": name}
+        return await self._session.once(PlanShape, "/v1/plans", body, key=idempotency_key)
+
+    @call
+    async def update(
+        self,
+        /,
+        name: str,
+        *,
+        memory: Size | None = None,
+        disk: Size | None = None,
+        traffic: Size | None = None,
+        idempotency_key: str | None = None,
+        **fields: Any,
+    ) -> PlanShape:
+        """Put a new version on sale. Instances keep theirs."""
+        body = _exactly(fields) | _sizes(memory, disk, traffic)
+        return await self._session.once(PlanShape, path_of("plans", name), body, key=idempotency_key, method="PATCH")
+
+    @listing
+    def list(self) -> AsyncGenerator[PlanShape]:
+        """List the plans that are on sale."""
+        return self._session.pages(PlanShape, "/v1/plans")
+
+    @call
+    async def get(self, name: str) -> PlanShape:
+        """Return the version of a plan that is on sale."""
+        return await self._session.get(PlanShape, path_of("plans", name))
+
+    @call
+    async def remove(self, name: str) -> None:
+        """Take a plan off sale, if there is one of this name."""
+        await self._session.remove(path_of("plans", name))
+
+
+class Prices(Area[Transport]):
+    """The prices outside plans."""
+
+    @call
+    async def get(self) -> PricesShape:
+        """Return the prices."""
+        return await self._session.get(PricesShape, "/v1/prices")
+
+    @call
+    async def update(self, /, *, idempotency_key: str | None = None, **fields: Any) -> PricesShape:
+        """Change prices from now on. `fields` are those of `PricesChange`, and None removes a price."""
+        return await self._session.once(
+            PricesShape, "/v1/prices", _exactly(fields), key=idempotency_key, method="PATCH"
+        )
+
+
+class Ledger(Area[Transport]):
+    """What customers owe, and for what. A month is as `2027-01`."""
+
+    @listing
+    def list(
+        self,
+        *,
+        owner: str | None = None,
+        month: str | None = None,
+        since: date | None = None,
+        until: date | None = None,
+    ) -> AsyncGenerator[LineShape]:
+        """List lines by day (UTC). `until` is the day after the last one."""
+        return self._session.pages(LineShape, "/v1/ledger", owner=owner, month=month, until=until, **{"from": since})
+
+    @call
+    async def costs(self, owner: str | None = None, *, month: str | None = None) -> CostsShape:
+        """Add up a customer's month, by default this one, up to now."""
+        return await self._session.get(CostsShape, "/v1/ledger/costs", owner=owner, month=month)
+
+    @call
+    async def credit(
+        self, owner: str, amount: str | Decimal, *, why: str, charge: bool = False, idempotency_key: str | None = None
+    ) -> LineShape:
+        """Give a customer money back. With `charge`, it owes the amount instead."""
+        body = _exactly({"owner": owner, "amount": amount, "why": why, "charge": charge})
+        return await self._session.once(LineShape, "/v1/ledger/credits", body, key=idempotency_key)
+
+    @listing
+    def adopted(self) -> AsyncGenerator[AdoptedShape]:
+        """List what is not billed, because only its host knew of it."""
+        return self._session.pages(AdoptedShape, "/v1/ledger/adopted")
+
+    @call
+    async def accept(
+        self, resource_ids: Sequence[str], *, waive: bool = False, idempotency_key: str | None = None
+    ) -> Sequence[AdoptedShape]:
+        """Bill adopted instances and bookings. With `waive`, only from now on."""
+        body = {"resource_ids": resource_ids, "waive": waive}
+        return (await self._session.once(Page[AdoptedShape], "/v1/ledger/accept", body, key=idempotency_key)).items
+
+
+def _sizes(memory: Size | None, disk: Size | None, traffic: Size | None) -> dict[str, object]:
+    return given(memory_bytes=in_bytes(memory), disk_bytes=in_bytes(disk), traffic_bytes=in_bytes(traffic))
+
+
+def _exactly(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return fields with each `Decimal` as a text, which is how JSON carries it."""
+    return {
+        name: f"{value:f}" if isinstance(value, Decimal) else _exactly(value) if isinstance(value, Mapping) else value
+        for name, value in fields.items()
+    }

@@ -1,0 +1,130 @@
+"""`client.customers` and `client.servers`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from typing import Literal
+
+from bettercompute.client.area import Area, call, listing
+from bettercompute.client.session import Transport, given, path_of
+from bettercompute.client.units import Duration, Size, in_bytes, in_ms
+from bettercompute.models.customers import CustomerShape, LinkShape, ServerRequestShape, ServerShape
+
+__all__ = ["Customers", "Servers"]
+
+_Quotas = Mapping[str, Size | None]
+
+
+class Customers(Area[Transport]):
+    """The records of owners. `quotas` are as `{"instances": 10, "memory_bytes": "64GiB"}`, with None for no limit."""
+
+    @call
+    async def add(
+        self, name: str, *, plans: Sequence[str] = (), quotas: _Quotas | None = None, idempotency_key: str | None = None
+    ) -> CustomerShape:
+        """Give an owner a record. Adding the same one again changes nothing."""
+        body = {"name": name, **_terms(plans, quotas)}
+        return await self._session.once(CustomerShape, "/v1/customers", body, key=idempotency_key)
+
+    @call
+    async def update(
+        self,
+        name: str,
+        *,
+        plans: Sequence[str] | None = None,
+        quotas: _Quotas | None = None,
+        idempotency_key: str | None = None,
+    ) -> CustomerShape:
+        """Replace a customer's plans, or change some of its quotas."""
+        path = path_of("customers", name)
+        return await self._session.once(CustomerShape, path, _terms(plans, quotas), key=idempotency_key, method="PATCH")
+
+    @listing
+    def list(self) -> AsyncGenerator[CustomerShape]:
+        """List customers by name."""
+        return self._session.pages(CustomerShape, "/v1/customers")
+
+    @call
+    async def get(self, name: str) -> CustomerShape:
+        """Return a customer."""
+        return await self._session.get(CustomerShape, path_of("customers", name))
+
+    @call
+    async def own(self) -> CustomerShape:
+        """Return the customer whose self-service token this is."""
+        return await self._session.get(CustomerShape, "/v1/account")
+
+    @call
+    async def suspend(self, name: str, *, why: str = "", idempotency_key: str | None = None) -> CustomerShape:
+        """Let a customer only look, and stop its guests."""
+        return await self._session.once(
+            CustomerShape, path_of("customers", name, "suspend"), {"why": why}, key=idempotency_key
+        )
+
+    @call
+    async def resume(self, name: str, *, why: str = "", idempotency_key: str | None = None) -> CustomerShape:
+        """End a suspension, and start the guests that it has stopped."""
+        return await self._session.once(
+            CustomerShape, path_of("customers", name, "resume"), {"why": why}, key=idempotency_key
+        )
+
+    @call
+    async def link(
+        self,
+        name: str,
+        *,
+        role: Literal["viewer", "operator"] = "operator",
+        self_service: bool = False,
+        ttl: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> LinkShape:
+        """Make a link that signs a customer in to the web console, once."""
+        body = given(role=role, self_service=self_service, ttl_ms=in_ms(ttl))
+        return await self._session.once(LinkShape, path_of("customers", name, "links"), body, key=idempotency_key)
+
+    @call
+    async def remove(self, name: str) -> None:
+        """Remove a customer who holds nothing, and revoke its tokens."""
+        await self._session.remove(path_of("customers", name))
+
+
+class Servers(Area[Transport]):
+    """Rented machines, as their customers see them."""
+
+    @listing
+    def list(self, *, owner: str | None = None) -> AsyncGenerator[ServerShape]:
+        """List the machines that are handed over."""
+        return self._session.pages(ServerShape, "/v1/servers", owner=owner)
+
+    @call
+    async def get(self, name: str) -> ServerShape:
+        """Return a server."""
+        return await self._session.get(ServerShape, path_of("servers", name))
+
+    @call
+    async def power(
+        self,
+        name: str,
+        action: Literal["status", "on", "off", "soft-off", "cycle"],
+        *,
+        idempotency_key: str | None = None,
+    ) -> ServerRequestShape:
+        """Ask to read or switch a server's power. `request` tells how it has ended."""
+        path = path_of("servers", name, "power")
+        return await self._session.once(ServerRequestShape, path, {"action": action}, key=idempotency_key)
+
+    @call
+    async def console(self, name: str, *, idempotency_key: str | None = None) -> ServerRequestShape:
+        """Begin to read a server's serial console. `request` has what it shows."""
+        return await self._session.once(ServerRequestShape, path_of("servers", name, "console"), key=idempotency_key)
+
+    @call
+    async def request(self, name: str, request_id: str, *, from_offset: int = 0) -> ServerRequestShape:
+        """Return how far a request has got."""
+        path = path_of("servers", name, "requests", request_id)
+        return await self._session.get(ServerRequestShape, path, from_offset=from_offset)
+
+
+def _terms(plans: Sequence[str] | None, quotas: _Quotas | None) -> dict[str, object]:
+    limits = {name: in_bytes(limit) if isinstance(limit, str) else limit for name, limit in (quotas or {}).items()}
+    return given(plans=plans, quotas=limits)

@@ -1,0 +1,154 @@
+// @ts-check
+/** One customer's cost and quotas, for the provider and for the customer, who also has its servers and tokens here. */
+import { ask, read } from "./api.js";
+import { choice, field, fields, formDialog, showOnce } from "./dialog.js";
+import { h } from "./dom.js";
+import { address, asked, customer, frame, offer, refusal } from "./frame.js";
+import { duration_ms } from "./inputs.js";
+import { facts, missing, pages, query, quiet, table, tabs, time, top } from "./lists.js";
+import { money, sizeOf } from "./money.js";
+import { BUYER } from "./orders.js";
+import { serversView } from "./servers.js";
+import { number, size } from "./words.js";
+
+/** @typedef {Record<string, any>} Values */
+
+// It adds up a month.
+const COST_EVERY_MS = 10_000;
+const ROWS_MAX = 500;
+/** @type {Record<string, string>} */
+export const QUOTAS = {
+  instances: "Instances",
+  vcpus: "vCPUs",
+  memory_bytes: "Memory",
+  disk_bytes: "Disks",
+  addresses: "Public addresses",
+  gpus: "GPUs",
+  snapshots: "Snapshots",
+  backups: "Backups",
+};
+
+export function accountPage() {
+  if (!customer()) return [top("Account"), quiet("This page is a customer's. Yours are under “Customers”.")];
+  const reading = read("/v1/account"), account = reading.value;
+  if (!account) return [top("Account"), missing(reading)];
+  return [
+    top(costHeadline(account.name)),
+    tabs({
+      Cost: () => costView(account.name),
+      Quotas: () => quotasView(account),
+      ...account.machines > 0 && { Servers: () => serversView(account.name) },
+      ...!refusal(BUYER) && { Tokens: tokensView },
+    }),
+  ];
+}
+
+/** @param {string} owner */
+const readCosts = (owner, month = asked("month")) => read(query("/v1/ledger/costs", { owner, month }), COST_EVERY_MS);
+
+/** @param {string} owner */
+export function costHeadline(owner) {
+  const costs = readCosts(owner, "").value;
+  return [h("b", null, owner), costs && `: ${money(costs.amount, costs.currency)} this month so far`];
+}
+
+/** @param {string} month such as 2027-01 @param {number} by */
+const monthAfter = (month, by) =>
+  new Date(Date.UTC(Number(month.slice(0, 4)), Number(month.slice(5)) - 1 + by)).toISOString().slice(0, 7);
+
+/** @param {string} owner */
+export function costView(owner) {
+  const reading = readCosts(owner), costs = reading.value;
+  if (!costs) return missing(reading);
+  const { month, items, currency, closed } = costs;
+  /** @param {string} text @param {number} by */
+  const other = (text, by) => h("a", { class: "link", href: address({ month: monthAfter(month, by) }) }, text);
+  return [
+    h(
+      "div",
+      { class: "acts" },
+      other("Earlier", -1),
+      h("b", null, `${month}: ${money(costs.amount, currency)}${closed ? "" : " so far"}`),
+      month < new Date().toISOString().slice(0, 7) && other("Later", 1),
+    ),
+    items.length ? costTable(items.slice(0, ROWS_MAX)) : quiet("Nothing was counted in this month."),
+    items.length > ROWS_MAX && quiet(`and ${number(items.length - ROWS_MAX)} more`),
+    quiet("Months are in UTC. Amounts are rounded here, and without taxes."),
+  ];
+}
+
+/** @param {Values[]} items */
+const costTable = (items) =>
+  table(items.map((item, key) => ({ ...item, key })), "key", {
+    name: ({ kind, name, resource_id }) =>
+      kind === "booking"
+        ? h("a", { class: "link", href: query("/console/gpus", { booking: resource_id }) }, "booking")
+        : kind === "machine" || kind === "credit"
+        ? name
+        : h("a", { class: "link", href: `/console/instances/${resource_id}` }, name),
+    for: (one) =>
+      h("span", { class: "anywhere" }, [one.kind, one.item, one.vcpus && sizeOf(one)].filter(Boolean).join(", ")),
+    quantity: ({ quantity, unit }) => unit && money(quantity, unit),
+    price: ({ price, per, cap }) => price && `${price} per ${per}${cap ? `, at most ${cap}` : ""}`,
+    amount: ({ amount, currency }) => h("span", { title: amount }, money(amount, currency)),
+  });
+
+/** @param {Values} account @param {string} name of a quota */
+export function useOf({ held, quotas }, name) {
+  const show = (/** @type {number} */ value) => value && name.endsWith("_bytes") ? size(value) : number(value);
+  return show(held[name]) + (quotas[name] === null ? "" : ` of ${show(quotas[name])}`);
+}
+
+/** @param {Values} account */
+export const quotasView = (account) => [
+  table(Object.keys(QUOTAS).map((name) => ({ name, limit: account.quotas[name] })), "name", {
+    quota: ({ name }) => QUOTAS[name],
+    "in use": (
+      { name, limit },
+    ) => [useOf(account, name), limit === null && h("span", { class: "quiet" }, ", no limit")],
+    share: ({ name, limit }) =>
+      limit > 0 && h("meter", { max: limit, value: account.held[name], "aria-label": QUOTAS[name] }),
+  }),
+  facts({ "may order": account.plans.join(", ") || "no plan" }),
+];
+
+const tokensView = () => [
+  quiet("A token lets a program, or the command line, act for this account."),
+  pages("/v1/api-tokens", "There is no token.", (all) =>
+    table(all.filter((one) => !one.revoked_at), "actor", {
+      name: ({ actor }) => actor,
+      role: ({ role }) => role,
+      made: ({ created_at }) => time(created_at),
+      expires: ({ expires_at }) => expires_at ? time(expires_at) : "never",
+      "": ({ actor }) => offer("Revoke…", BUYER, () => revokeDialog(actor)),
+    }), { whole: true }),
+  h("div", { class: "acts" }, offer("New token…", BUYER, tokenDialog)),
+];
+
+function tokenDialog() {
+  const values = { name: "", role: "operator", lasts: "" };
+  formDialog("New token", {
+    button: "Create",
+    content: () => [
+      field("Name", values, "name", { required: true, placeholder: "e.g. laptop" }),
+      fields(
+        choice("Role", values, "role", ["operator", "viewer"]),
+        field("For how long", values, "lasts", { placeholder: "90d; empty: until it is revoked" }),
+      ),
+    ],
+    submit: async (key) => {
+      const body = { name: values.name.trim(), role: values.role, ttl_ms: duration_ms(values.lasts) };
+      const { name, token } = await ask("/v1/api-tokens", { method: "POST", body, key });
+      showOnce(`The token ${name}`, token);
+    },
+  });
+}
+
+/** @param {string} name */
+const revokeDialog = (name) =>
+  formDialog(`Revoke ${name}`, {
+    button: "Revoke",
+    content: () =>
+      h("p", null, `Its sessions end at once${name === frame.me?.name ? ", and this is one of them" : ""}.`),
+    submit: () => ask(`/v1/api-tokens/${encodeURIComponent(name)}`, { method: "DELETE" }),
+  });

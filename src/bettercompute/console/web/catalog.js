@@ -1,0 +1,204 @@
+// @ts-check
+/** The plans that are on sale, and the prices outside them. */
+import { ask, read } from "./api.js";
+import { choice, field, fields, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { offer } from "./frame.js";
+import { bytes, whole } from "./inputs.js";
+import { sizeFields } from "./instance_fields.js";
+import { facts, missing, quiet, table, withCode } from "./lists.js";
+import { priceOf, sizeOf, trafficOf } from "./money.js";
+import { readPrices, readSalesPlans } from "./orders.js";
+import { shellLine } from "./run_request.js";
+import { exactSize } from "./words.js";
+
+/** @typedef {Record<string, any>} Values */
+
+const ADMIN = { needs: "admin", whole: true };
+/** @type {Record<string, string>} */
+const PRICES = {
+  volume_gib: "Volumes, GiB a month",
+  snapshot_gib: "Snapshots, GiB a month",
+  backup_gib: "Backups, GiB a month",
+  address: "Public IPv4 a month",
+  traffic_tb: "Traffic, TB beyond the plan",
+  vcpu: "No plan: vCPU a month",
+  memory_gib: "No plan: memory, GiB a month",
+  disk_gib: "No plan: disk, GiB a month",
+};
+/** The lists of prices by name, with their labels and options. */
+const LISTS = { gpus: ["GPUs an hour, by model", "--gpu"], machines: ["Machines a month, by label plan", "--machine"] };
+
+export function plansView() {
+  const reading = readSalesPlans();
+  if (!reading.value) return missing(reading);
+  if (!reading.value.items.length) return quiet("There is no plan. Customers order instances by a plan.");
+  return table(reading.value.items, "name", {
+    name: ({ name, version }) => [name, h("span", { class: "quiet" }, ` version ${version}`)],
+    size: sizeOf,
+    price: priceOf,
+    traffic: trafficOf,
+    network: ({ network }) => network,
+    "": (plan) =>
+      h(
+        "div",
+        { class: "acts" },
+        offer("Change…", ADMIN, () => salesPlanDialog(plan)),
+        offer("Remove…", ADMIN, () => removeDialog(plan.name)),
+      ),
+  });
+}
+
+/** @param {Values | null} plan null: a new one */
+export function salesPlanDialog(plan) {
+  /** @type {Values} */ const values = {
+    name: plan?.name ?? "",
+    vcpus: String(plan?.vcpus ?? 1),
+    memory_bytes: plan ? exactSize(plan.memory_bytes) : "1GiB",
+    disk_bytes: plan ? exactSize(plan.disk_bytes) : "10GiB",
+    network: plan?.network ?? "nat",
+    selector: plan?.selector ?? "",
+    traffic: (plan?.traffic_bytes ?? null) === null ? "" : `${plan?.traffic_bytes / 1e12}TB`,
+    hourly: plan?.hourly ?? "",
+    monthly: plan?.monthly ?? "",
+  };
+  /** @returns {Values} */
+  const body = () => ({
+    vcpus: whole(values.vcpus),
+    memory_bytes: bytes(values.memory_bytes),
+    disk_bytes: bytes(values.disk_bytes),
+    network: values.network,
+    selector: values.selector.trim(),
+    traffic_bytes: bytes(values.traffic, "TB") ?? null,
+    hourly: values.hourly.trim() || null,
+    monthly: values.monthly.trim() || null,
+  });
+  formDialog(plan ? `Change the plan ${plan.name}` : "Add a plan", {
+    button: plan ? "Save" : "Add",
+    content: () => {
+      const networks = read("/v1/networks?limit=500").value?.items.map((/** @type {Values} */ one) => one.name);
+      const currency = readPrices().value?.currency ?? "";
+      return [
+        !plan && field("Name", values, "name", { placeholder: "e.g. small" }),
+        sizeFields(values),
+        fields(
+          field(`${currency} an hour`, values, "hourly", { inputmode: "decimal", placeholder: "e.g. 0.008" }),
+          field(`${currency} a month`, values, "monthly", { inputmode: "decimal", placeholder: "e.g. 5" }),
+          field("Included traffic", values, "traffic", { placeholder: "unlimited; or 2TB" }),
+        ),
+        fields(
+          choice("Network", values, "network", networks ?? [values.network]),
+          field("Only hosts with", values, "selector", { placeholder: "e.g. site=fra" }),
+        ),
+        quiet(
+          withCode(
+            `${
+              plan ? "Instances keep their version and its price. " : ""
+            }\`better-compute plans set\` also sets limits and GPUs.`,
+          ),
+        ),
+      ];
+    },
+    isReady: () => values.name.trim() !== "",
+    command() {
+      const given = body();
+      return shellLine([
+        ...[
+          "better-compute",
+          "plans",
+          plan ? "set" : "add",
+          values.name.trim() || "NAME",
+          "--vcpus",
+          String(given.vcpus ?? 1),
+        ],
+        ...["memory", "disk"].flatMap((name) =>
+          given[`${name}_bytes`] ? [`--${name}`, exactSize(given[`${name}_bytes`])] : []
+        ),
+        ...["--network", given.network, "--traffic", String(given.traffic_bytes ?? "unlimited")],
+        ...["selector", "hourly", "monthly"].flatMap((name) => [`--${name}`, given[name] || "none"]),
+      ]);
+    },
+    submit: (key) =>
+      plan
+        ? ask(`/v1/plans/${plan.name}`, { method: "PATCH", body: body() })
+        : ask("/v1/plans", { method: "POST", body: { ...body(), name: values.name.trim() }, key }),
+  });
+}
+
+/** @param {string} name */
+const removeDialog = (name) =>
+  formDialog(`Take ${name} off sale`, {
+    button: "Remove",
+    content: () => h("p", null, "Its instances keep it, at its price. No customer can order it any more."),
+    command: () => shellLine(["better-compute", "plans", "remove", name]),
+    submit: () => ask(`/v1/plans/${name}`, { method: "DELETE" }),
+  });
+
+/** @param {Values} named */
+const pairs = (named) => Object.entries(named).map(([name, price]) => `${name}=${price ?? "none"}`);
+
+export function pricesView() {
+  const reading = readPrices(), prices = reading.value;
+  if (!prices) return missing(reading);
+  return [
+    facts({
+      Currency: prices.currency,
+      ...Object.fromEntries(Object.entries(PRICES).map(([name, label]) => [label, prices[name]])),
+      ...Object.fromEntries(Object.entries(LISTS).map(([name, [label]]) => [label, pairs(prices[name]).join(", ")])),
+    }),
+    quiet("What has no price is counted, and costs nothing."),
+    h("div", { class: "acts" }, offer("Change the prices…", ADMIN, () => pricesDialog(prices))),
+  ];
+}
+
+/** @param {Values} prices */
+function pricesDialog(prices) {
+  /** @type {Values} */ const values = {
+    ...prices,
+    gpus: pairs(prices.gpus).join("\n"),
+    machines: pairs(prices.machines).join("\n"),
+  };
+  /** The lines of a list, with null for the prices that were taken out. @param {string} list */
+  const typed = (list) =>
+    Object.fromEntries([
+      ...Object.keys(prices[list]).map((name) => [name, null]),
+      ...String(values[list]).split("\n").filter((line) => line.trim()).map((line) => {
+        const at = line.lastIndexOf("=");
+        return [line.slice(0, Math.max(at, 0)).trim() || "*", line.slice(at + 1).trim()];
+      }),
+    ]);
+  /** @returns {Values} */
+  const body = () => ({
+    ...Object.fromEntries(Object.keys(PRICES).map((name) => [name, values[name]?.trim() || null])),
+    currency: values.currency.trim(),
+    gpus: typed("gpus"),
+    machines: typed("machines"),
+  });
+  formDialog("Change the prices", {
+    button: "Save",
+    content: () => [
+      fields(
+        field("Currency", values, "currency"),
+        ...Object.entries(PRICES).map(([name, label]) =>
+          field(label, values, name, { inputmode: "decimal", placeholder: "none" })
+        ),
+      ),
+      fields(
+        field(LISTS.gpus[0], values, "gpus", { rows: 3, placeholder: "H100=2.50" }),
+        field(LISTS.machines[0], values, "machines", { rows: 3, placeholder: "epyc-64=199" }),
+      ),
+      quiet("They apply from now on, also to what customers have. Bookings keep theirs."),
+    ],
+    command() {
+      const given = body();
+      return shellLine([
+        ...["better-compute", "prices", "set"],
+        ...["currency", ...Object.keys(PRICES)].flatMap((
+          name,
+        ) => [`--${name.replace("_", "-")}`, given[name] ?? "none"]),
+        ...Object.entries(LISTS).flatMap(([name, [, option]]) => pairs(given[name]).flatMap((pair) => [option, pair])),
+      ]);
+    },
+    submit: () => ask("/v1/prices", { method: "PATCH", body: body() }),
+  });
+}

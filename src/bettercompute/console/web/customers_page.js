@@ -1,0 +1,215 @@
+// @ts-check
+/** The provider's customers, and one of them. The address names it in its query, because names have case and dots. */
+import { costHeadline, costView, QUOTAS, quotasView, useOf } from "./account_page.js";
+import { ask, read } from "./api.js";
+import { plansView, pricesView, salesPlanDialog } from "./catalog.js";
+import { checkbox, field, fields, formDialog, showOnce } from "./dialog.js";
+import { h } from "./dom.js";
+import { asked, go, offer } from "./frame.js";
+import { bytes, whole } from "./inputs.js";
+import { mark, marked, missing, pages, query, quiet, table, tabs, top } from "./lists.js";
+import { money } from "./money.js";
+import { BUYER, orderDialog, readSalesPlans } from "./orders.js";
+import { shellLine } from "./run_request.js";
+import { serversView } from "./servers.js";
+import { clock, exactSize, listed } from "./words.js";
+
+/** @typedef {Record<string, any>} Values */
+
+const ADMIN = { needs: "admin", whole: true };
+
+/** @param {string} name */
+const pageOf = (name) => query("/console/customers", { name });
+/** @param {string} name */
+const pathOf = (name) => `/v1/customers/${encodeURIComponent(name)}`;
+
+export function customersPage() {
+  if (asked("name")) return customerPage(asked("name"));
+  return [
+    top(
+      "Customers",
+      offer("Add a customer…", ADMIN, () => termsDialog(null)),
+      offer("Add a plan…", ADMIN, () => salesPlanDialog(null)),
+    ),
+    tabs({ Customers: list, Plans: plansView, Prices: pricesView }),
+  ];
+}
+
+const list = () =>
+  pages(
+    "/v1/customers?limit=100",
+    "There is no customer. An owner gets quotas and self-service by a record.",
+    (all) =>
+      table(all, "name", {
+        name: ({ name }) => h("a", { class: "link anywhere", href: pageOf(name) }, name),
+        state: ({ state }) => marked(state),
+        instances: (one) => useOf(one, "instances"),
+        memory: (one) => useOf(one, "memory_bytes"),
+        GPUs: (one) => useOf(one, "gpus"),
+        servers: ({ machines }) => String(machines),
+        "booked this month": ({ booked_amount, currency }) => money(booked_amount, currency),
+      }),
+  );
+
+/** @param {string} name */
+function customerPage(name) {
+  const reading = read(pathOf(name)), account = reading.value;
+  if (!account) return [top(h("b", null, name)), missing(reading)];
+  const { state, state_since, why, not_off } = account, isSuspended = state === "suspended";
+  return [
+    top(
+      [mark(state), costHeadline(name)],
+      h("a", { class: "button", href: query("/console/instances", { find: `owner=${name}` }) }, "Instances"),
+      offer("Change…", ADMIN, () => termsDialog(account)),
+      offer(
+        isSuspended ? "Resume…" : "Suspend…",
+        ADMIN,
+        () => suspensionDialog(name, isSuspended ? "resume" : "suspend"),
+      ),
+      h("button", { popovertarget: "more" }, "More"),
+      h(
+        "div",
+        { id: "more", popover: true },
+        !isSuspended && offer("Create an instance…", BUYER, () => orderDialog({ owner: name })),
+        offer("Link to sign in…", ADMIN, () => linkDialog(name)),
+        offer("Credit…", ADMIN, () => creditDialog(account)),
+        offer("Remove…", ADMIN, () => removeDialog(name)),
+      ),
+    ),
+    isSuspended && h(
+      "ul",
+      { class: "notes" },
+      h("li", null, `Suspended since ${clock(state_since)}`, why && quiet(why)),
+      not_off.length > 0 && h("li", null, mark("warning"), `Not confirmed off: ${listed(not_off, 10)}`),
+    ),
+    tabs({
+      Cost: () => costView(name),
+      Quotas: () => quotasView(account),
+      ...account.machines > 0 && { Servers: () => serversView(name) },
+    }),
+  ];
+}
+
+/** @param {Values | null} account null: a new one */
+function termsDialog(account) {
+  const names = Object.keys(QUOTAS), isSize = (/** @type {string} */ name) => name.endsWith("_bytes");
+  /** @param {string} name @param {number | null} limit */
+  const text = (name, limit) => limit === null ? "" : limit && isSize(name) ? exactSize(limit) : String(limit);
+  /** @type {Values} */ const before = account?.quotas ?? { instances: 10, gpus: 0, snapshots: 0, backups: 0 };
+  /** @type {Values} */ const values = Object.fromEntries(
+    names.map((name) => [name, text(name, before[name] ?? null)]),
+  );
+  /** @type {Values} */ const chosen = Object.fromEntries(
+    (account?.plans ?? []).map((/** @type {string} */ plan) => [plan, true]),
+  );
+  values.name = account?.name ?? "";
+  const body = () => ({
+    plans: Object.keys(chosen).filter((plan) => chosen[plan]),
+    quotas: Object.fromEntries(names.map((name) => [name, (isSize(name) ? bytes : whole)(values[name]) ?? null])),
+  });
+  formDialog(account ? `Change ${account.name}` : "Add a customer", {
+    button: account ? "Save" : "Add",
+    content: () => [
+      !account && field("Name", values, "name", { placeholder: "the owner of its instances, e.g. acme" }),
+      fields(...names.map((name) => field(QUOTAS[name], values, name, { placeholder: "no limit" }))),
+      h(
+        "div",
+        null,
+        readSalesPlans().value?.items.map((/** @type {Values} */ plan) =>
+          checkbox(`May order ${plan.name}`, chosen, plan.name)
+        ),
+      ),
+      quiet("A quota below what it holds stops nothing."),
+    ],
+    isReady: () => values.name.trim() !== "",
+    command() {
+      const { plans, quotas } = body();
+      const limits = names.map((name) => `${name.replace("_bytes", "")}=${text(name, quotas[name]) || "unlimited"}`);
+      return shellLine([
+        ...["better-compute", "customers", account ? "set" : "add", values.name.trim() || "NAME"],
+        ...["--plans", plans.join() || "none", "--quota", limits.join()],
+      ]);
+    },
+    async submit(key) {
+      if (account) return ask(pathOf(account.name), { method: "PATCH", body: body() });
+      go(
+        pageOf(
+          (await ask("/v1/customers", { method: "POST", body: { ...body(), name: values.name.trim() }, key })).name,
+        ),
+      );
+    },
+  });
+}
+
+/** @param {string} name @param {string} verb */
+function suspensionDialog(name, verb) {
+  const values = { why: "" }, button = verb === "suspend" ? "Suspend" : "Resume";
+  formDialog(`${button} ${name}`, {
+    button,
+    content: () => [
+      h(
+        "p",
+        null,
+        verb === "suspend"
+          ? "Its guests stop, and it can only look. Its bookings, its rented servers and its billing go on."
+          : "The guests that the suspension has stopped start again.",
+      ),
+      field("Why", values, "why", { placeholder: "for the audit log; the customer does not see it" }),
+    ],
+    command: () => shellLine(["better-compute", "customers", verb, name, ...values.why ? ["--why", values.why] : []]),
+    submit: (key) => ask(`${pathOf(name)}/${verb}`, { method: "POST", body: values, key }),
+  });
+}
+
+/** @param {string} name */
+function linkDialog(name) {
+  const values = { self_service: true };
+  formDialog(`A link that signs ${name} in`, {
+    button: "Make",
+    content: () => checkbox("With self-service: it may order and delete, and sees its cost", values, "self_service"),
+    command: () =>
+      shellLine(["better-compute", "customers", "link", name, ...values.self_service ? ["--self-service"] : []]),
+    async submit(key) {
+      const { path, expires_at } = await ask(`${pathOf(name)}/links`, { method: "POST", body: values, key });
+      showOnce(`The link for ${name}`, location.origin + path, `It is good once, until ${clock(expires_at)}.`);
+    },
+  });
+}
+
+/** @param {Values} account */
+function creditDialog({ name, currency }) {
+  const values = { amount: "", why: "", charge: false };
+  formDialog(`Credit ${name}`, {
+    button: () => values.charge ? "Charge" : "Credit",
+    content: () => [
+      fields(
+        field(`Amount in ${currency}`, values, "amount", { inputmode: "decimal", placeholder: "e.g. 2.50" }),
+        field("Why", values, "why", { placeholder: "the customer reads it" }),
+      ),
+      checkbox("Charge it instead", values, "charge"),
+      quiet("A line never changes. Another one corrects it."),
+    ],
+    isReady: () => Boolean(values.amount.trim() && values.why.trim()),
+    command: () =>
+      shellLine([
+        "better-compute",
+        "ledger",
+        "credit",
+        name,
+        values.amount,
+        "--why",
+        values.why,
+        ...values.charge ? ["--charge"] : [],
+      ]),
+    submit: (key) => ask("/v1/ledger/credits", { method: "POST", body: { ...values, owner: name }, key }),
+  });
+}
+
+/** @param {string} name */
+const removeDialog = (name) =>
+  formDialog(`Remove ${name}`, {
+    button: "Remove",
+    content: () => h("p", null, "It must hold nothing. Its tokens are revoked, and its name is never used again."),
+    command: () => shellLine(["better-compute", "customers", "remove", name]),
+    submit: () => ask(pathOf(name), { method: "DELETE" }).then(() => go("/console/customers")),
+  });

@@ -1,0 +1,25 @@
+// @ts-check
+/** Amounts and prices for people. The API sends them as texts, and no arithmetic of floats touches them here. */
+import { counted, size } from "./words.js";
+
+/** `1.234567` as `1.23 EUR`. What would round to nothing keeps all its decimals.
+ * @param {string} amount @param {string} currency */
+export function money(amount, currency) {
+  const [whole, decimals] = amount.replace("-", "").split("."), sign = amount.startsWith("-") ? "-" : "";
+  const cents = (BigInt(whole + decimals.padEnd(6, "0")) + 5_000n) / 10_000n;
+  return `${cents ? `${sign}${cents / 100n}.${String(cents % 100n).padStart(2, "0")}` : amount} ${currency}`;
+}
+
+/** @param {Record<string, any>} plan */
+export function priceOf({ hourly, monthly, currency }) {
+  if (hourly) return `${hourly} ${currency} an hour${monthly ? `, at most ${monthly} a month` : ""}`;
+  return monthly ? `${monthly} ${currency} a month` : "no price";
+}
+
+/** @param {Record<string, any>} plan or a line of the ledger */
+export const sizeOf = ({ vcpus, memory_bytes, disk_bytes, gpus, gpu_model }) =>
+  `${counted(vcpus, "vCPU")}, ${size(memory_bytes)}, ${size(disk_bytes)} disk` +
+  (gpus ? `, ${gpus} ${gpu_model || (gpus === 1 ? "GPU" : "GPUs")}` : "");
+
+/** @param {Record<string, any>} plan */
+export const trafficOf = ({ traffic_bytes }) => traffic_bytes === null ? "unlimited" : `${traffic_bytes / 1e12} TB`;

@@ -1,0 +1,108 @@
+// @ts-check
+/** What is ordered by a plan or within a quota: an instance, another plan, and GPUs. No form here knows of hosts. */
+import { ask, read } from "./api.js";
+import { bookingBody, bookingCommand } from "./booking_request.js";
+import { choice, field, fields, fold, formDialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { customer, go, hasSelfService, want } from "./frame.js";
+import { localMoment } from "./inputs.js";
+import { imageChoice, keysField, userDataField } from "./instance_fields.js";
+import { createBody, instanceCommand } from "./instance_request.js";
+import { missing, quiet } from "./lists.js";
+import { priceOf, sizeOf, trafficOf } from "./money.js";
+import { timeZone } from "./words.js";
+
+/** @typedef {Record<string, any>} Values */
+
+/** The provider's operators, and customers with self-service. */
+export const BUYER = { needs: "operator", provider: true, buyer: true };
+const EVERY_MS = 30_000, HOUR_MS = 3_600_000;
+
+export const readSalesPlans = () => read("/v1/plans?limit=500", EVERY_MS);
+export const readPrices = () => read("/v1/prices", EVERY_MS);
+
+/** Whether the customer has a quota of GPUs. */
+export const mayBook = () =>
+  hasSelfService() && (read("/v1/account", EVERY_MS).value?.quotas ?? { gpus: 0 }).gpus !== 0;
+
+/** It chooses the smallest if the chosen one is not among them.
+ * @param {Values} values @param {(plan: Values) => boolean} [fits] */
+export function planChoice(values, fits = () => true) {
+  const reading = readSalesPlans();
+  if (!reading.value) return missing(reading);
+  const plans = /** @type {Values[]} */ (reading.value.items).filter(fits)
+    .sort((a, b) => a.memory_bytes - b.memory_bytes || a.vcpus - b.vcpus);
+  const chosen = plans.find(({ name }) => name === values.plan) ?? plans[0];
+  values.plan = chosen?.name ?? "";
+  if (!chosen) return quiet(customer() ? "No plan fits. Ask your provider for one." : "No plan fits.");
+  return [
+    choice("Plan", values, "plan", plans.map((plan) => ({ value: plan.name, text: `${plan.name}: ${sizeOf(plan)}` }))),
+    h("p", { "aria-live": "polite" }, h("b", null, priceOf(chosen)), `, with ${trafficOf(chosen)} of traffic`),
+  ];
+}
+
+/** @param {Values} [preset] such as `owner`, `booking_id` or a backup as `image` */
+export function orderDialog(preset = {}) {
+  /** @type {Values} */ const values = { name: "", ...preset };
+  const body = () => createBody(values);
+  formDialog(preset.owner ? `Create an instance for ${preset.owner}` : "Create an instance", {
+    button: "Create",
+    content: () => [
+      fields(
+        field("Name", values, "name", { required: true, maxlength: 63, placeholder: "e.g. web-1" }),
+        imageChoice(values, preset.owner ?? customer()),
+      ),
+      planChoice(values, (plan) => !(preset.booking_id && plan.gpus)),
+      keysField(values, "ssh-ed25519 AAAA…, one on each line"),
+      fold(
+        "Host name, volumes, firewall and user data",
+        field("Full host name", values, "hostname", { placeholder: "e.g. server.example.com" }),
+        field("Volumes", values, "volumes", { placeholder: "e.g. 100GiB, 1TiB" }),
+        field("Allow in", values, "allow", { placeholder: "e.g. tcp/80, tcp/22@203.0.113.0/24" }),
+        userDataField(values, "#cloud-config"),
+      ),
+      quiet("It costs money from its first start until you delete it, also while it is stopped.", extras()),
+    ],
+    isReady: () => Boolean(values.name.trim() && values.image && values.plan),
+    command: () => instanceCommand("create", values.name.trim() || "NAME", body()),
+    submit: async (key) => {
+      const { instance_id } = await ask("/v1/instances", { method: "POST", body: body(), key });
+      go(`/console/instances/${instance_id}`);
+    },
+  });
+}
+
+function extras() {
+  const { address, volume_gib, currency } = readPrices().value ?? {};
+  return [
+    address && ` A public IPv4 address costs ${address} ${currency} a month.`,
+    volume_gib && ` A GiB of volumes costs ${volume_gib} ${currency} a month.`,
+  ];
+}
+
+export function bookDialog() {
+  const values = { gpus: "1", model: "", starts_at: "", ends_at: localMoment(Date.now() + 4 * HOUR_MS) };
+  formDialog("Book GPUs", {
+    button: "Book",
+    content: () => {
+      const { gpus = {}, currency } = readPrices().value ?? {};
+      const prices = Object.entries(gpus).map(([model, price]) => `${model === "*" ? "others" : model} ${price}`);
+      return [
+        fields(
+          field("GPUs", values, "gpus", { inputmode: "numeric" }),
+          field("Model", values, "model", { placeholder: "any; or e.g. H100" }),
+        ),
+        fields(
+          field(`From (${timeZone()}); empty: now`, values, "starts_at", { type: "datetime-local" }),
+          field(`Until (${timeZone()})`, values, "ends_at", { type: "datetime-local", required: true }),
+        ),
+        prices.length > 0 && quiet(`A GPU costs, in ${currency} an hour: ${prices.join(", ")}.`),
+      ];
+    },
+    command: () => bookingCommand(["create"], bookingBody(values)),
+    submit: async (key) => {
+      const { booking_id } = await ask("/v1/bookings", { method: "POST", body: bookingBody(values), key });
+      want({ booking: booking_id });
+    },
+  });
+}

@@ -1,0 +1,150 @@
+"""Customers, their links for signing in, and their rented servers. See docs/customers/customers.md."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from pydantic import Field
+
+from bettercompute.models.billing import Exact
+from bettercompute.models.commands import OutputShape
+from bettercompute.models.fields import AnyCase, Body, Text
+from bettercompute.models.model import Model, OneOf, Time
+from bettercompute.models.nodes import Why
+from bettercompute.protocol.limits import MAX_BIGINT
+
+__all__ = [
+    "CustomerChange",
+    "CustomerRequest",
+    "CustomerShape",
+    "LinkRequest",
+    "LinkShape",
+    "ServerPowerRequest",
+    "ServerRequestShape",
+    "ServerShape",
+    "SuspensionRequest",
+]
+
+_Plans = Annotated[list[Text], Field(max_length=500)]
+_Quotas = dict[Text, Annotated[int, Field(ge=-MAX_BIGINT, le=MAX_BIGINT, strict=True)] | None]
+_LINK_MS_MAX: Final = 3_600_000
+
+
+class CustomerChange(Body):
+    """What to change. What is left out stays."""
+
+    plans: _Plans | None = None
+    """The plans that it may order itself. They replace all that it has."""
+    quotas: _Quotas = Field(default_factory=dict)
+    """Some of `instances`, `vcpus`, `memory_bytes`, `disk_bytes`, `addresses`, `gpus`, `snapshots` and `backups`. Null
+    is no limit. The last three are 0 by default, and the others have no limit."""
+
+
+class CustomerRequest(CustomerChange):
+    """The record of an owner."""
+
+    name: Text
+    """The `owner` of its instances, bookings and tokens, and the `tenant` of its machines."""
+
+
+class SuspensionRequest(Body):
+    """Why a customer is suspended or resumed."""
+
+    why: Why = ""
+    """For the audit log and for events. The customer does not see it."""
+
+
+class CustomerShape(Model):
+    """A customer, and what it holds."""
+
+    name: str
+    """The `owner` of its instances, bookings and tokens, and the `tenant` of its machines."""
+    state: Annotated[str, OneOf(("active", "suspended"))]
+    """A suspended customer can only look, and its guests are stopped."""
+    state_since: Time
+    """When `state` last changed."""
+    why: str
+    """The reason of its suspension. A customer's token gets none."""
+    plans: list[str]
+    """Those that it may order itself."""
+    quotas: dict[str, int | None]
+    """How much it may hold. Null: no limit."""
+    held: dict[str, int]
+    """How much of each quota is in use."""
+    bookings: int
+    """How many of its bookings have not ended."""
+    machines: int
+    """How many machines may hold its data."""
+    settled: bool
+    """Its suspension, or the end of that, has been written to all its instances."""
+    not_off: list[str]
+    """While it is suspended: up to 100 instances whose hosts have not signed that they are off."""
+    booked_amount: Exact
+    """What the closed days and the credits of this month come to."""
+    currency: str
+    """Of that amount."""
+    created_at: Time
+    """When it got its record."""
+
+
+class LinkRequest(Body):
+    """What the session may do that a link begins."""
+
+    role: Annotated[Literal["viewer", "operator"], AnyCase] = "operator"
+    """As that of a customer's token."""
+    self_service: bool = False
+    """It may also order, change and delete, and sees the account and its cost."""
+    ttl_ms: Annotated[int, Field(ge=10_000, le=_LINK_MS_MAX)] = 300_000
+    """How long the link is good. The session lasts 12 hours."""
+
+
+class LinkShape(Model):
+    """A link that signs a customer in to the web console, once."""
+
+    url: Annotated[str, Field(repr=False)]
+    """With the address under which this request has reached the API."""
+    path: Annotated[str, Field(repr=False)]
+    """The same without that address, for customers who reach the API under another."""
+    expires_at: Time
+    """It is refused from then on."""
+
+
+class ServerShape(Model):
+    """A rented machine, as its customer sees it."""
+
+    name: str
+    """Its host name."""
+    owner: str
+    """The customer."""
+    site: str
+    """Where it stands."""
+    plan: str
+    """What chooses its price. May be empty."""
+    image: str
+    """The system that it was handed over with."""
+    power: str
+    """`on` or `off`, as its BMC said at `power_at`. Empty: it was never asked."""
+    power_at: Time | None
+    """When its BMC last said whether it is on."""
+    since: Time
+    """Since when it is billed with this plan."""
+
+
+class ServerPowerRequest(Body):
+    """What to do with a server's power."""
+
+    action: Literal["status", "on", "off", "soft-off", "cycle"]
+    """`status` only reads. `soft-off` asks the system to shut down, and `off` and `cycle` cut the power."""
+
+
+class ServerRequestShape(Model):
+    """A request for a server's power or console."""
+
+    request_id: str
+    """For `GET /v1/servers/NAME/requests/ID`."""
+    state: Annotated[str, OneOf(("waiting", "running", "succeeded", "failed"))]
+    """It may be `waiting` for the provider's approval. A console is `running` for 10 minutes."""
+    output: list[OutputShape]
+    """What the console has shown since the requested offset."""
+    next_offset: int
+    """The offset to ask for next."""

@@ -1,0 +1,145 @@
+"""Add, change, suspend and remove customers. See docs/customers/customers.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from bettercompute import telemetry
+from bettercompute.billing import quotas
+from bettercompute.billing.quotas import Quotas
+from bettercompute.capacity.entries import check_owner
+from bettercompute.delivery.differences import differences
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import api_tokens, owners
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.customers import catalog
+from bettercompute.store import api_tokens as stored_tokens
+from bettercompute.store import catalog as stored_catalog
+from bettercompute.store import customers
+from bettercompute.store.customers import Customer, CustomerState
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.text.quoting import shown
+
+__all__ = ["add", "find", "remove", "set_suspended", "update"]
+
+_VERBS: Final = {"added": "add", "changed": "set", "suspended": "suspend", "resumed": "resume", "removed": "remove"}
+
+
+async def find(queries: Queries, name: str) -> Customer:
+    """Return a customer, or refuse its name."""
+    return _existing(await customers.find(queries, name), name)
+
+
+async def add(
+    context: ServiceContext, transaction: Transaction, name: str, *, plans: Sequence[str], limits: Quotas, asked_by: str
+) -> Customer:
+    """Give an owner a record. What it has already becomes the customer's. Adding the same again changes nothing."""
+    if not name.strip("."):
+        raise refuse(Reason.BAD_REQUEST, "the customer has no name: give one, such as acme")
+    check_owner(name)
+    plans, limits = await _checked_plans(transaction, plans), quotas.changed({}, limits)
+    if (spelled := await customers.spellings(transaction, name)) and name not in spelled:
+        raise owners.other_case(name, spelled[0])
+    is_new = await customers.insert(transaction, name, plans=plans, quotas=limits, added_by=asked_by)
+    customer = await owners.admit(transaction, name, also_suspended=True)
+    assert customer is not None, "the row exists, whoever has inserted it"
+    if is_new:
+        await _tell(context, transaction, name, "added", differences({}, _terms(customer)), asked_by=asked_by)
+    elif (customer.plans, customer.quotas) != (plans, limits):
+        cure = f"`better-compute customers set {name}` changes it"
+        raise refuse(Reason.CONFLICT, f"there is a customer {name} already, with other plans or quotas: {cure}")
+    return customer
+
+
+async def update(
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    *,
+    plans: Sequence[str] | None,
+    limits: Quotas,
+    asked_by: str,
+) -> Customer:
+    """Replace a customer's plans, unless they are None, and some of its quotas. A lower quota stops nothing."""
+    plans = None if plans is None else await _checked_plans(transaction, plans)
+    before = await _lock(transaction, name)
+    limits = quotas.changed(before.quotas, limits)
+    await customers.set_terms(transaction, name, plans=before.plans if plans is None else plans, quotas=limits)
+    after = await find(transaction, name)
+    if after != before:
+        await _tell(
+            context, transaction, name, "changed", differences(_terms(before), _terms(after)), asked_by=asked_by
+        )
+    return after
+
+
+async def set_suspended(
+    context: ServiceContext, transaction: Transaction, name: str, *, suspended: bool, why: str, asked_by: str
+) -> None:
+    """Suspend or resume a customer. Its instances follow, also if it had that state, as after a restore."""
+    before = await _lock(transaction, name)
+    state = CustomerState.SUSPENDED if suspended else CustomerState.ACTIVE
+    why = why or (before.why if before.state is state else "")
+    await customers.set_state(transaction, name, state, changed_by=asked_by, why=why)
+    if (before.state, before.why) != (state, why):
+        changed = differences({"state": before.state.value}, {"state": state.value})
+        action = "suspended" if suspended else "resumed"
+        await _tell(context, transaction, name, action, changed, asked_by=asked_by, why=why)
+
+
+async def remove(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
+    """Remove a customer who holds nothing, and revoke its tokens. Its lines stay, and its name is never used again."""
+    before = await _lock(transaction, name)
+    held = [f"{kind} ({count:,})" for kind, count in (await customers.belongings(transaction, name)).items() if count]
+    if held:
+        cure = "delete, end or wipe them, and wait until they are gone"
+        raise refuse(Reason.CONFLICT, f"customer {name} still has {', '.join(held)}: {cure}")
+    await customers.set_state(transaction, name, CustomerState.REMOVED, changed_by=asked_by, why="")
+    for token in await stored_tokens.of_owner(transaction, name):
+        if await stored_tokens.revoke(transaction, name=token.name):
+            await api_tokens.finish_revocation(
+                context, transaction, name=token.name, revoked_by=asked_by, keep_work=False
+            )
+    changed = differences({"state": before.state.value}, {"state": CustomerState.REMOVED.value})
+    await _tell(context, transaction, name, "removed", changed, asked_by=asked_by)
+
+
+async def _lock(transaction: Transaction, name: str) -> Customer:
+    return _existing(await customers.lock(transaction, name), name)
+
+
+def _existing(found: Customer | None, name: str) -> Customer:
+    if found is None or found.state is CustomerState.REMOVED:
+        cure = "`better-compute customers list` shows them, and `customers add` gives an owner a record"
+        raise refuse(Reason.NOT_FOUND, f"there is no customer {shown(name)}: {cure}")
+    if found.name != name:
+        raise owners.other_case(name, found.name)
+    return found
+
+
+async def _checked_plans(transaction: Transaction, names: Sequence[str]) -> list[str]:
+    await stored_catalog.lock(transaction)
+    return [(await catalog.find_plan(transaction, name)).name for name in dict.fromkeys(names)]
+
+
+def _terms(customer: Customer) -> dict[str, Any]:
+    return {"plans": list(customer.plans), **customer.quotas}
+
+
+async def _tell(
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    action: str,
+    changed: Mapping[str, Any],
+    *,
+    asked_by: str,
+    why: str = "",
+) -> None:
+    verb, target = _VERBS[action], f"customer/{name}"
+    await context.record(
+        transaction, actor=asked_by, action=f"customer.{verb}", target=target, why=why, details=changed
+    )
+    payload = {"name": name, "action": action, "by": asked_by, "why": why, **changed}
+    await context.announce(transaction, telemetry.EVENT_CUSTOMER_CHANGED, payload)

@@ -1,0 +1,162 @@
+"""Plans and the price list. See docs/customers/plans.md."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from typing import Any, Final
+
+from bettercompute import telemetry
+from bettercompute.billing import plans
+from bettercompute.billing.amounts import format_amount
+from bettercompute.billing.plans import Plan
+from bettercompute.delivery.differences import differences
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import selector_keys
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import backup_plans, catalog, customers, ledger, networks
+from bettercompute.store.customers import Customer
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.text.quoting import shown
+
+__all__ = ["add_plan", "find_plan", "prices", "remove_plan", "set_prices", "terms_of", "update_plan"]
+
+_PLANS_MAX: Final = 500
+_PRICES_MAX: Final = 500
+_CURRENCY: Final = re.compile("[A-Z]{3}")
+
+
+async def find_plan(queries: Queries, name: str, *, ordered_by: Customer | None = None) -> Plan:
+    """Return the version of a plan that is on sale, or refuse. A customer finds only those that it may order."""
+    plan = await catalog.plan(queries, name)
+    if plan is None or (ordered_by is not None and name not in ordered_by.plans):
+        raise refuse(Reason.NOT_FOUND, f"there is no plan {shown(name)}: `better-compute plans list` shows them")
+    return plan
+
+
+async def add_plan(context: ServiceContext, transaction: Transaction, plan: Plan, *, asked_by: str) -> Plan:
+    """Put a plan on sale. Adding the same one again changes nothing."""
+    await catalog.lock(transaction)
+    plan, others = await _checked(transaction, plan), await catalog.plans(transaction)
+    for other in others:
+        if replace(other, version=plan.version) == plan:
+            return other
+        if other.name == plan.name:
+            cure = f"choose another name, or run `better-compute plans set {plan.name}`"
+            raise refuse(Reason.CONFLICT, f"a different plan is already named {plan.name}: {cure}")
+        _check_case(plan.name, other.name, noun="the plan")
+    if len(others) >= _PLANS_MAX:
+        raise refuse(Reason.CONFLICT, f"there are {_PLANS_MAX} plans, which is the limit: remove one")
+    added = await catalog.add_plan(transaction, plan)
+    await _tell(context, transaction, plan.name, differences({}, terms_of(added)), verb="add", asked_by=asked_by)
+    return added
+
+
+async def update_plan(
+    context: ServiceContext, transaction: Transaction, name: str, values: Mapping[str, Any], *, asked_by: str
+) -> Plan:
+    """Put a new version of a plan on sale. Instances keep theirs."""
+    await catalog.lock(transaction)
+    before = await find_plan(transaction, name)
+    if (plan := await _checked(transaction, replace(before, **values))) == before:
+        return before
+    added = await catalog.add_plan(transaction, plan)
+    await _tell(
+        context, transaction, name, differences(terms_of(before), terms_of(added)), verb="set", asked_by=asked_by
+    )
+    return added
+
+
+async def remove_plan(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
+    """Take a plan off sale. Its instances keep it, at its price."""
+    await catalog.lock(transaction)
+    before = await find_plan(transaction, name)
+    await catalog.withdraw_plan(transaction, name)
+    await customers.drop_plan(transaction, name)
+    await _tell(context, transaction, name, differences(terms_of(before), {}), verb="remove", asked_by=asked_by)
+
+
+def terms_of(plan: Plan) -> dict[str, Any]:
+    """Return a plan as the API shows it."""
+    amounts = {"hourly": plan.hourly, "monthly": plan.monthly}
+    texts = {name: None if amount is None else format_amount(amount) for name, amount in amounts.items()}
+    return asdict(plan) | texts | {"deny_out": list(plan.deny_out)}
+
+
+async def prices(queries: Queries) -> Mapping[str, int]:
+    """Return the price list that applies now."""
+    lists = await catalog.price_lists(queries)
+    return lists[-1].prices if lists else {}
+
+
+async def set_prices(
+    context: ServiceContext,
+    transaction: Transaction,
+    asked: Mapping[str, int | None],
+    *,
+    currency: str | None,
+    asked_by: str,
+) -> None:
+    """Change some prices from now on. None removes one."""
+    former_currency = (await ledger.lock(transaction)).currency
+    await catalog.lock(transaction)
+    before = await prices(transaction)
+    after = {key: price for key, price in {**before, **asked}.items() if price is not None}
+    if len(after) > _PRICES_MAX:
+        raise refuse(
+            Reason.CONFLICT, f"there would be {len(after)} prices, and the limit is {_PRICES_MAX}: remove some"
+        )
+    for key in asked.keys() & after.keys():
+        for other in after:
+            _check_case(key, other, noun="the price")
+    currency = former_currency if currency is None else currency.upper()
+    if not _CURRENCY.fullmatch(currency):
+        raise refuse(Reason.BAD_REQUEST, f"{shown(currency)} is no currency: write its three letters, such as USD")
+    if currency != former_currency and not await ledger.set_currency(transaction, currency):
+        cure = "convert amounts in your billing system"
+        raise refuse(Reason.CONFLICT, f"the ledger has amounts in {former_currency}, and keeps that currency: {cure}")
+    if after != before:
+        await catalog.put_prices(transaction, after)
+    changed = differences(
+        {key: format_amount(price) for key, price in before.items()} | {"currency": former_currency},
+        {key: format_amount(price) for key, price in after.items()} | {"currency": currency},
+    )
+    if changed["after"]:
+        await context.record(transaction, actor=asked_by, action="prices.set", target="prices/list", details=changed)
+        await context.announce(transaction, telemetry.EVENT_PRICES_CHANGED, {"by": asked_by, **changed})
+
+
+def _check_case(name: str, other: str, *, noun: str) -> None:
+    if name != other and name.casefold() == other.casefold():
+        name, other = (text.split(":", 1)[-1] for text in (name, other))
+        raise refuse(
+            Reason.CONFLICT, f"{name} differs from {noun} {other} only by case: write {other}, or another name"
+        )
+
+
+async def _checked(queries: Queries, plan: Plan) -> Plan:
+    plan = plans.checked(plan)
+    await selector_keys.parse_for_nodes(queries, plan.selector or None)
+    if plan.network not in [network.name for network in await networks.page(queries)]:
+        cure = "`better-compute networks list` shows them"
+        raise refuse(Reason.NOT_FOUND, f"there is no network {shown(plan.network)}: {cure}")
+    if plan.backup_plan and plan.backup_plan not in await backup_plans.every(queries):
+        cure = "`better-compute backup-plans list` shows them"
+        raise refuse(Reason.NOT_FOUND, f"there is no backup plan {shown(plan.backup_plan)}: {cure}")
+    return plan
+
+
+async def _tell(
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    changed: Mapping[str, Any],
+    *,
+    verb: str,
+    asked_by: str,
+) -> None:
+    await context.record(transaction, actor=asked_by, action=f"plan.{verb}", target=f"plan/{name}", details=changed)
+    action = {"add": "added", "set": "changed", "remove": "removed"}[verb]
+    payload = {"name": name, "action": action, "by": asked_by, **changed}
+    await context.announce(transaction, telemetry.EVENT_PLAN_CHANGED, payload)

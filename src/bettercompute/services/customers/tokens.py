@@ -1,0 +1,132 @@
+"""The tokens that customers make themselves, and the links that sign them in. See docs/customers/self-service.md.
+
+Their names end with `:OWNER`, which no provider's token can have. So no name tells a customer of anybody else.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from bettercompute.delivery.selectors import OWNER_LABEL
+from bettercompute.protocol import tokens
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import api_sessions, api_tokens, owners
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.customers import accounts
+from bettercompute.store import api_sessions as stored_sessions
+from bettercompute.store import api_tokens as stored_tokens
+from bettercompute.store import controller_runs
+from bettercompute.store.api_sessions import Session
+from bettercompute.store.api_tokens import ApiToken
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.text.quoting import shown
+
+__all__ = ["add_link", "create", "find", "link_code", "use_link"]
+
+_TOKENS_MAX: Final = 100
+# A slash would make the name a user's, and a tilde that of a successor. No owner has the characters that replace them.
+_IN_NAMES: Final = str.maketrans("/~", "!=")
+
+
+async def create(
+    context: ServiceContext,
+    transaction: Transaction,
+    *,
+    owner: str,
+    name: str,
+    role: str,
+    lifetime_ms: int | None,
+    created_by: str,
+    secret: bytes,
+) -> ApiToken:
+    """Create a self-service token that expires no later than the one that asks for it."""
+    await owners.admit(transaction, owner)
+    own = await stored_tokens.of_owner(transaction, owner)
+    if len(own) >= _TOKENS_MAX:
+        problem = f"{owner} has {_TOKENS_MAX} tokens that are valid or less than a day old, which is the limit"
+        raise refuse(Reason.CONFLICT, f"{problem}: revoke some")
+    if ends_ms := next((token.expires_at_ms for token in own if token.name == created_by), None):
+        # A second less, because the database's clock goes on until the insertion.
+        left_ms = ends_ms - await controller_runs.now_ms(transaction) - 1_000
+        lifetime_ms = min(lifetime_ms or left_ms, left_ms)
+    token, _ = await api_tokens.create(
+        context,
+        name=_name_for(name, owner),
+        role=role,
+        lifetime_ms=lifetime_ms,
+        labels={},
+        created_by=created_by,
+        owner=owner,
+        self_service=True,
+        secret=secret,
+        transaction=transaction,
+    )
+    return token
+
+
+async def find(queries: Queries, name: str, *, owner: str) -> ApiToken:
+    """Return a token of a customer. The `:OWNER` of its name may be left out."""
+    for candidate in (_name_for(name, owner), name):
+        token = await stored_tokens.newest_named(queries, name=candidate)
+        if token is not None and (token.label_scope or {}).get(OWNER_LABEL) == owner:
+            return token
+    raise refuse(Reason.NOT_FOUND, f"you have no token {shown(name)}: `better-compute api-tokens list` shows yours")
+
+
+async def add_link(
+    context: ServiceContext,
+    transaction: Transaction,
+    owner: str,
+    *,
+    role: str,
+    self_service: bool,
+    lifetime_ms: int,
+    secret: bytes,
+    asked_by: str,
+) -> int:
+    """Store a link with the code `link_code(secret)`, and return when it expires.
+
+    Its session has the rights of a token whose secret nobody knows. Revoking that token ends all such sessions.
+    """
+    await accounts.find(transaction, owner)
+    await owners.hold(transaction, owner)
+    name = _name_for(f"link+{role}" + ("+self-service" if self_service else ""), owner)
+    token = await stored_tokens.newest_named(transaction, name=name)
+    if token is None or token.revoked_at_ms is not None:
+        token, _ = await api_tokens.create(
+            context,
+            name=name,
+            role=role,
+            lifetime_ms=None,
+            labels={},
+            created_by=asked_by,
+            owner=owner,
+            self_service=self_service,
+            transaction=transaction,
+        )
+    details = {"role": role, "self_service": self_service}
+    await context.record(
+        transaction, actor=asked_by, action="customer.link", target=f"customer/{owner}", details=details
+    )
+    sha256 = stored_tokens.sha256_of(link_code(secret))
+    return await stored_sessions.add_link(transaction, sha256=sha256, token_id=token.token_id, lifetime_ms=lifetime_ms)
+
+
+def link_code(secret: bytes) -> str:
+    """Return the code in the link that has this secret."""
+    return tokens.SIGN_IN_LINK + secret.hex()
+
+
+async def use_link(context: ServiceContext, transaction: Transaction, code: str) -> tuple[Session, str]:
+    """Exchange the code of a link for a session and its secret."""
+    found = await stored_sessions.use_link(transaction, sha256=stored_tokens.sha256_of(code))
+    if found is None:
+        raise refuse(
+            Reason.UNAUTHENTICATED, "this link was used already, or has expired: get a new one where it came from"
+        )
+    token_id, name = found
+    return await api_sessions.create(context, transaction, caller_id=token_id, name=name, details={"link": True})
+
+
+def _name_for(name: str, owner: str) -> str:
+    return f"{name}:{owner.translate(_IN_NAMES)}"

@@ -1,0 +1,34 @@
+"""Let the instances of a customer follow its suspension, or the end of that. See docs/customers/customers.md."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from bettercompute.services import owners
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import lifecycle
+from bettercompute.store import capacity, customers, instances
+from bettercompute.store.customers import CustomerState
+from bettercompute.store.database import Transaction
+
+__all__ = ["take_step"]
+
+# Their hosts stay locked for the whole step.
+_INSTANCES_MAX: Final = 20
+
+
+async def take_step(context: ServiceContext, transaction: Transaction, *, name: str) -> bool:
+    """Suspend or resume some instances of a customer. Return whether more can follow at once."""
+    customer = await owners.hold(transaction, name)
+    if customer is None or not customer.unsettled:
+        return False
+    suspended = customer.state is CustomerState.SUSPENDED
+    due = await customers.out_of_step(transaction, name, suspended=suspended, page_size=_INSTANCES_MAX)
+    found = await instances.get_many(transaction, [key for key, is_moving in due.items() if suspended or not is_moving])
+    await capacity.lock(transaction, node_ids=sorted({one.node_id for one in found}))
+    asker = lifecycle.Asker(context=context, name=customer.state_by, why=customer.why)
+    for instance in found:
+        await lifecycle.follow_owner(asker, transaction, instance, suspended=suspended)
+    if len(found) == len(due) < _INSTANCES_MAX:
+        await customers.settle(transaction, name)
+    return len(found) == _INSTANCES_MAX

@@ -1,0 +1,94 @@
+"""Close the days of the ledger, and add up a month as far as it has come. See docs/customers/billing.md."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import date, timedelta
+from typing import Final
+
+from bettercompute import telemetry
+from bettercompute.billing import charges
+from bettercompute.billing.amounts import format_amount
+from bettercompute.billing.charges import Charge
+from bettercompute.capacity.deliveries import DAY_MS
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.ledger.reckoning import FIRST, INTERVALS, Place, Reckoning
+from bettercompute.store import catalog, intervals, ledger
+from bettercompute.store.database import Database, Transaction
+from bettercompute.store.ledger import LedgerState
+
+__all__ = ["Costs", "close_page", "costs", "due_at_ms", "is_due"]
+
+# For the hosts' last reports of a day.
+_GRACE_MS: Final = 3_600_000
+_DAY: Final = timedelta(days=1)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Costs:
+    """What an owner's month has come to."""
+
+    state: LedgerState
+    month: date
+    sums: dict[Charge, tuple[int, int]]
+    """The quantity and the amount of each thing, up to now."""
+    booked: int
+    """How much of that is in lines."""
+
+
+def due_at_ms(state: LedgerState) -> int:
+    """Return when the next day is closed."""
+    return charges.start_ms(state.unclosed_day) + DAY_MS + _GRACE_MS
+
+
+def is_due(state: LedgerState) -> bool:
+    """Return whether there is a day to close. A restored database would bill what was deleted since its backup."""
+    return not state.is_restored and state.now_ms >= due_at_ms(state)
+
+
+async def close_page(context: ServiceContext, transaction: Transaction) -> bool:
+    """Store the next lines of a day that is due, together with how far that has got. False: none is due."""
+    state = await ledger.lock(transaction)
+    if not is_due(state):
+        return False
+    day, place = state.unclosed_day, _place_in(state)
+    if state.closing_step is None:
+        await intervals.end_void_rentals(transaction, day=day)
+    reckoning = Reckoning(transaction=transaction, state=state, tariff=await catalog.tariff(transaction))
+    page = await reckoning.page(day, place)
+    await ledger.add(transaction, page.lines, page.totals)
+    if place.step == INTERVALS:
+        await intervals.settle(transaction, page.resource_ids, day=day)
+    step, after = page.following or (None, "")
+    await ledger.advance(transaction, open_day=day + _DAY, step=step, after=after)
+    if page.following is None:
+        lines, amount = await ledger.day_sum(transaction, day)
+        payload = {"day": day.isoformat(), "lines": lines, "amount": format_amount(amount), "currency": state.currency}
+        await context.announce(transaction, telemetry.EVENT_LEDGER_DAY_CLOSED, payload)
+    return True
+
+
+async def costs(database: Database, owner: str, *, month: date | None) -> Costs:
+    """Return an owner's lines of a month, or of this one, with what its open days would add if they ended now."""
+    async with database.transaction() as transaction:
+        state = await ledger.read_one_moment(transaction)
+        today = charges.day_at(state.now_ms)
+        month = month or today.replace(day=1)
+        until_day = charges.month_after(month)
+        sums = await ledger.sums(transaction, owner=owner, month=month, until_day=until_day)
+        booked = sum(amount for _, amount in sums.values())
+        reckoning = Reckoning(
+            transaction=transaction, state=state, tariff=await catalog.tariff(transaction), owner=owner
+        )
+        day, place = state.unclosed_day, _place_in(state)
+        while month <= today and day <= today and day < until_day:
+            page = await reckoning.page(day, place)
+            for line in page.lines if day >= month else ():
+                quantity, amount = sums.get(key := line.charge._replace(month=month), (0, 0))
+                sums[key] = quantity + line.quantity, amount + line.amount
+            day, place = (day, page.following) if page.following else (day + _DAY, FIRST)
+    return Costs(state=state, month=month, sums=sums, booked=booked)
+
+
+def _place_in(state: LedgerState) -> Place:
+    return FIRST if state.closing_step is None else Place(state.closing_step, state.closing_after)

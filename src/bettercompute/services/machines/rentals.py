@@ -1,0 +1,62 @@
+"""The time for which a customer has a machine. It is an interval of the ledger. See docs/metal/tenants.md.
+
+It is shorter than the tenancy, which lasts as long as the disks may hold the customer's data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from bettercompute import telemetry
+from bettercompute.billing.meters import Interval, Kind, Meter
+from bettercompute.services.commands.cancel import cancel_commands
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import bmcs, intervals
+from bettercompute.store.database import Transaction
+from bettercompute.store.intervals import Change
+from bettercompute.store.machines import NewMachine
+
+__all__ = ["begin", "end", "follow_labels"]
+
+_PLAN_LABEL: Final = "plan"
+
+
+async def begin(context: ServiceContext, transaction: Transaction, machine: NewMachine, *, tenant: str) -> None:
+    """Begin a rental, unless this tenant has it already. Without a tenant, only end another's."""
+    lasting = (await intervals.open_of(transaction, [machine.name])).get(machine.name, [])
+    if [one.owner for one in lasting] == [tenant]:
+        return
+    await end(context, transaction, machine.name)
+    if tenant:
+        rental = Interval(machine.name, tenant, machine.name, "", _meter(machine))
+        await intervals.change(transaction, begun=[Change(rental)])
+        await _announce(context, transaction, telemetry.EVENT_MACHINE_HANDED_OVER, rental)
+
+
+async def end(context: ServiceContext, transaction: Transaction, name: str) -> None:
+    """End a machine's rental, if it has one. What its tenant has asked of the BMC must not reach the next one."""
+    for rental in (await intervals.open_of(transaction, [name])).get(name, []):
+        await intervals.change(transaction, ended=[Change(rental)])
+        waiting = [one.command_id for one in await bmcs.watched(transaction, names=[name])]
+        await cancel_commands(context, transaction, waiting, asked_by="better-compute", why="the rental has ended")
+        await _announce(context, transaction, telemetry.EVENT_MACHINE_TAKEN_BACK, rental)
+
+
+async def follow_labels(transaction: Transaction, changed: Sequence[NewMachine]) -> None:
+    """Let rented machines cost what their labels say, from now on."""
+    meters = {machine.name: _meter(machine) for machine in changed}
+    lasting = [one for its in (await intervals.open_of(transaction, meters)).values() for one in its]
+    outdated = [one for one in lasting if one.meter != meters[one.resource_id]]
+    begun = [Change(one._replace(meter=meters[one.resource_id])) for one in outdated]
+    await intervals.change(transaction, ended=list(map(Change, outdated)), begun=begun)
+
+
+def _meter(machine: NewMachine) -> Meter:
+    return Meter(Kind.MACHINE, machine.labels.get(_PLAN_LABEL, ""))
+
+
+async def _announce(context: ServiceContext, transaction: Transaction, event_type: str, rental: Interval) -> None:
+    await context.announce(
+        transaction, event_type, {"name": rental.name, "owner": rental.owner, "plan": rental.meter.item}
+    )

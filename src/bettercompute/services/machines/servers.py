@@ -1,0 +1,89 @@
+"""What a customer may ask of the BMC of a machine that it rents. See docs/customers/self-service.md."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from bettercompute.billing.meters import Interval
+from bettercompute.errors import ToldToCustomers
+from bettercompute.protocol.kinds import BMC_CONSOLE_KIND, BMC_POWER_KIND, BMC_STATUS_KIND
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.machines import bmc_commands
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.store import bmcs, commands, intervals, machines
+from bettercompute.store.commands import Command
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.machines import Machine
+from bettercompute.text.quoting import shown
+
+__all__ = ["CONSOLE", "ask", "command", "find", "note_results"]
+
+CONSOLE: Final = "console"
+_KINDS: Final = (BMC_CONSOLE_KIND, BMC_POWER_KIND, BMC_STATUS_KIND)
+_UNREACHABLE: Final = "your provider is working on this server, or cannot reach it: try again later, or ask them"
+
+
+async def find(queries: Queries, name: str, *, owner: str | None) -> tuple[Machine, Interval]:
+    """Return a rented machine and its rental. Another's does not exist."""
+    machine = await machines.get(queries, name=name)
+    for rental in (await intervals.open_of(queries, [name])).get(name, []):
+        if machine is not None and machine.tenant == rental.owner and owner in (None, rental.owner):
+            return machine, rental
+    raise refuse(Reason.NOT_FOUND, f"there is no rented server {shown(name)}: `better-compute servers list` shows them")
+
+
+async def ask(
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    action: str,
+    *,
+    owner: str | None,
+    asked_by: str,
+    secrets: SecretStore | None,
+) -> str:
+    """Send a power action, or `CONSOLE`, and return the command's id. One of each waits at most."""
+    await machines.lock(transaction)
+    machine, _ = await find(transaction, name, owner=owner)
+    # After a restore, the machine may be another's.
+    if machine.unconfirmed or await bmcs.is_in_workflow(transaction, name=name):
+        raise refuse(Reason.CONFLICT, _UNREACHABLE)
+    await bmc_commands.note_ended(transaction, [name])
+    open_ids = [one.command_id for one in await bmcs.watched(transaction, names=[name])]
+    for other in await commands.get_many(transaction, command_ids=open_ids):
+        if (other.kind, other.created_by, action) == (BMC_CONSOLE_KIND, asked_by, CONSOLE):
+            return other.command_id
+        if (other.kind == BMC_CONSOLE_KIND) == (action == CONSOLE) and not other.overdue:
+            raise refuse(
+                Reason.CONFLICT, f"another request for server {name} has not ended: wait for that, 10 minutes at most"
+            )
+    with ToldToCustomers(_UNREACHABLE):
+        if action == CONSOLE:
+            sent = await bmc_commands.console(context, transaction, name, asked_by=asked_by, secrets=secrets)
+        else:
+            sent = await bmc_commands.power(
+                context,
+                transaction,
+                name,
+                action=action,
+                accept_certificate=False,
+                interrupt=False,
+                asked_by=asked_by,
+                secrets=secrets,
+            )
+    return sent.command_id
+
+
+async def command(queries: Queries, command_id: str, *, asked_by: str) -> Command:
+    """Return a command for a BMC that this caller has asked for."""
+    found = await commands.get(queries, command_id=command_id)
+    if found is None or found.created_by != asked_by or found.kind not in _KINDS:
+        raise refuse(Reason.NOT_FOUND, f"you have made no request {shown(command_id)}")
+    return found
+
+
+async def note_results(transaction: Transaction, name: str) -> None:
+    """Store the power that an ended command has found, because the controller may be a moment behind the customer."""
+    await machines.lock(transaction)
+    await bmc_commands.note_ended(transaction, [name])

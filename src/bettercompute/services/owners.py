@@ -1,0 +1,57 @@
+"""The checks that every sale to an owner passes. One without a record has no quota, and cannot be suspended."""
+
+from __future__ import annotations
+
+from bettercompute.billing import quotas
+from bettercompute.billing.quotas import Holding
+from bettercompute.errors import Refused
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.store import customers
+from bettercompute.store.customers import Customer, CustomerState
+from bettercompute.store.database import Transaction
+
+__all__ = ["admit", "check_active", "check_quota", "hold", "other_case"]
+
+
+async def hold(transaction: Transaction, owner: str) -> Customer | None:
+    """Lock and return an owner's record, before any host is locked."""
+    found = await customers.lock(transaction, owner) if owner else None
+    return found if found is not None and found.name == owner else None
+
+
+async def admit(transaction: Transaction, owner: str, *, also_suspended: bool = False) -> Customer | None:
+    """Like `hold`, but refuse an owner who may get nothing new."""
+    found = await customers.lock(transaction, owner) if owner else None
+    if found is not None and found.state is CustomerState.REMOVED:
+        cure = "choose another, because the ledger has its lines under that name"
+        raise refuse(Reason.CONFLICT, f"customer {found.name} was removed, and its name is not used again: {cure}")
+    if found is not None and found.name != owner:
+        raise other_case(owner, found.name)
+    if not also_suspended:
+        check_active(found)
+    return found
+
+
+def check_active(customer: Customer | None) -> None:
+    """Refuse a suspended customer."""
+    if customer is not None and customer.state is CustomerState.SUSPENDED:
+        raise refuse(
+            Reason.CONFLICT,
+            f"customer {customer.name} is suspended: first run `better-compute customers resume {customer.name}`",
+            for_customer="your account is suspended: ask your provider why",
+        )
+
+
+async def check_quota(transaction: Transaction, customer: Customer | None, more: Holding) -> None:
+    """Refuse to let a locked customer hold so much more. Call it before that is written."""
+    if customer is not None and quotas.is_limited(customer.quotas, more):
+        parts = {"with_bookings": more.gpus > 0, "with_backups": more.backups > 0}
+        held = await customers.holding(transaction, customer.name, **parts)
+        quotas.check(customer.quotas, held, more, customer=customer.name)
+
+
+def other_case(asked: str, existing: str) -> Refused:
+    """Return the refusal of a name that would split one customer's bill in two."""
+    return refuse(
+        Reason.CONFLICT, f"{asked} differs from the owner {existing} only by case: write {existing}, or another name"
+    )

@@ -1,0 +1,61 @@
+"""Plans and price lists. Every version stays, because the ledger needs it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+
+from bettercompute.billing.plans import Plan
+from bettercompute.billing.tariff import PriceList, Tariff
+from bettercompute.store.database import Queries, Row, Transaction
+
+__all__ = ["add_plan", "lock", "plan", "plans", "price_lists", "put_prices", "tariff", "withdraw_plan"]
+
+
+async def lock(transaction: Transaction) -> None:
+    """Wait for other changes of plans and prices."""
+    await transaction.execute("catalog.lock")
+
+
+async def plans(queries: Queries, *, with_former: bool = False) -> list[Plan]:
+    """Return the plans that are on sale, by name."""
+    return list(map(_plan, await queries.fetch("catalog.plans", with_former=with_former)))
+
+
+async def plan(queries: Queries, name: str, *, version: int | None = None) -> Plan | None:
+    """Return a version of a plan, or the one that is on sale."""
+    return next(map(_plan, await queries.fetch("catalog.plan", name=name, version=version)), None)
+
+
+async def withdraw_plan(transaction: Transaction, name: str) -> None:
+    """Take a plan off sale."""
+    await transaction.execute("catalog.withdraw_plan", name=name)
+
+
+async def add_plan(transaction: Transaction, new: Plan) -> Plan:
+    """Put a plan on sale in place of its former version, and return it with its number."""
+    await withdraw_plan(transaction, new.name)
+    terms = {key: value for key, value in asdict(new).items() if key not in ("name", "version")}
+    [row] = await transaction.fetch("catalog.add_plan", name=new.name, terms=json.dumps(terms))
+    return replace(new, version=row["version"])
+
+
+async def price_lists(queries: Queries) -> list[PriceList]:
+    """Return every price list, the oldest first."""
+    return [PriceList(row["since_ms"], json.loads(row["prices"])) for row in await queries.fetch("catalog.price_lists")]
+
+
+async def put_prices(transaction: Transaction, prices: Mapping[str, int]) -> None:
+    """Let a price list apply from now on."""
+    await transaction.execute("catalog.put_prices", prices=json.dumps(prices))
+
+
+async def tariff(queries: Queries) -> Tariff:
+    """Return all prices that there have been."""
+    return Tariff(await plans(queries, with_former=True), await price_lists(queries))
+
+
+def _plan(row: Row) -> Plan:
+    terms = {key: value for key, value in json.loads(row["terms"]).items() if key in Plan.__dataclass_fields__}
+    return Plan(**terms | {"name": row["name"], "version": row["version"], "deny_out": tuple(terms["deny_out"])})

@@ -1,0 +1,153 @@
+"""Customers and what they hold. A customer's row is the lock under which its quotas are checked."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from bettercompute.billing.quotas import DEFAULTS, Holding, Quotas
+from bettercompute.store.database import Queries, Row, Transaction
+
+__all__ = [
+    "Customer",
+    "CustomerState",
+    "belongings",
+    "drop_plan",
+    "find",
+    "holding",
+    "insert",
+    "is_suspended",
+    "lock",
+    "not_off",
+    "out_of_step",
+    "page",
+    "set_state",
+    "set_terms",
+    "settle",
+    "spellings",
+    "standing",
+    "unsettled",
+]
+
+
+class CustomerState(StrEnum):
+    """Whether a customer may act."""
+
+    ACTIVE = "active"
+    SUSPENDED = "suspended"
+    REMOVED = "removed"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Customer:
+    """The record of an owner."""
+
+    name: str
+    state: CustomerState
+    state_since_ms: int
+    state_by: str
+    why: str
+    unsettled: bool
+    """Some of its instances may not have followed its state yet."""
+    plans: Sequence[str]
+    """Those that it may order itself."""
+    quotas: Quotas
+    created_at_ms: int
+
+
+async def insert(transaction: Transaction, name: str, *, plans: Sequence[str], quotas: Quotas, added_by: str) -> bool:
+    """Store a customer. False: one has this name, in any case."""
+    terms = {"plans": list(plans), "quotas": json.dumps(quotas)}
+    return bool(await transaction.fetch("customers.insert", name=name, added_by=added_by, **terms))
+
+
+async def find(queries: Queries, name: str) -> Customer | None:
+    """Return the customer with this name in any case, also a removed one."""
+    return next(map(_customer, await queries.fetch("customers.find", name=name)), None)
+
+
+async def lock(transaction: Transaction, name: str) -> Customer | None:
+    """Like `find`, and wait for the customer's other requests."""
+    return next(map(_customer, await transaction.fetch("customers.lock", name=name)), None)
+
+
+async def is_suspended(queries: Queries, owner: str) -> bool:
+    """Return whether an owner has a record, and that is suspended."""
+    found = await find(queries, owner) if owner else None
+    return found is not None and (found.name, found.state) == (owner, CustomerState.SUSPENDED)
+
+
+async def page(queries: Queries, *, after: str, page_size: int) -> list[Customer]:
+    """Return the customers that are not removed, by name."""
+    return list(map(_customer, await queries.fetch("customers.page", after=after, page_size=page_size)))
+
+
+async def set_terms(transaction: Transaction, name: str, *, plans: Sequence[str], quotas: Quotas) -> None:
+    """Replace a customer's plans and quotas."""
+    await transaction.execute("customers.set_terms", name=name, plans=list(plans), quotas=json.dumps(quotas))
+
+
+async def set_state(transaction: Transaction, name: str, state: CustomerState, *, changed_by: str, why: str) -> None:
+    """Set a customer's state, which its instances then have to follow."""
+    await transaction.execute("customers.set_state", name=name, state=state, changed_by=changed_by, why=why)
+
+
+async def settle(transaction: Transaction, name: str) -> None:
+    """Record that all instances of a customer have followed its state."""
+    await transaction.execute("customers.settle", name=name)
+
+
+async def unsettled(queries: Queries, *, page_size: int) -> list[str]:
+    """Return the customers whose instances have yet to follow their state."""
+    return [row["name"] for row in await queries.fetch("customers.unsettled", page_size=page_size)]
+
+
+async def out_of_step(queries: Queries, name: str, *, suspended: bool, page_size: int) -> dict[str, bool]:
+    """Return the ids of instances that have yet to be suspended or resumed, each with whether it is being moved."""
+    rows = await queries.fetch("customers.out_of_step", name=name, suspended=suspended, page_size=page_size)
+    return {row["instance_id"]: row["is_moving"] for row in rows}
+
+
+async def not_off(queries: Queries, name: str, *, page_size: int) -> list[str]:
+    """Return the names of a customer's instances whose guests may be running."""
+    return [row["name"] for row in await queries.fetch("customers.not_off", name=name, page_size=page_size)]
+
+
+async def holding(queries: Queries, name: str, *, with_bookings: bool = True, with_backups: bool = True) -> Holding:
+    """Return what counts against a customer's quotas. Each of the options costs a statement."""
+    [row] = await queries.fetch("customers.held_by_instances", name=name)
+    held = {key: int(value or 0) for key, value in dict(row).items()}
+    if with_bookings:
+        held["gpus"] += (await queries.fetch("customers.booked_gpus", name=name))[0]["gpus"]
+    if with_backups:
+        held["backups"] = (await queries.fetch("customers.backups", name=name))[0]["backups"]
+    return Holding(**held)
+
+
+async def belongings(queries: Queries, name: str) -> dict[str, int]:
+    """Return how many instances, bookings, backups, images and machines a customer has."""
+    [row] = await queries.fetch("customers.belongings", name=name)
+    return dict(row)
+
+
+async def spellings(queries: Queries, name: str) -> list[str]:
+    """Return the owners of things and tokens that have this name, in any case."""
+    return [row["owner"] for row in await queries.fetch("customers.spellings", name=name)]
+
+
+async def standing(queries: Queries, name: str, *, token_id: str) -> tuple[bool, bool]:
+    """Return whether a customer's token has self-service, and whether the customer is suspended."""
+    row = await queries.fetch_one("customers.standing", name=name, token_id=token_id)
+    return (False, False) if row is None else (row["self_service"], row["suspended"])
+
+
+async def drop_plan(transaction: Transaction, plan: str) -> None:
+    """Take a plan from all customers who may order it."""
+    await transaction.execute("customers.drop_plan", plan=plan)
+
+
+def _customer(row: Row) -> Customer:
+    quotas = {**DEFAULTS, **json.loads(row["quotas"])}
+    return Customer(**dict(row) | {"state": CustomerState(row["state"]), "quotas": quotas})

@@ -1,0 +1,141 @@
+"""The times in which instances and machines did not change, and doubts about them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from datetime import date
+from typing import NamedTuple
+
+from bettercompute.billing.charges import Doubt
+from bettercompute.billing.meters import Interval, Meter
+from bettercompute.store.columns import columns
+from bettercompute.store.database import Queries, Row, Transaction
+
+__all__ = [
+    "Adopted",
+    "Change",
+    "change",
+    "decide_doubts",
+    "delete_old",
+    "doubt",
+    "doubts",
+    "end_void_rentals",
+    "history",
+    "interval_of",
+    "open_doubts",
+    "open_of",
+    "rentals",
+    "settle",
+    "unsettled",
+]
+
+
+class Change(NamedTuple):
+    """An interval that begins or ends."""
+
+    interval: Interval
+    at_ms: int | None = None
+    """None: now."""
+
+
+class Adopted(NamedTuple):
+    """An instance or a booking that is billed only if an admin accepts its host's word."""
+
+    resource_id: str
+    kind: str
+    owner: str
+    name: str
+    node_id: str
+    since_ms: int
+
+
+def interval_of(row: Row) -> Interval:
+    """Return the interval with which a row begins."""
+    values = tuple(row.values())
+    return Interval._make((*values[:4], Meter._make(values[4:11]), *values[11:13]))
+
+
+async def open_of(queries: Queries, resource_ids: Collection[str]) -> dict[str, list[Interval]]:
+    """Return the intervals that last, by resource, without those of backups."""
+    return _by_resource(await queries.fetch("intervals.open", resource_ids=list(resource_ids)) if resource_ids else [])
+
+
+async def change(transaction: Transaction, *, ended: Sequence[Change] = (), begun: Sequence[Change] = ()) -> None:
+    """End some intervals, and begin others at the very moment at which those end."""
+    if ended:
+        ends = [(one.resource_id, one.meter.kind, at_ms) for one, at_ms in ended]
+        await transaction.execute("intervals.end", **columns(ends, "resource_ids", "kinds", "at_ms"))
+    if begun:
+        # The statement raises 0 to the resource's last end.
+        follows = {one.resource_id for one, _ in ended}
+        rows = [(*one[:4], *one.meter, 0 if one.resource_id in follows else at_ms) for one, at_ms in begun]
+        await transaction.execute("intervals.begin", **columns(rows, *Interval._fields[:4], *Meter._fields, "at_ms"))
+
+
+async def history(
+    queries: Queries, resource_ids: Collection[str], *, from_ms: int, until_ms: int
+) -> dict[str, list[Interval]]:
+    """Return the intervals that touch a time, by resource and the oldest first, without those of backups."""
+    times = {"from_ms": from_ms, "until_ms": until_ms}
+    return _by_resource(await queries.fetch("intervals.history", resource_ids=list(resource_ids), **times))
+
+
+async def unsettled(queries: Queries, *, owner: str | None, after: str, page_size: int) -> list[Interval]:
+    """Return the next intervals that may have days to close, by resource."""
+    rows = await queries.fetch("intervals.unsettled", owner=owner, after=after, page_size=page_size)
+    return list(map(interval_of, rows))
+
+
+async def settle(transaction: Transaction, resource_ids: Collection[str], *, day: date) -> None:
+    """Mark the intervals that need no more lines after this day."""
+    await transaction.execute("intervals.settle", resource_ids=list(resource_ids), day=day)
+
+
+async def rentals(queries: Queries, *, owner: str | None, after: str, page_size: int) -> list[Interval]:
+    """Return the intervals of the machines that customers have now, by name."""
+    rows = await queries.fetch("intervals.rentals", owner=owner, after=after, page_size=page_size)
+    return list(map(interval_of, rows))
+
+
+async def end_void_rentals(transaction: Transaction, *, day: date) -> None:
+    """End, at the start of a day, the intervals of machines that their customers have no more."""
+    await transaction.execute("intervals.end_void_rentals", day=day)
+
+
+async def delete_old(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
+    """Delete intervals that ended long ago. Return their number."""
+    return len(await queries.fetch("intervals.delete_old", older_than_ms=older_than_ms, batch_size=batch_size))
+
+
+async def doubt(transaction: Transaction, adopted: Adopted) -> None:
+    """Bill nothing of a resource from a time on, until an admin decides."""
+    await transaction.execute("intervals.doubt", **adopted._asdict())
+
+
+async def doubts(queries: Queries, resource_ids: Collection[str]) -> defaultdict[str, list[Doubt]]:
+    """Return all doubts that there have been about these resources."""
+    found = defaultdict(list)
+    for row in await queries.fetch("intervals.doubts", resource_ids=list(resource_ids)):
+        found[row["resource_id"]].append(Doubt(*(row[name] for name in Doubt._fields)))
+    return found
+
+
+async def open_doubts(queries: Queries, *, after: str = "", page_size: int) -> list[Adopted]:
+    """Return the resources that wait for an admin, by id."""
+    return [Adopted(**row) for row in await queries.fetch("intervals.open_doubts", after=after, page_size=page_size)]
+
+
+async def decide_doubts(
+    transaction: Transaction, resource_ids: Collection[str], *, accepted_on: date | None
+) -> list[Adopted]:
+    """Accept open doubts, or without a day waive them. Return those that there were."""
+    rows = await transaction.fetch("intervals.decide_doubts", resource_ids=list(resource_ids), accepted_on=accepted_on)
+    return [Adopted(**row) for row in rows]
+
+
+def _by_resource(rows: Sequence[Row]) -> dict[str, list[Interval]]:
+    found: dict[str, list[Interval]] = {}
+    for interval in map(interval_of, rows):
+        found.setdefault(interval.resource_id, []).append(interval)
+    return found

@@ -1,0 +1,185 @@
+"""The lines of the ledger, and how far its days are closed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import date, timedelta
+from typing import NamedTuple
+
+from bettercompute.billing.charges import Charge, Line, Total
+from bettercompute.billing.meters import Interval
+from bettercompute.store.columns import columns
+from bettercompute.store.database import Database, Queries, Row, Transaction
+from bettercompute.store.intervals import interval_of
+
+__all__ = [
+    "LedgerState",
+    "StoredTotal",
+    "add",
+    "advance",
+    "booked",
+    "bookings",
+    "day_sum",
+    "delete_old",
+    "lines",
+    "lock",
+    "models",
+    "read_one_moment",
+    "set_currency",
+    "state",
+    "sums",
+    "totals",
+    "traffic",
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LedgerState:
+    """How far the ledger has got, and the database's time."""
+
+    currency: str
+    began_at_ms: int
+    open_day: date
+    """The first day whose closing has not begun."""
+    closing_step: str | None
+    closing_after: str
+    """How far the day before it has got. Without a step, it is closed."""
+    is_restored: bool
+    """The database was restored, and nobody has confirmed that it knows all changes."""
+    now_ms: int
+
+    @property
+    def unclosed_day(self) -> date:
+        """Return the first day that may get more lines."""
+        return self.open_day - timedelta(days=0 if self.closing_step is None else 1)
+
+
+class StoredTotal(NamedTuple):
+    """A total, and what it is of."""
+
+    month: date
+    resource_id: str
+    charge_id: bytes
+    kind: str
+    total: Total
+
+
+async def state(queries: Queries) -> LedgerState:
+    """Return the ledger's state."""
+    [row] = await queries.fetch("ledger.state")
+    return LedgerState(**row)
+
+
+async def lock(transaction: Transaction) -> LedgerState:
+    """Take the ledger's lock, and return its state under that."""
+    await transaction.execute("ledger.lock")
+    await transaction.execute("instances.plan_for_arguments")
+    return await state(transaction)
+
+
+async def read_one_moment(transaction: Transaction) -> LedgerState:
+    """Begin a transaction that sees no later change, and return the ledger's state in it."""
+    await transaction.execute("ledger.one_moment")
+    await transaction.execute("instances.plan_for_arguments")
+    return await state(transaction)
+
+
+async def advance(transaction: Transaction, *, open_day: date, step: str | None, after: str = "") -> None:
+    """Record how far the closing has got."""
+    await transaction.execute("ledger.advance", open_day=open_day, step=step, after=after)
+
+
+async def set_currency(transaction: Transaction, currency: str) -> bool:
+    """Set the currency. False: amounts are booked in the present one."""
+    return bool(await transaction.fetch("ledger.set_currency", currency=currency))
+
+
+async def add(transaction: Transaction, new: Sequence[Line], changed: Mapping[Charge, Total]) -> None:
+    """Append lines, and store the totals that include them."""
+    if new:
+        rows = [(line.line_id, line.day, *line.charge, line.quantity, line.amount) for line in new]
+        names = ("line_id", "day", *Charge._fields, "quantity", "amount")
+        await transaction.execute("ledger.add_lines", **columns(rows, *names))
+    if changed:
+        kept = [(one.month, one.resource_id, one.charge_id, one.kind, *total) for one, total in changed.items()]
+        await transaction.execute("ledger.put_totals", **columns(kept, *StoredTotal._fields[:4], *Total._fields))
+
+
+async def lines(
+    database: Database, *, owner: str | None, after: tuple[date, int], until_day: date, page_size: int
+) -> dict[int, Line]:
+    """Return the lines after a day and a position, by their positions."""
+    period = {"after_day": after[0], "after_position": after[1], "until_day": until_day}
+    async with database.transaction() as transaction:
+        await transaction.execute("instances.plan_for_arguments")
+        rows = await transaction.fetch("ledger.lines", owner=owner, page_size=page_size, **period)
+    return {
+        row["position"]: Line(row["line_id"], row["day"], _charge(row), int(row["quantity"]), int(row["amount"]))
+        for row in rows
+    }
+
+
+async def sums(queries: Queries, *, owner: str, month: date, until_day: date) -> dict[Charge, tuple[int, int]]:
+    """Return the quantity and the amount that a month's days have booked for each thing of an owner."""
+    rows = await queries.fetch("ledger.sums", owner=owner, month=month, until_day=until_day)
+    return {_charge(row): (int(row["quantity"]), int(row["amount"])) for row in rows}
+
+
+async def booked(queries: Queries, owners: Sequence[str], *, from_day: date, until_day: date) -> dict[str, int]:
+    """Return what the lines of some days come to, by owner."""
+    rows = await queries.fetch("ledger.booked", owners=list(owners), from_day=from_day, until_day=until_day)
+    return {row["owner"]: int(row["amount"]) for row in rows}
+
+
+async def day_sum(queries: Queries, day: date) -> tuple[int, int]:
+    """Return how many lines a day has, and their amount."""
+    [row] = await queries.fetch("ledger.day_sum", day=day)
+    return row["lines"], int(row["amount"])
+
+
+async def totals(queries: Queries, resource_ids: Collection[str], months: Collection[date]) -> list[StoredTotal]:
+    """Return the totals that these resources have in these months."""
+    rows = await queries.fetch("ledger.totals", resource_ids=list(resource_ids), months=list(months))
+    return [
+        StoredTotal(month, resource_id, charge_id, kind, Total(int(used), int(amount)))
+        for month, resource_id, charge_id, kind, used, amount in (row.values() for row in rows)
+    ]
+
+
+async def bookings(
+    queries: Queries, *, owner: str | None, day: date, from_ms: int, until_ms: int, after: str, page_size: int
+) -> list[str]:
+    """Return the next bookings that touch a time, or that were accepted on a day."""
+    times = {"day": day, "from_ms": from_ms, "until_ms": until_ms}
+    rows = await queries.fetch("ledger.bookings", owner=owner, after=after, page_size=page_size, **times)
+    return [row["booking_id"] for row in rows]
+
+
+async def models(queries: Queries, allocation_ids: Sequence[str]) -> dict[str, dict[str, list[str]]]:
+    """Return the devices of allocations by model. A model may be empty."""
+    found: dict[str, dict[str, list[str]]] = {}
+    for row in await queries.fetch("ledger.models", allocation_ids=list(allocation_ids)):
+        found.setdefault(row["allocation_id"], {})[row["model"]] = row["device_ids"]
+    return found
+
+
+async def traffic(
+    queries: Queries, *, owner: str | None, day: date, after: str, page_size: int
+) -> dict[str, tuple[Interval, int] | None]:
+    """Return what the next instances have sent on a day, each with its last interval. None: it has had none."""
+    rows = await queries.fetch("ledger.traffic", owner=owner, day=day, after=after, page_size=page_size)
+    return {row["resource_id"]: (interval_of(row), int(row["sent_bytes"])) if row["kind"] else None for row in rows}
+
+
+async def delete_old(queries: Queries, *, older_than_ms: int, batch_size: int) -> int:
+    """Delete a batch of old lines and one of old totals. Return the size of the larger."""
+    batch = {"older_than_ms": older_than_ms, "batch_size": batch_size}
+    return max(
+        [len(await queries.fetch(name, **batch)) for name in ("ledger.delete_old_lines", "ledger.delete_old_totals")]
+    )
+
+
+def _charge(row: Row) -> Charge:
+    charge = Charge._make(row[name] for name in Charge._fields)
+    return charge if charge.price is None else charge._replace(price=int(charge.price))

@@ -1,0 +1,108 @@
+-- Customers and what they hold.
+
+-- name: customers.insert
+-- other: the index of names in any case decides between two requests
+INSERT INTO customers (name, state_by, plans, quotas) VALUES (:name, :added_by, :plans::text[], :quotas::text::jsonb)
+ON CONFLICT DO NOTHING RETURNING name;
+
+-- name: customers.find
+-- other: read
+SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
+       to_ms(created_at) AS created_at_ms
+  FROM customers WHERE lower(name) = lower(:name::text COLLATE "C");
+
+-- name: customers.lock
+-- other: one customer's requests take turns; taken before any host's lock
+SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
+       to_ms(created_at) AS created_at_ms
+  FROM customers WHERE lower(name) = lower(:name::text COLLATE "C") FOR NO KEY UPDATE;
+
+-- name: customers.page
+-- other: read
+SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
+       to_ms(created_at) AS created_at_ms
+  FROM customers WHERE name > :after AND state <> 'removed' ORDER BY name LIMIT :page_size;
+
+-- name: customers.set_terms
+-- other: under the row's lock
+UPDATE customers SET plans = :plans::text[], quotas = :quotas::text::jsonb WHERE name = :name;
+
+-- name: customers.set_state
+-- other: under the row's lock
+UPDATE customers SET state = :state, state_by = :changed_by, why = :why, unsettled = :state <> 'removed',
+                     state_since = CASE WHEN state = :state THEN state_since ELSE compute_now() END
+ WHERE name = :name;
+
+-- name: customers.settle
+-- other: under the row's lock
+UPDATE customers SET unsettled = false WHERE name = :name;
+
+-- name: customers.unsettled
+-- other: read by the controller
+SELECT name FROM customers WHERE unsettled ORDER BY name LIMIT :page_size;
+
+-- name: customers.out_of_step
+-- other: read under the row's lock; a guest cannot be started during its move, so those that move come last
+SELECT i.instance_id,
+       EXISTS (SELECT FROM workflows w
+                WHERE w.subject = 'instance/' || i.instance_id AND w.rollout_id IS NULL AND w.ended_at IS NULL
+                  AND w.type = 'move') AS is_moving
+  FROM instances i
+ WHERE i.owner = :name AND i.state <> 'deleted' AND i.part_of IS NULL
+   AND i.state <> 'deleting' AND i.suspension = CASE WHEN :suspended::boolean THEN '' ELSE 'with-owner' END
+ ORDER BY is_moving, i.instance_id LIMIT :page_size;
+
+-- name: customers.not_off
+-- other: read; the guests of which no host has signed that they are off
+SELECT name FROM instances
+ WHERE owner = :name AND state <> 'deleted' AND part_of IS NULL AND state NOT IN ('stopped', 'off', 'lost')
+ ORDER BY name LIMIT :page_size;
+
+-- name: customers.held_by_instances
+-- other: read under the row's lock
+SELECT sum(held_instances) AS instances, sum(held_vcpus) AS vcpus, sum(held_memory_bytes) AS memory_bytes,
+       sum(held_disk_bytes) AS disk_bytes, sum(held_addresses) AS addresses, sum(held_gpus) AS gpus,
+       sum(held_snapshots) AS snapshots
+  FROM instances WHERE owner = :name AND state <> 'deleted' AND part_of IS NULL;
+
+-- name: customers.booked_gpus
+-- other: read under the row's lock; a repair's old node counts no more
+SELECT count(*) AS gpus
+  FROM bookings b JOIN allocations a USING (booking_id) JOIN allocation_devices d USING (allocation_id)
+ WHERE b.owner = :name AND b.state <> 'ended' AND a.state <> 'ended' AND a.replaced_by IS NULL;
+
+-- name: customers.backups
+-- other: read under the row's lock; those that were asked for singly, also if they are still running
+SELECT (SELECT count(*) FROM images
+         WHERE owner = :name AND owner <> '' AND backup_of IS NOT NULL AND NOT starts_with(created_by, 'backup-plan/'))
+     + (SELECT count(*) FROM instances i JOIN workflows w ON w.subject = 'instance/' || i.instance_id
+         WHERE i.owner = :name AND i.state <> 'deleted' AND i.part_of IS NULL
+           AND w.rollout_id IS NULL AND w.ended_at IS NULL AND w.type = 'backup' AND NOT w.data ? 'plan') AS backups;
+
+-- name: customers.belongings
+-- other: read
+SELECT (SELECT count(*) FROM instances WHERE owner = :name AND state <> 'deleted' AND part_of IS NULL) AS instances,
+       (SELECT count(*) FROM bookings WHERE owner = :name AND state <> 'ended') AS bookings,
+       (SELECT count(*) FROM images WHERE owner = :name AND owner <> '' AND backup_of IS NOT NULL) AS backups,
+       (SELECT count(*) FROM images WHERE owner = :name AND owner <> '' AND backup_of IS NULL) AS images,
+       (SELECT count(*) FROM machines WHERE tenant = :name AND tenant <> '') AS machines;
+
+-- name: customers.spellings
+-- other: read when an admin adds a customer; the owners without a record whose names differ at most by case
+SELECT owner::text COLLATE "C" AS owner FROM instances WHERE state <> 'deleted' AND lower(owner) = lower(:name::text)
+UNION SELECT owner FROM bookings WHERE state <> 'ended' AND lower(owner) = lower(:name::text)
+UNION SELECT tenant FROM machines WHERE lower(tenant) = lower(:name::text)
+UNION SELECT label_scope ->> 'bc.dev/owner' FROM api_tokens
+       WHERE revoked_at IS NULL AND lower(label_scope ->> 'bc.dev/owner') = lower(:name::text)
+ORDER BY owner;
+
+-- name: customers.standing
+-- other: read for each request of a customer's token
+SELECT t.self_service, EXISTS (SELECT FROM customers c WHERE c.name = :name AND c.state <> 'active') AS suspended
+  FROM api_tokens t WHERE t.token_id = :token_id;
+
+-- name: customers.drop_plan
+-- other: with the plan's removal
+WITH locked AS MATERIALIZED (
+  SELECT name FROM customers WHERE :plan::text = ANY (plans) ORDER BY name FOR NO KEY UPDATE)
+UPDATE customers c SET plans = array_remove(c.plans, :plan::text) FROM locked WHERE c.name = locked.name;
