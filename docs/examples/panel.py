@@ -7,8 +7,6 @@ import argparse
 import sys
 import time
 import uuid
-from datetime import UTC, datetime
-from decimal import Decimal
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
@@ -16,7 +14,7 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from bettercompute.client import ApiError, Client
 
-PER_HOUR, PER_GB_SENT = Decimal("0.02"), Decimal("0.01")
+PLAN = "panel-small"
 
 
 class Shop(HTTPServer):
@@ -49,14 +47,15 @@ class Receiver(BaseHTTPRequestHandler):
 
 def sell(cloud: Client, customer: str, *, image: str, host: str) -> None:
     order = f"order-{uuid.uuid4().hex[:8]}"
+    cloud.plans.add(PLAN, memory="2GiB", traffic="1TB", hourly="0.02", monthly="10")
+    cloud.customers.add(customer)  # adding the same again changes nothing
     with Shop((host, 0), Receiver) as shop:
         # The webhook comes first, so that no event is missed. A real panel adds one, and keeps it.
         webhook = cloud.webhooks.add(order, url=f"http://{host}:{shop.server_port}/", events=["instance.changed"])
         shop.webhook, shop.states = Webhook(webhook.secret), {}
         try:
-            instance = cloud.instances.create(order, image=image, memory="2GiB", owner=customer)
+            instance = cloud.instances.create(order, image=image, plan=PLAN, owner=customer, reference=order)
             print(f"ordered {instance.name} for {customer}")
-            print(f"token: {cloud.api_tokens.create(order, role='operator', owner=customer).token}")
             until = time.monotonic() + 300
             while (state := shop.states.get(instance.instance_id, "starting")) == "starting":
                 if time.monotonic() > until:
@@ -67,16 +66,14 @@ def sell(cloud: Client, customer: str, *, image: str, host: str) -> None:
     if state != "running":
         sys.exit(f"{order} is {state}: {cloud.instances.get(instance.instance_id).message}")
     print(f"{order} is running at {', '.join(instance.addresses)}")
+    print(f"sign in: {cloud.customers.link(customer).url}")
 
 
 def bill(cloud: Client, customer: str) -> None:
-    total = Decimal(0)
-    for used in cloud.usage.list(owner=customer, since=datetime.now(UTC).date().replace(day=1)):
-        hours, gigabytes = Decimal(used.running_ms) / 3_600_000, Decimal(used.sent_bytes) / 10**9
-        price = hours * PER_HOUR + gigabytes * PER_GB_SENT
-        print(f"{used.day}  {used.name}  {hours:.4f} h  {gigabytes:.3f} GB  {price:.4f} EUR")
-        total += price
-    print(f"{customer} owes {total:.2f} EUR for this month")
+    costs = cloud.ledger.costs(customer)
+    for item in costs.items:
+        print(f"{item.reference or item.name}  {item.kind}  {item.quantity} {item.unit}  {item.amount}")
+    print(f"{customer} owes {costs.amount:.2f} {costs.currency} for {costs.month}")
 
 
 if __name__ == "__main__":

@@ -61,15 +61,16 @@ def test_the_panel_sells_an_instance_and_bills_it(stack, cloud):
 
     assert len(PANEL.read_text().splitlines()) < 100
     sold = panel("sell")
-    with Client(token=re.search("token: (.+)", sold)[1]) as customer:
+    session = stack.client.post("/v1/sessions/link", {"code": re.search("#link=(.+)", sold)[1]})
+    with Client(token=session["token"]) as customer:
         [instance] = customer.instances.list()
         assert f"{instance.name} is running at {instance.addresses[0]}" in sold
         with pytest.raises(ApiError) as refused:
             customer.instances.delete(instance.name)
         assert (refused.value.status, refused.value.reason) == (403, "access-denied")
         customer.instances.stop(instance.name, wait=WAIT_S)
-    [used] = until(lambda: [one for one in cloud.usage.list(owner="globex") if one.running_ms], what="the usage")[-1:]
-    assert re.search(rf"{used.day}  {instance.name}  0\.\d+ h .*\nglobex owes 0.00 EUR", panel("bill"))
+    until(lambda: cloud.ledger.costs("globex").items, what="a whole second")
+    assert re.search(rf"{instance.reference}  instance  0\.\d+ hours .*\nglobex owes 0.00 EUR", panel("bill"))
     assert list(cloud.webhooks.list()) == []
 
 

@@ -17,9 +17,10 @@ from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol import messages
 from bettercompute.server import backup_file
 from bettercompute.server.dev_store import dev_store
+from bettercompute.services.instances import metering
 from bettercompute.services.secrets.sealing import SecretKeyFile
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.store import bookings, dumps, images, instances, machines, migrations
+from bettercompute.store import bookings, customers, dumps, images, instances, intervals, ledger, machines, migrations
 from bettercompute.store.database import Database
 from tests.e2e.in_process import WORLD
 from tests.released import history, samples
@@ -103,6 +104,20 @@ async def test_database_and_host_agree_on_the_guest_and_the_booked_gpus(sample, 
     gpus = rules.decode(documents[allocation["allocation_id"]])
     assert (list(gpus.held), gpus.active) == (allocation["device_ids"], True)
     assert (gpus.entry.owner, booking.owner, booking.state) == ("acme", "acme", "active")
+
+
+async def test_the_ledger_counts_what_was_sold_from_the_upgrade_on(sample, sold, database):
+    await database.retrying(metering.catch_up)
+    began_at_ms = (await ledger.state(database)).began_at_ms
+    found = await intervals.unsettled(database, owner="acme", after="", page_size=10)
+    assert {(one.name, one.meter.kind) for one in found} == {
+        *(("web", kind) for kind in ("instance", "volume", "backup")),
+        ("machine-1", "machine"),
+    }
+    assert all(one.since_ms >= began_at_ms and one.until_ms is None for one in found)
+    held = await customers.holding(database, "acme")
+    assert (held.instances, held.vcpus, held.backups) == (1, 1, 1)
+    assert held.gpus == len(sold["bookings"]["allocations"][0]["device_ids"])
 
 
 async def test_a_clone_is_made_from_the_backup(sample, database):

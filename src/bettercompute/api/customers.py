@@ -1,4 +1,4 @@
-"""`/v1/customers`: the records of owners, and `/v1/account`: a customer's own. See docs/customers/customers.md."""
+"""`/v1/customers`: the records of owners, and `/v1/account`: a customer's own. See docs/customers/accounts.md."""
 
 from __future__ import annotations
 

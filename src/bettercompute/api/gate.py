@@ -42,7 +42,7 @@ async def check_request(request: HTTPConnection) -> None:
         for name in request.query_params:
             if name not in known:
                 takes = f"takes {', '.join(known)}" if known else "takes none"
-                raise refuse(Reason.BAD_REQUEST, f"unknown query parameter {shown(name)}: {route.path} {takes}")
+                raise refuse(Reason.BAD_REQUEST, f"unknown query parameter {shown(name)}: {route.path_format} {takes}")
     if caller.self_service:
         await self_service.check(request)
     if repeated_requests.HEADER in request.headers and not claims_own_key(route.dependant):

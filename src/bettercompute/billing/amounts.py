@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from bettercompute.text.quoting import shown
-
 __all__ = ["AMOUNT_MAX", "MILLION", "format_amount", "parse_amount"]
 
 MILLION: Final = 1_000_000
@@ -21,20 +19,20 @@ def parse_amount(text: str) -> int:
     """Return the millionths in a text such as `1.50`. Raises `ValueError` with the cure."""
     plain = text.strip()
     if plain.startswith(("-", "\N{MINUS SIGN}")):
-        raise ValueError(f"{shown(text)} is negative: write 0 or more; `ledger credit` gives money back")
+        raise ValueError("it is negative: write 0 or more; `ledger credit` gives money back")
     if (comma := _WITH_COMMA.fullmatch(plain)) is not None:
         whole, rest = comma.groups()
         # A comma separates thousands in one country, and decimals in the next.
         thousands = f"{whole}{rest} or " if len(rest) == 3 and int(whole) else ""
-        raise ValueError(f"{shown(text)} is ambiguous with its comma: write {thousands}{whole}.{rest}")
+        raise ValueError(f"it is ambiguous with its comma: write {thousands}{whole}.{rest}")
     if (number := _NUMBER.fullmatch(plain)) is None:
-        raise ValueError(f"{shown(text)} is not an amount: write digits and at most one point, such as 5 or 0.008")
+        raise ValueError("it is not an amount: write digits and at most one point, such as 5 or 0.008")
     decimals = (number[2] or "").rstrip("0")
     if len(decimals) > _DECIMALS_MAX:
-        raise ValueError(f"{shown(text)} has more than {_DECIMALS_MAX} decimals: round it")
+        raise ValueError(f"it has more than {_DECIMALS_MAX} decimals: round it")
     millionths = int(number[1] + decimals.ljust(_DECIMALS_MAX, "0"))
     if millionths > AMOUNT_MAX:
-        raise ValueError(f"{shown(text)} is more than {AMOUNT_MAX // MILLION}: write a smaller amount")
+        raise ValueError(f"it is more than {AMOUNT_MAX // MILLION}: write a smaller amount")
     return millionths
 
 

@@ -1,4 +1,4 @@
-"""How much a customer may hold. See docs/customers/self-service.md."""
+"""How much a customer may hold. See docs/customers/accounts.md."""
 
 from __future__ import annotations
 

@@ -237,7 +237,7 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
         f"the ledger's day {payload.get('day', '?')} is closed: {payload.get('lines', '?')} lines, {_money(payload)}"
     ),
     telemetry.EVENT_LEDGER_CREDITED: lambda _, payload: (
-        f"{payload.get('by', '?')} booked {_money(payload)} for {payload.get('owner', '?')}{_why(payload)}"
+        f"{payload.get('by', '?')} put {_money(payload)} into the ledger of {payload.get('owner', '?')}{_why(payload)}"
     ),
     telemetry.EVENT_DUPLICATE_SESSION: _duplicate_session,
     telemetry.EVENT_NODE_QUARANTINED: lambda node, payload: f"{node} was quarantined{_because(payload)}",

@@ -36,7 +36,7 @@ _LIST_MAX: Final = 500
 def _check_amount(value: object) -> str:
     if type(value) not in (str, int):
         raise ValueError(
-            'is not a text: send an amount in quotes, such as "1.50", because a JSON number may be rounded'
+            'it is not a text: send an amount in quotes, such as "1.50", because a JSON number may be rounded'
         )
     return format_amount(parse_amount(str(value)))
 

@@ -1,4 +1,4 @@
-"""Customers, their links for signing in, and their rented servers. See docs/customers/customers.md."""
+"""Customers, their links for signing in, and their rented servers. See docs/customers/accounts.md."""
 
 from __future__ import annotations
 

@@ -105,9 +105,29 @@ def test_sell_a_server(page):
     assert "acme" in page.run("machines erasures")
 
 
-@plays("billing.md", commands=4)
+@plays("billing.md", commands=6)
 def test_billing(page):
     page.start_stack()
+
+
+@plays("accounts.md", commands=9)
+def test_accounts(page):
+    page.start_stack("--runtime", "files")
+
+
+@plays("plans.md", commands=7)
+def test_plans(page):
+    page.start_stack("--runtime", "files")
+
+
+@plays("self-service.md", commands=6, long=False)
+def test_self_service(page):
+    page.start_stack("--runtime", "files")
+
+
+@plays("shop.md", commands=6)
+def test_shop(page):
+    page.start_stack("--runtime", "files")
 
 
 @plays("CONTRIBUTING.md", commands=1)
@@ -160,7 +180,7 @@ def test_webhooks(page):
     page.run("webhooks test", retry=True)
 
 
-@plays("instances.md", commands=10)
+@plays("instances.md", commands=8)
 def test_instances(page):
     stack = page.start_stack("--nodes", "3", "--runtime", "files", "--instances", "2")
     stack.run("instances", "create", "web-1", "--image", "demo", "--wait")

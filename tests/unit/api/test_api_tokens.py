@@ -241,8 +241,8 @@ async def test_every_other_route_is_closed_to_a_scope(clients: Clients, context:
     }
     # test_route_access.py shows that these keep to the scope.
     of_instances = ("/v1/instance", "/v1/booking", "/v1/usage", "/v1/capacity")
-    asks |= {("get", f"/v1/{things}{one}") for things in ("images", "networks") for one in ("", "/{name}")}
-    asks.add(("post", "/v1/images/{name}/verify"))
+    asks |= {("get", f"/v1/{things}{one}") for things in ("images", "networks", "plans") for one in ("", "/{name}")}
+    asks |= {("post", "/v1/images/{name}/verify"), ("get", "/v1/prices")}
     schema = warm_app(context).openapi()
     for path, operations in schema["paths"].items():
         for method in operations:

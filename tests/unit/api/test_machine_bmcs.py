@@ -146,6 +146,25 @@ async def test_the_first_certificate_stays_until_an_admin_accepts_another(rack, 
     assert (await operator.post("/v1/machines/a/power", json={"action": "off"})).status_code == 201
 
 
+async def test_a_customer_reads_only_the_console_that_it_has_opened(rack, clients):
+    await rack.admin.post("/v1/customers", json={"name": "acme"})
+    await rack.admin.post("/v1/machine-confirmations", json={"machines": ["a"], "tenant": "acme"})
+    buyer = {"name": "acme", "role": "operator", "owner": "acme", "self_service": True}
+    customer, token = clients["viewer"], (await rack.admin.post("/v1/api-tokens", json=buyer)).json()["token"]
+    customer.headers["authorization"] = f"Bearer {token}"
+
+    providers = await rack.send("console")
+    assert (await customer.get(f"/v1/servers/a/requests/{providers.command_id}")).status_code == 404
+    assert "another request" in (await customer.post("/v1/servers/a/console")).text
+    await rack.end(providers)
+    first, again = [(await customer.post("/v1/servers/a/console")).json()["request_id"] for _ in range(2)]
+    await rack.database.query("INSERT INTO command_output VALUES ($1, 0, 'agent', 'login:')", first)
+    await rack.end(await rack.command(first), reason="bmc-auth")
+    answer = await customer.get(f"/v1/servers/a/requests/{again}")
+    assert (answer.json()["state"], answer.json()["output"][0]["data_base64"]) == ("failed", "bG9naW46")
+    assert not [word for word in ("agent", "bmc") if word in answer.text.lower()]
+
+
 async def test_a_new_address_cancels_what_waits_and_forgets_the_old_bmc(rack):
     await rack.end(await rack.send("status"), certificate_sha256=FIRST, power="on")
     assert (await rack.add({"name": "a", "bmc": "https://bmc-a.test:443/", **LOGIN}))["unchanged"] == ["a"]

@@ -43,7 +43,7 @@ async def test_every_changing_route_honours_a_key_or_says_that_it_does_not(clien
             else:
                 assert "order-17 has no answer" in answer.text, (method, route.path)
     previews = {"/v1/commands/preview", "/v1/specs/preview", "/v1/capacity/preview", "/v1/machine-lists"}
-    assert ignoring == {*previews, "/v1/sessions/oidc", "/v1/sessions/oidc/device"}
+    assert ignoring == {*previews, "/v1/sessions/oidc", "/v1/sessions/oidc/device", "/v1/sessions/link"}
 
 
 async def test_a_repeated_delete_spares_the_next_thing_of_that_name(clients):

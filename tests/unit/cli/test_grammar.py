@@ -11,7 +11,7 @@ from bettercompute.cli.grammar import Command, shown_names
 
 ROOT = typer.main.get_command(app)
 # Groups that are no list of things.
-NOT_PLURAL = {"capacity", "daemon", "dispatch", "recovery", "db", "pki", "sim"}
+NOT_PLURAL = {"account", "capacity", "daemon", "dispatch", "ledger", "recovery", "db", "pki", "sim"}
 # The same idea under another word.
 OTHER_VERBS = {"get", "ls", "rm", "describe", "update", "edit", "new", "destroy"}
 OTHER_OPTIONS = {"--reason", "--tenant", "--undo", "--off", "--type", "--model", "--confirm", "--output"}

@@ -30,6 +30,7 @@ from bench import (
     herd,
     herd_sim,
     journal,
+    ledger,
     machine_rollout,
     overload,
     placement,
@@ -211,6 +212,11 @@ def test_machine_rollout(printed: Printed, postgres_server: postgres.TestServer)
 def test_booking_room(printed: Printed, postgres_server: postgres.TestServer) -> None:
     booking_room.measure(booking_room.QUICK, repeats=1, server=postgres_server)
     assert printed()["booking_room"]["bookings"] > 0
+
+
+@pytest.mark.long
+def test_ledger() -> None:
+    assert all(figure > 0 for figure in ledger.measure(ledger.QUICK).values())
 
 
 def test_placement(printed: Printed, postgres_server: postgres.TestServer) -> None:

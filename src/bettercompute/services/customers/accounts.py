@@ -1,4 +1,4 @@
-"""Add, change, suspend and remove customers. See docs/customers/customers.md."""
+"""Add, change, suspend and remove customers. See docs/customers/accounts.md."""
 
 from __future__ import annotations
 

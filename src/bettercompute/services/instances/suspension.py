@@ -1,4 +1,4 @@
-"""Let the instances of a customer follow its suspension, or the end of that. See docs/customers/customers.md."""
+"""Let the instances of a customer follow its suspension, or the end of that. See docs/customers/accounts.md."""
 
 from __future__ import annotations
 
