@@ -48,7 +48,8 @@ class Receiver(BaseHTTPRequestHandler):
 def sell(cloud: Client, customer: str, *, image: str, host: str) -> None:
     order = f"order-{uuid.uuid4().hex[:8]}"
     cloud.plans.add(PLAN, memory="2GiB", traffic="1TB", hourly="0.02", monthly="10")
-    cloud.customers.add(customer)  # adding the same again changes nothing
+    if all(known.name != customer for known in cloud.customers.list()):
+        cloud.customers.add(customer)
     with Shop((host, 0), Receiver) as shop:
         # The webhook comes first, so that no event is missed. A real panel adds one, and keeps it.
         webhook = cloud.webhooks.add(order, url=f"http://{host}:{shop.server_port}/", events=["instance.changed"])
@@ -72,7 +73,9 @@ def sell(cloud: Client, customer: str, *, image: str, host: str) -> None:
 def bill(cloud: Client, customer: str) -> None:
     costs = cloud.ledger.costs(customer)
     for item in costs.items:
-        print(f"{item.reference or item.name}  {item.kind}  {item.quantity} {item.unit}  {item.amount}")
+        print(
+            f"{item.reference or item.resource_id}  {item.kind} {item.item}  {item.quantity} {item.unit}  {item.amount}"
+        )
     print(f"{customer} owes {costs.amount:.2f} {costs.currency} for {costs.month}")
 
 

@@ -70,7 +70,9 @@ def test_the_panel_sells_an_instance_and_bills_it(stack, cloud):
         assert (refused.value.status, refused.value.reason) == (403, "access-denied")
         customer.instances.stop(instance.name, wait=WAIT_S)
     until(lambda: cloud.ledger.costs("globex").items, what="a whole second")
-    assert re.search(rf"{instance.reference}  instance  0\.\d+ hours .*\nglobex owes 0.00 EUR", panel("bill"))
+    assert re.search(
+        rf"{instance.reference}  instance panel-small  0\.\d+ hours .*\nglobex owes 0.00 EUR", panel("bill")
+    )
     assert list(cloud.webhooks.list()) == []
 
 

@@ -65,7 +65,7 @@ def test_a_customer_orders_resizes_books_and_is_suspended(stack, tmp_path):
     assert "suspended" in run("instances", "start", "web", check=False).stderr
     assert shown()["state"] == "stopped"
     stack.run("customers", "resume", "acme", "--wait")
-    until(lambda: shown()["state"] == "running", what="the guest")
+    assert shown()["state"] == "running"
 
     stack.run("ledger", "credit", "acme", "2.50", "--why", FORMULA)
     for command in (("ledger", "list"), ("ledger", "costs")):
@@ -73,7 +73,7 @@ def test_a_customer_orders_resizes_books_and_is_suspended(stack, tmp_path):
         assert [(one["item"], one["amount"]) for one in rows if one["kind"] == "credit"] == [("'" + FORMULA, "-2.50")]
     assert {one["reference"] for one in rows if one["kind"] == "instance"} == {"'" + FORMULA}
     lists = [("account", "show"), ("plans", "list"), ("instances", "list"), ("instances", "show", "web")]
-    for command in (*lists, ("bookings", "list"), ("instances", "usage"), ("ledger", "costs")):
+    for command in (*lists, ("bookings", "list"), ("instances", "usage"), ("events",), ("ledger", "costs")):
         printed = run(*command).stdout + run(*command, "--json").stdout
         assert "node-1" not in printed
         assert "unpaid" not in printed

@@ -146,6 +146,7 @@ async def test_a_suspension_stops_every_guest_and_its_end_starts_only_those(shop
     shown = await shop.ask("GET", "customers/acme")
     assert (shown["settled"], shown["not_off"], shown["why"]) == (True, ["away"], "unpaid")
     assert "customers resume" in await shop.refused("PATCH", "instances/runs", {"suspended": False})
+    assert "customers resume" in await shop.refused("POST", "instances/runs/start")
     await shop.ask("PATCH", "instances/later-single", {"suspended": True})
     assert "unpaid" not in str(await shop.ask("GET", "instances/runs/timeline", who="acme"))
 
@@ -184,6 +185,12 @@ async def test_a_customer_is_removed_only_without_belongings_and_its_name_stays_
     await shop.ask("DELETE", "instances/web")
     await shop.obeys()
     await shop.ask("DELETE", "customers/acme")
+    await shop.ask("GET", "ledger/costs", owner="acme")
+    await shop.ask("DELETE", "customers/zeta")
+    await shop.ask("POST", "customers", {"name": "Zeta"})  # nothing was ever counted for zeta
+    for path in ("ledger", "ledger/costs"):
+        assert "write Zeta" in await shop.refused("GET", path, owner="zeta")
+        assert "never had anything" in await shop.refused("GET", path, owner="nobody")
     assert "unauthenticated" in await shop.refused("GET", "me", who="acme")
     for path, body in (("customers", {"name": "Acme"}), ("instances", ORDER | {"owner": "acme"})):
         assert "was removed" in await shop.refused("POST", path, body)

@@ -240,7 +240,7 @@ def test_postgres_takes_it(dsn: str) -> None:
     with ThreadConnection(dsn, application_name="tests") as connection:
 
         def prepare(statement: Statement) -> None:
-            if statement.sql.partition("*/")[2].strip().startswith(("LOCK", "ANALYZE")):
+            if statement.sql.partition("*/")[2].strip().startswith(("LOCK", "ANALYZE", "SET TRANSACTION")):
                 return  # a utility statement cannot be prepared
             try:
                 connection.script(f'PREPARE "{statement.name}" AS {statement.sql}')

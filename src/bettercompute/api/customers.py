@@ -109,7 +109,7 @@ async def update_customer(
 
 @router.delete("/customers/{name:path}", status_code=204)
 async def remove_customer(name: _Name, context: Context, caller: _Admin) -> None:
-    """Remove a customer who holds nothing, and revoke its tokens. Its name is never used again."""
+    """Remove a customer who holds nothing, and revoke its tokens. Once it was billed, its name is never used again."""
     await context.database.retrying(partial(accounts.remove, context, name=name, asked_by=caller.name))
 
 

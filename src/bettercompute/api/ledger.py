@@ -24,6 +24,7 @@ from bettercompute.models.billing import AcceptRequest, AdoptedShape, CostShape,
 from bettercompute.models.fields import Id, Text
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import owners
 from bettercompute.services.ledger import corrections, days
 from bettercompute.store import intervals, ledger
 from bettercompute.store.database import Transaction
@@ -78,6 +79,8 @@ async def list_ledger(
     page = await ledger.lines(
         context.database, owner=scope.owner, after=start, until_day=until or date.max, page_size=limit
     )
+    if owner and not page:
+        await owners.check_known(context.database, owner)
     currency, following = (await ledger.state(context.database)).currency, None
     if len(page) == limit:
         position, last = next(reversed(page.items()))
@@ -94,9 +97,11 @@ async def get_costs(
 ) -> CostsShape:
     """Add up an owner's month, by default this one, with what is not booked yet."""
     if owner is None and caller.owner is None:
-        raise refuse(Reason.BAD_REQUEST, "costs are added up for one customer: give `owner`")
+        raise refuse(Reason.BAD_REQUEST, "costs are added up for one customer: give --owner")
     owner = owner_for(caller, owner)
     found = await days.costs(context.database, owner, month=None if month is None else _first_day(month))
+    if not found.sums:
+        await owners.check_known(context.database, owner)
     currency = found.state.currency
     order = sorted(
         found.sums,

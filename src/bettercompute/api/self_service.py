@@ -55,6 +55,8 @@ PARAMETERS: Final = frozenset(
         "why",
         "report",
         "from_offset",
+        "newest_first",
+        "type",
     ]
 )
 

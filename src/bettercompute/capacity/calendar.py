@@ -202,8 +202,8 @@ class BookingOutcome:
 
     def refusal(self) -> Refused:
         """Return the error `no-room`. The caller raises it."""
-        later = "" if self.next_free_at_ms is None else f"these GPUs are sold out for that time; {self.advice}"
-        return refuse(Reason.NO_ROOM, self.text, for_customer=later)
+        cure = "ask for fewer or for another model" if self.next_free_at_ms is None else self.advice
+        return refuse(Reason.NO_ROOM, self.text, for_customer=f"these GPUs are sold out for that time; {cure}")
 
     def _example(self, reason: str, hosts: Sequence[Host]) -> str:
         """Return a remark in brackets about the host that came nearest, if it would not fit at any time."""

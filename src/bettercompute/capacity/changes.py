@@ -79,7 +79,9 @@ def restart(entry: messages.InstanceSpec, state: State) -> None:
     """Boot a guest, and stop it first if it runs."""
     _check_usable(entry, state)
     if entry.suspended:
-        raise _conflict(entry, f"is suspended: first run `better-compute instances set {entry.name} --no-suspended`")
+        lift = f"instances set {entry.name} --no-suspended"
+        cure = f"customers resume {entry.owner}" if entry.suspended_with_owner else lift
+        raise _conflict(entry, f"is suspended: first run `better-compute {cure}`")
     entry.state, entry.left_over = messages.INSTANCE_STATE_RUNNING, False
     entry.boots = _risen(entry.boots, entry)
 

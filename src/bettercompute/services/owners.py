@@ -8,9 +8,10 @@ from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import customers
 from bettercompute.store.customers import Customer, CustomerState
-from bettercompute.store.database import Transaction
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.text.quoting import shown
 
-__all__ = ["admit", "check_active", "check_quota", "hold", "other_case"]
+__all__ = ["admit", "check_active", "check_known", "check_quota", "hold", "other_case"]
 
 
 async def hold(transaction: Transaction, owner: str) -> Customer | None:
@@ -48,6 +49,19 @@ async def check_quota(transaction: Transaction, customer: Customer | None, more:
         parts = {"with_bookings": more.gpus > 0, "with_backups": more.backups > 0}
         held = await customers.holding(transaction, customer.name, **parts)
         quotas.check(customer.quotas, held, more, customer=customer.name)
+
+
+async def check_known(queries: Queries, owner: str) -> None:
+    """Refuse a name that nobody has or had, because a mistyped one would get a bill of nothing."""
+    found = await customers.find(queries, owner)
+    if not owner or (found is not None and found.name == owner) or await customers.was_counted(queries, owner):
+        return
+    if any((await customers.belongings(queries, owner)).values()):
+        return
+    if found is not None:
+        raise other_case(owner, found.name)
+    cure = "`better-compute customers list` shows the accounts, and `ledger list` all that were billed"
+    raise refuse(Reason.NOT_FOUND, f"{shown(owner)} has no account, and has never had anything: {cure}")
 
 
 def other_case(asked: str, existing: str) -> Refused:

@@ -14,6 +14,7 @@ __all__ = [
     "Customer",
     "CustomerState",
     "belongings",
+    "delete",
     "drop_plan",
     "find",
     "holding",
@@ -29,6 +30,7 @@ __all__ = [
     "spellings",
     "standing",
     "unsettled",
+    "was_counted",
 ]
 
 
@@ -92,6 +94,17 @@ async def set_terms(transaction: Transaction, name: str, *, plans: Sequence[str]
 async def set_state(transaction: Transaction, name: str, state: CustomerState, *, changed_by: str, why: str) -> None:
     """Set a customer's state, which its instances then have to follow."""
     await transaction.execute("customers.set_state", name=name, state=state, changed_by=changed_by, why=why)
+
+
+async def was_counted(queries: Queries, name: str) -> bool:
+    """Return whether the ledger has anything of an owner, or may get it."""
+    [row] = await queries.fetch("customers.was_counted", name=name)
+    return bool(row["was_counted"])
+
+
+async def delete(transaction: Transaction, name: str) -> None:
+    """Delete a customer's row, which frees its name."""
+    await transaction.execute("customers.delete", name=name)
 
 
 async def settle(transaction: Transaction, name: str) -> None:

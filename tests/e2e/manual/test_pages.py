@@ -115,7 +115,7 @@ def test_accounts(page):
     page.start_stack("--runtime", "files")
 
 
-@plays("plans.md", commands=7)
+@plays("plans.md", commands=8)
 def test_plans(page):
     page.start_stack("--runtime", "files")
 

@@ -11,6 +11,7 @@ import typer
 from bettercompute.billing.quotas import DEFAULTS, show, word_for
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.customers import ledger
 from bettercompute.cli.durations import parse_duration_ms
 from bettercompute.cli.instances import options
@@ -80,7 +81,15 @@ def list_customers(api: Api = None, json: Json = False, wide: Wide = False, csv:
         return
     counts = ("instances", "vcpus", "memory_bytes", "gpus")
     output.print_table(
-        ["name", Column(name="state", state=True), *map(word_for, counts), "machines", "booked", "currency", "plans"],
+        [
+            "name",
+            Column(name="state", state=True),
+            *map(word_for, counts),
+            "machines",
+            "closed days",
+            "currency",
+            "plans",
+        ],
         (
             [
                 *(one["name"], one["state"], *(_use(one, name) for name in counts), one["machines"]),
@@ -151,11 +160,14 @@ def link(
 @app.command()
 def remove(
     name: Annotated[list[str], typer.Argument(help="One or several.")],
+    yes: Yes = False,
     _wait: NoWait = None,
     api: Api = None,
     json: Json = False,
 ) -> None:
-    """Remove customers who hold nothing, and revoke their tokens. Their names are never used again."""
+    """Remove customers who hold nothing, and revoke their tokens. A name that was billed is never used again."""
+    if should_prompt(yes=yes):
+        confirm(f"This removes {', '.join(name)} for good, with all tokens.")
     remove_each(ApiClient.from_environment(api), "customers", name, json=json)
 
 
@@ -181,12 +193,14 @@ def _limit(text: str) -> tuple[str, int | None]:
 
 def _switch(client: ApiClient, name: str, verb: str, *, why: str | None, wait_ms: int | None, json: bool) -> Any:
     customer = post(client, path_of("customers", name, verb), given({"why": why}))
+    has_followed = wait_ms is None
     for _ in () if wait_ms is None else polls(until_s=time.monotonic() + wait_ms / 1000):
         customer = client.get(path_of("customers", name))
-        if customer["settled"] and not customer["not_off"]:
+        starting = client.get("/v1/instances", owner=name, state="starting", limit=1)["items"]
+        if has_followed := customer["settled"] and not customer["not_off"] and not starting:
             break
     _show(customer, json=json)
-    if wait_ms is not None and (customer["not_off"] or not customer["settled"]):
+    if not has_followed:
         output.fail(
             f"not all instances of {name} have followed yet; the work goes on, as `customers show {name}` tells"
         )

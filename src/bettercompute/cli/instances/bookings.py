@@ -198,6 +198,9 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
             )
         if one.get("systemd_run"):
             output.print_output(f"{one['systemd_run']} PROGRAM\n")
+    if found["state"] != "ended" and not any(one["node_id"] for one in found["allocations"]):  # a customer reads this
+        order = f"better-compute instances create NAME --booking {found['booking_id']} --plan PLAN --image IMAGE"
+        output.note(f"with self-service, this gives you a virtual machine with these GPUs: {order}")
 
 
 @app.command()

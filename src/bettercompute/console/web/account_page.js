@@ -89,7 +89,8 @@ const costTable = (items) =>
     for: (one) =>
       h("span", { class: "anywhere" }, [one.kind, one.item, one.vcpus && sizeOf(one)].filter(Boolean).join(", ")),
     quantity: ({ quantity, unit }) => unit && money(quantity, unit),
-    price: ({ price, per, cap }) => price && `${price} per ${per}${cap ? `, at most ${cap}` : ""}`,
+    price: ({ price, unit, per, cap }) =>
+      price && `${price} per ${unit === "GiB-hours" ? "GiB and " : ""}${per}${cap ? `, at most ${cap}` : ""}`,
     amount: ({ amount, currency }) => h("span", { title: amount }, money(amount, currency)),
   });
 

@@ -47,7 +47,7 @@ const list = () =>
         memory: (one) => useOf(one, "memory_bytes"),
         GPUs: (one) => useOf(one, "gpus"),
         servers: ({ machines }) => String(machines),
-        "booked this month": ({ booked_amount, currency }) => money(booked_amount, currency),
+        "closed days": ({ booked_amount, currency }) => money(booked_amount, currency),
       }),
   );
 
@@ -209,7 +209,8 @@ function creditDialog({ name, currency }) {
 const removeDialog = (name) =>
   formDialog(`Remove ${name}`, {
     button: "Remove",
-    content: () => h("p", null, "It must hold nothing. Its tokens are revoked, and its name is never used again."),
+    content: () =>
+      h("p", null, "It must hold nothing. Its tokens are revoked. A name that was billed is never used again."),
     command: () => shellLine(["better-compute", "customers", "remove", name]),
     submit: () => ask(pathOf(name), { method: "DELETE" }).then(() => go("/console/customers")),
   });

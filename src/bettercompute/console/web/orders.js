@@ -86,7 +86,9 @@ export function bookDialog() {
     button: "Book",
     content: () => {
       const { gpus = {}, currency } = readPrices().value ?? {};
-      const prices = Object.entries(gpus).map(([model, price]) => `${model === "*" ? "others" : model} ${price}`);
+      const { "*": usual, ...named } = gpus;
+      const prices = Object.entries(named).map((pair) => pair.join(" "));
+      if (usual) prices.push(prices.length ? `others ${usual}` : usual);
       return [
         fields(
           field("GPUs", values, "gpus", { inputmode: "numeric" }),

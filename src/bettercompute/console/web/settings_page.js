@@ -55,8 +55,10 @@ const apiTokens = () => [
       name: ({ name }) => name,
       role: ({ role }) => role,
       login: ({ login }) => login,
-      for: ({ labels }) =>
-        labels?.[OWNER_LABEL] ? `the customer ${labels[OWNER_LABEL]}` : labelled(labels) || "all nodes",
+      for: ({ labels, self_service }) =>
+        labels?.[OWNER_LABEL]
+          ? `the customer ${labels[OWNER_LABEL]}${self_service ? ", with self-service" : ""}`
+          : labelled(labels) || "all nodes",
       made: ({ created_at, created_by }) => [time(created_at), ` by ${created_by}`],
       ends: ({ revoked_at, expires_at }) => revoked_at ? ["revoked ", time(revoked_at)] : time(expires_at) ?? "never",
       "": ({ name, revoked_at }) =>

@@ -89,13 +89,16 @@ async def set_suspended(
 
 
 async def remove(context: ServiceContext, transaction: Transaction, name: str, *, asked_by: str) -> None:
-    """Remove a customer who holds nothing, and revoke its tokens. Its lines stay, and its name is never used again."""
+    """Remove a customer who holds nothing, and revoke its tokens. Once it was billed, its name is never used again."""
     before = await _lock(transaction, name)
     held = [f"{kind} ({count:,})" for kind, count in (await customers.belongings(transaction, name)).items() if count]
     if held:
         cure = "delete, end or wipe them, and wait until they are gone"
         raise refuse(Reason.CONFLICT, f"customer {name} still has {', '.join(held)}: {cure}")
-    await customers.set_state(transaction, name, CustomerState.REMOVED, changed_by=asked_by, why="")
+    if await customers.was_counted(transaction, name):
+        await customers.set_state(transaction, name, CustomerState.REMOVED, changed_by=asked_by, why="")
+    else:
+        await customers.delete(transaction, name)
     for token in await stored_tokens.of_owner(transaction, name):
         if await stored_tokens.revoke(transaction, name=token.name):
             await api_tokens.finish_revocation(

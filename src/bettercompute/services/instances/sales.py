@@ -60,7 +60,9 @@ async def switch_plan(
     if name is None:
         plans.check_sizes_kept(entry, asked)
         return asked
-    if name in ("", NO_PLAN) and ordered_by is None:
+    if name in ("", NO_PLAN):
+        if ordered_by is not None:
+            raise refuse(Reason.ACCESS_DENIED, "only your provider may leave an instance with no plan: choose a plan")
         entry.plan, entry.plan_version = "", 0
         return asked
     plan = await catalog.find_plan(queries, name, ordered_by=ordered_by)

@@ -54,8 +54,8 @@ async def close_page(context: ServiceContext, transaction: Transaction) -> bool:
     day, place = state.unclosed_day, _place_in(state)
     if state.closing_step is None:
         await intervals.end_void_rentals(transaction, day=day)
-    reckoning = Reckoning(transaction=transaction, state=state, tariff=await catalog.tariff(transaction))
-    page = await reckoning.page(day, place)
+    reckoning = Reckoning(state=state, tariff=await catalog.tariff(transaction))
+    page = await reckoning.page(transaction, day, place)
     await ledger.add(transaction, page.lines, page.totals)
     if place.step == INTERVALS:
         await intervals.settle(transaction, page.resource_ids, day=day)
@@ -77,12 +77,10 @@ async def costs(database: Database, owner: str, *, month: date | None) -> Costs:
         until_day = charges.month_after(month)
         sums = await ledger.sums(transaction, owner=owner, month=month, until_day=until_day)
         booked = sum(amount for _, amount in sums.values())
-        reckoning = Reckoning(
-            transaction=transaction, state=state, tariff=await catalog.tariff(transaction), owner=owner
-        )
+        reckoning = Reckoning(state=state, tariff=await catalog.tariff(transaction), owner=owner)
         day, place = state.unclosed_day, _place_in(state)
         while month <= today and day <= today and day < until_day:
-            page = await reckoning.page(day, place)
+            page = await reckoning.page(transaction, day, place)
             for line in page.lines if day >= month else ():
                 quantity, amount = sums.get(key := line.charge._replace(month=month), (0, 0))
                 sums[key] = quantity + line.quantity, amount + line.amount

@@ -87,6 +87,16 @@ SELECT (SELECT count(*) FROM instances WHERE owner = :name AND state <> 'deleted
        (SELECT count(*) FROM images WHERE owner = :name AND owner <> '' AND backup_of IS NULL) AS images,
        (SELECT count(*) FROM machines WHERE tenant = :name AND tenant <> '') AS machines;
 
+-- name: customers.was_counted
+-- other: read; whether the ledger has anything of an owner, or may get it
+SELECT EXISTS (SELECT FROM ledger_lines WHERE owner = :name)
+       OR EXISTS (SELECT FROM intervals WHERE owner = :name AND NOT settled)
+       OR EXISTS (SELECT FROM bookings WHERE owner = :name) AS was_counted;
+
+-- name: customers.delete
+-- other: under the row's lock
+DELETE FROM customers WHERE name = :name;
+
 -- name: customers.spellings
 -- other: read when an admin adds a customer; the owners without a record whose names differ at most by case
 SELECT owner::text COLLATE "C" AS owner FROM instances WHERE state <> 'deleted' AND lower(owner) = lower(:name::text)
