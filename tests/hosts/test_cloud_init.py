@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 
 import pytest
@@ -86,6 +87,28 @@ def test_the_password_is_set_with_the_program_that_the_guest_has(tmp_path, progr
         (tmp_path / name).chmod(0o755)
     hook = cidata_files(entry(), Seed(password_hash="$6$a$b"))["vendor-data"].decode()
     assert subprocess.check_output(["/bin/sh", "-c", hook], env={"PATH": str(tmp_path)}, text=True) == f"{expected}\n"
+
+
+def test_an_order_gives_the_host_name_and_lets_sshd_take_the_password_despite_the_images_setting(tmp_path):
+    need("sshd", "ssh-keygen", "unshare")
+    ordered, folder = entry(), tmp_path / "sshd_config.d"
+    ordered.hostname, ordered.ssh_password = "server.example.com", True
+    files = cidata_files(ordered, Seed(password_hash="$6$a$b"))
+    assert json.loads(files["meta-data"])["local-hostname"] == "server.example.com"
+
+    folder.mkdir()
+    (folder / "50-cloud-init.conf").write_text("PasswordAuthentication no\n")
+    (tmp_path / "sshd_config").write_text(f"Include {folder}/*.conf\nPermitRootLogin no\nHostKey {tmp_path}/key\n")
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True)
+    for name, script in {"cloud-init-per": 'shift 2; exec "$@"', "chpasswd": "exit 0"}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    hook = files["vendor-data"].decode().replace("/etc/ssh", str(tmp_path))
+    subprocess.run(["/bin/sh", "-c", hook], env={"PATH": f"{tmp_path}:/bin"}, check=True)
+    in_own_run = 'mount -n -t tmpfs run /run; mkdir /run/sshd; exec "$@"'
+    show = (shutil.which("sshd"), "-T", "-f", tmp_path / "sshd_config")
+    settings = subprocess.check_output(["unshare", "--mount", "sh", "-ec", in_own_run, "sh", *show], text=True)
+    assert {"passwordauthentication yes", "permitrootlogin yes"} <= set(settings.lower().splitlines())
 
 
 @pytest.mark.parametrize(

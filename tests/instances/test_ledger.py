@@ -8,6 +8,7 @@ from fractions import Fraction
 
 import pytest
 
+from bettercompute.controllers.retention import RetentionController, RetentionRule
 from bettercompute.protocol import messages
 from bettercompute.services.ledger import days, reckoning
 from bettercompute.services.machines import rentals
@@ -347,6 +348,20 @@ async def test_a_backup_costs_money_for_as_long_as_its_files_are_in_the_store(sh
     for _ in range(2):
         await shop.work()
     assert (await shop.database.query(lasting))[0][0] == 0
+
+
+async def test_old_lines_go_and_what_lasts_is_billed_on(shop):
+    await shop.order("lasts")
+    await shop.order("goes")
+    await shop.turn_to(at(2))
+    await shop.ask("DELETE", "instances/goes")
+    await shop.turn_to(at(3, 2, month=2))
+    await shop.close_days()
+    await RetentionController(shop.database, keep=RetentionRule(instances_ms=3 * DAY_MS)).reconcile()
+    assert {line["day"] for line in await shop.lines()} == {f"{JANUARY}-31", f"{FEBRUARY}-01", f"{FEBRUARY}-02"}
+    assert [row["name"] for row in await shop.database.query("SELECT name FROM intervals")] == ["lasts"]
+    assert len(await shop.database.query("SELECT FROM ledger_totals")) == 1
+    assert await shop.costs() == {("lasts", "instance"): Decimal("0.4")}
 
 
 REFUSED = [

@@ -37,6 +37,10 @@ SMALL = {
     "port_profiles": "kinds of switches",
     "stores": "backup stores, up to 100",
     "backup_plans": "plans, up to 500",
+    "plans": "changes of plans",
+    "price_lists": "changes of prices",
+    "ledger_state": "nothing: one row",
+    "sign_in_links": "links of the last hour",
     "schema_migrations": "releases",
     "schema_migrations_lock": "nothing: no row",
 }
@@ -64,7 +68,9 @@ WHOLE = {
     "machines.half_written": "an operator's check of all machines",
     "bmcs.addresses": "once for a list that changes the address of a BMC",
     "port_profiles.users": "once, where an administrator deletes a profile",
-    "port_profiles.rented": "once for a plan that rents machines out",
+    "customers.spellings": "once, where an administrator adds a customer",
+    "ledger.set_currency": "it stops at the first line with an amount",
+    "customers.drop_plan": "once, where an administrator removes a plan",
     "stores.contents": "an operator's overview, counted over all backups",
     "backup_plans.counts": "an operator's overview, counted over all instances",
     "bookings.span": "once for a report of all that was ever delivered",
@@ -193,6 +199,18 @@ INSERT INTO store_files (name, workflow_id, command_id, image)
   SELECT 'f' || i, 'v' || i, 'c' || i, 'm' || i FROM generate_series(1, {NODES}) i;
 INSERT INTO workflows (workflow_id, type, subject, state, ended_at)
   SELECT 'v' || i, 'backup', 'instance/i' || i, 'succeeded', compute_now() FROM generate_series(1, {NODES}) i;
+INSERT INTO customers (name, state_by, plans, quotas, unsettled)
+  SELECT 'o' || i, 'ops', '{{small}}', '{{}}', i % 10000 = 0 FROM generate_series(1, {NODES}) i;
+INSERT INTO intervals (resource_id, owner, name, kind, until, settled)
+  SELECT instance_id, owner, name, 'instance', CASE WHEN settled THEN compute_now() END, settled
+  FROM instances, unnest('{{true,false}}'::boolean[]) settled;
+INSERT INTO ledger_lines (day, line_id, resource_id, owner, name, reference, month, kind, item, plan_version, vcpus,
+                          memory_bytes, disk_bytes, per, quantity, amount)
+  SELECT day, uuid_send(gen_random_uuid()), instance_id, 'o' || abs(hashtext(instance_id)) % 5000, '', '', day,
+         'instance', '', 0, 1, 1, 1, '', 1, 1 FROM usage;
+INSERT INTO ledger_totals SELECT date_trunc('month', day), resource_id, line_id, kind, 1, 1 FROM ledger_lines;
+INSERT INTO ledger_doubts (resource_id, since, kind, owner, name, node_id, accepted_on)
+  SELECT instance_id, compute_now(), 'instance', '', '', 'n1', day FROM usage;
 """
 
 
@@ -264,7 +282,7 @@ async def test_every_large_table_is_filled(fleet: DedicatedConnection) -> None:
 async def test_no_large_table_is_read_whole(
     statement: Statement, fleet: DedicatedConnection, partial: set[str]
 ) -> None:
-    if statement.sql.partition("*/")[2].strip().startswith(("LOCK", "ANALYZE")):
+    if statement.sql.partition("*/")[2].strip().startswith(("LOCK", "ANALYZE", "SET TRANSACTION")):
         return
     plan = await generic_plan(fleet, statement)
     read = whole_reads(plan, partial=partial)

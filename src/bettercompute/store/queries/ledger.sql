@@ -75,7 +75,8 @@ ON CONFLICT (month, resource_id, charge_id) DO UPDATE SET used = excluded.used, 
 -- other: read; those that a day may add to or correct
 SELECT booking_id FROM bookings
  WHERE booking_id > :after AND (:owner::text IS NULL OR owner = :owner) AND starts_at < at_ms(:until_ms)
-   AND (ends_at > at_ms(:from_ms) OR booking_id IN (SELECT resource_id FROM ledger_doubts WHERE accepted_on = :day))
+   AND (ends_at > at_ms(:from_ms)
+        OR (SELECT bool_or(d.accepted_on = :day) FROM ledger_doubts d WHERE d.resource_id = booking_id))
  ORDER BY booking_id LIMIT :page_size;
 
 -- name: ledger.models
@@ -104,16 +105,16 @@ SELECT page.instance_id AS resource_id, i.owner, i.name, i.reference, i.kind, i.
 
 -- name: ledger.delete_old_lines
 -- other: retention
-DELETE FROM ledger_lines WHERE (day, position) IN (
-  SELECT day, position FROM ledger_lines WHERE day < (compute_now() - ms(:older_than_ms))::date
-   ORDER BY day, position LIMIT :batch_size FOR UPDATE SKIP LOCKED)
+DELETE FROM ledger_lines WHERE ctid = ANY (ARRAY (
+  SELECT ctid FROM ledger_lines WHERE day < (compute_now() - ms(:older_than_ms))::date
+   ORDER BY day, position LIMIT :batch_size FOR UPDATE SKIP LOCKED))
 RETURNING position;
 
 -- name: ledger.delete_old_totals
 -- other: retention; without its total, a booking would be billed again from its start
-DELETE FROM ledger_totals WHERE (month, resource_id, charge_id) IN (
-  SELECT t.month, t.resource_id, t.charge_id FROM ledger_totals t
+DELETE FROM ledger_totals WHERE ctid = ANY (ARRAY (
+  SELECT t.ctid FROM ledger_totals t
    WHERE t.month < (compute_now() - ms(:older_than_ms))::date
-     AND NOT EXISTS (SELECT FROM bookings b WHERE b.booking_id = t.resource_id)
-   ORDER BY t.month, t.resource_id LIMIT :batch_size FOR UPDATE SKIP LOCKED)
+     AND (SELECT b.booking_id FROM bookings b WHERE b.booking_id = t.resource_id) IS NULL
+   ORDER BY t.month, t.resource_id LIMIT :batch_size FOR UPDATE SKIP LOCKED))
 RETURNING charge_id;
