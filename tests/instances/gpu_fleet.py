@@ -138,10 +138,11 @@ class Fleet:
         return await self.until(has_state)
 
     async def events(self, booking):
-        """Return `STATE` for each `booking.changed`, `at risk: REASON`, and `moved` for other GPUs."""
+        """Return `STATE` for each `booking.changed`, `at risk: REASON`, `moved` for other GPUs, and `other end`."""
         found = await self.database.query(
             "SELECT CASE type WHEN 'booking.changed' THEN payload ->> 'state'"
-            " WHEN 'booking.gpus-changed' THEN 'moved' ELSE 'at risk: ' || (payload ->> 'reason') END AS text"
+            " WHEN 'booking.gpus-changed' THEN 'moved' WHEN 'booking.end-changed' THEN 'other end'"
+            " ELSE 'at risk: ' || (payload ->> 'reason') END AS text"
             " FROM outbox WHERE payload ->> 'bookingId' = $1 ORDER BY id",
             booking.booking_id,
         )

@@ -46,7 +46,7 @@ async def test_the_clock_hands_gpus_over_and_an_extension_changes_no_state(fleet
     await fleet.ask(lifecycle.extend, tuesday.booking_id, until_ms=tuesday.ends_at_ms + HOUR_MS)
     await fleet.until(lambda: node.section.assignments[0].ends_at_ms == tuesday.ends_at_ms + HOUR_MS)
     await fleet.later(HOUR_MS)
-    assert await fleet.events(tuesday) == ["booked", "waiting", "active"]
+    assert await fleet.events(tuesday) == ["booked", "waiting", "active", "other end"]
 
     cancelled = await fleet.ask(lifecycle.end, (await fleet.book(in_hours=5)).booking_id)
     assert (cancelled.state, cancelled.starts_at_ms) == ("ended", cancelled.ends_at_ms)

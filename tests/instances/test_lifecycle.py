@@ -154,7 +154,7 @@ async def test_what_is_refused_and_who_sees_what(hosting, monkeypatch):
     await hosting.add_image("large", disk_bytes=20 * GIB)
     for token, cure in ((None, "instances set web --disk 20480MiB"), (acme, "ask your provider")):
         assert cure in await hosting.refused("POST", f"instances/{ours}/rebuild", {"image": "large"}, token=token)
-    assert "ask your provider" in await hosting.refused("DELETE", "instances/web", token=acme)
+    assert "Ask your provider" in await hosting.refused("DELETE", "instances/web", token=acme)
     await hosting.do({"instance_id": ours}, "set", "stopped", {"suspended": True})
     assert (await hosting.refused("POST", "instances/web/rebuild", token=acme)).startswith("access-denied")
     assert "--no-suspended" in await hosting.refused("POST", f"instances/{ours}/start")

@@ -76,11 +76,12 @@ async def create(
 @router.get("")
 async def list_api_tokens(
     context: Context,
-    caller: _Caller,
+    _: _Caller,
     after: Annotated[Id | None, Query(description="The `actor` of the previous page's last token.")] = None,
     limit: Annotated[int | None, Query(ge=1, le=PAGE_ROWS_MAX, description="Rows per page. Default: all.")] = None,
 ) -> list[ApiTokenShape]:
     """List tokens by name; secrets are not kept, and never shown."""
+    caller = _  # the parameter keeps its released name
     if caller.owner is None:
         page = await api_tokens.list_page(context.database, after=after or "", page_size=limit)
     else:
@@ -91,8 +92,9 @@ async def list_api_tokens(
 
 
 @router.get("/{name}")
-async def get_api_token(name: _Name, context: Context, caller: _Caller) -> ApiTokenShape:
+async def get_api_token(name: _Name, context: Context, _: _Caller) -> ApiTokenShape:
     """Show a token without its secret. A revoked one has `revoked_at`."""
+    caller = _  # as in `list_api_tokens`
     token = await api_tokens.newest_named(context.database, name=await _own_name(context, name, caller))
     if token is None:
         raise refuse(Reason.NOT_FOUND, f"no token {name}: `api-tokens list` shows all tokens")

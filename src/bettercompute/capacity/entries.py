@@ -135,15 +135,15 @@ def _checked_size(size_bytes: int, bounds: tuple[int, int], *, option: str, exam
     return -(-size_bytes // MIB) * MIB
 
 
-def check_fits_image(*, disk_bytes: int, image: str, image_bytes: int | None, cure: str = "give --disk") -> None:
+def check_fits_image(*, disk_bytes: int, image: str, image_bytes: int | None, cure: str = "give") -> None:
     """Refuse a root disk that is smaller than the disk in its image. If that is not known, the host checks it.
 
-    `cure` is what the refusal says before the size.
+    `cure` is what the refusal says before `--disk SIZE`.
     """
     if image_bytes is not None and disk_bytes < image_bytes:
         raise _refuse(
             f"a disk of {format_size(disk_bytes)} is smaller than image {image}, which has {format_size(image_bytes)}: "
-            f"{cure} {-(-image_bytes // MIB)}MiB or more"
+            f"{cure} --disk {-(-image_bytes // MIB)}MiB or more"
         )
 
 

@@ -17,7 +17,7 @@ from tests.e2e.console.test_views import execute
 pytestmark = pytest.mark.foreign
 
 # Read every 10 to 60 s on purpose, so they are late only that much later.
-RARE = re.compile(r"/v1/(doctor|kinds|usage|commands|stores|backup-plans)\b")
+RARE = re.compile(r"/v1/(doctor|kinds|usage|commands|stores|backup-plans|plans|prices|ledger)\b")
 # Stands between the page and the API. It breaks one path, and knows when all others are answered.
 NETWORK = """{
   const real = fetch, pending = new Set();
@@ -78,11 +78,13 @@ def views(stack):
     """Addresses of each entry of the console's table of views."""
     post = stack.client.post
     post("/v1/instances", {"name": "web", "image": "demo"})
+    post("/v1/customers", {"name": "acme"})
     post("/v1/machines", {"machines": [{"name": "u1", "mac": "52:54:00:00:00:01"}]})
     booking = post("/v1/bookings", {"gpus": 1, "ends_at": (datetime.now(UTC) + timedelta(days=1)).isoformat()})
     rollout = post("/v1/rollouts", {"kind": "inventory.refresh", "nodes": ["spare-10"]})
     plain = ("", "join", "instances", "machines", "runs", "approvals", "events", "health", "audit", "settings")
-    return {view: [view] for view in (*plain, "nodes", "images", "networks", "backups")} | {
+    return {view: [view] for view in (*plain, "nodes", "images", "networks", "backups", "account")} | {
+        "customers": ["customers", "customers?name=acme"],
         "nodes/ID": ["nodes/node-1", "nodes/spare-10?tab=spec"],
         "instances/ID": ["instances/web?tab=timeline"],
         "gpus": [f"gpus?booking={booking['booking_id']}"],

@@ -64,6 +64,7 @@ def views(stack):
         "images": "There is no image yet",
         "networks": "name servers",
         "backups": "Stores",
+        "customers": "There is no customer",
         "nodes/spare-10": f"Locked by operator: {MARKUP}",
         "nodes/node-1?tab=spec": "Spec as JSON",
         "runs": "on node-1",

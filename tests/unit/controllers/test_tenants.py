@@ -82,7 +82,6 @@ async def test_a_rental_lasts_from_the_written_system_until_its_wipe_begins(rack
     rack.fails["deploy.image"] = "write-failed"
     await rack.do("deploy", "m1", tenant="a")
     assert ((await stored(rack)).tenant, await rentals()) == ("a", [])
-    del rack.fails["deploy.image"]
     for _ in range(2):
         await rack.do("deploy", "m1", tenant="a", interrupt=True)
     await rack.do("wipe", "m1", interrupt=True, disks=["large-1"], wipe_level=WipeLevel.CLEAR)

@@ -151,7 +151,7 @@ async def create(
     if settings.disk_bytes is None:
         least_bytes = 0 if source.backup_of else entry.root_disk_bytes
         entry.root_disk_bytes = entries.checked_disk(max(least_bytes, source.disk_bytes or 0))
-    cure = "give --disk" if plan is None else "choose a plan with a disk of"
+    cure = "give" if plan is None else "choose a plan that has"
     entries.check_fits_image(disk_bytes=entry.root_disk_bytes, image=image, image_bytes=source.disk_bytes, cure=cure)
     needed = await _demand(transaction, entry, placing)
     if customer is not None and not asker.over_quota:
