@@ -87,6 +87,7 @@ class DevicesPart:
         host = self._host = Host(
             ports=ports,
             driver=driver,
+            note_alive=self._note_alive,
             cleaner=Cleaner(ports, driver, settings=lambda: self._settings, health=faults),
             clock=clock,
             look=self._look,
@@ -324,6 +325,9 @@ class DevicesPart:
                     await one.count_outages(down_since_ms=max(down_since_ms, one.record.handed_over_ms))
                 await self._watch.note_alive()  # or the next start of bcd would count the same boot again
         await self._describe()
+
+    async def _note_alive(self) -> None:
+        await self._watch.note_alive()
 
     async def _look(self) -> None:
         await self._watch.look()

@@ -166,6 +166,8 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
         await drains.end(database, node_id, drain)
     if verdict is not None or await drains.count_moves(database, node_id):
         return False
+    if not all(host.is_reported for host in await capacity.hosts(database, node_ids=[node_id])):
+        return False  # as after a restore. A move would stop its guest, and then wait for that report
     left = await forecast(context, node_id, selector=drain.selector, since_ms=drain.since_ms)
     if any(leaving.is_restarting for leaving in left):
         return False
