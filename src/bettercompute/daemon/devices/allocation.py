@@ -40,7 +40,7 @@ class Host:
     look: Callable[[], Awaitable[None]]
     """Brings `devices` up to date."""
     changed: Callable[[], None]
-    note_alive: Callable[[], Awaitable[None]]
+    note_alive: Callable[[], Awaitable[None]] | None = None
     """Stores that the machine runs now. Without such a time, the outage of a boot could not be counted."""
     room: messages.HostRoom = field(default_factory=messages.HostRoom)
     claims: Sequence[str] = ()
@@ -248,7 +248,8 @@ class Allocation:
             await self._bind_cluster(entry.owner)
             await host.ports.units.start_kubelet()
         if not self.record.active:
-            await host.note_alive()
+            if host.note_alive is not None:
+                await host.note_alive()
             await self._store(active=True, handed_over_ms=0 if entry.handed_over else host.now_ms())
             _log.info("devices handed over", allocation_id=entry.allocation_id, devices=list(self.held))
 
