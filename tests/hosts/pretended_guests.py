@@ -88,6 +88,16 @@ class PretendedGuest(Namespace):
             for descriptor in (*self._ends, self._stop):
                 os.close(descriptor)
 
+    def move_to(self, host, tap):
+        """Go on behind another host's tap, without noticing it."""
+        os.eventfd_write(self._stop, 1)
+        self._carrier.join()
+        os.eventfd_read(self._stop)
+        os.close(self._ends[0])
+        self._ends, self.tap = (_open_tap(host, tap.name, queues=tap.queues), self._ends[1]), tap.name
+        self._carrier = threading.Thread(target=self._carry, daemon=True)
+        self._carrier.start()
+
     def _carry(self):
         other = {self._ends[0]: self._ends[1], self._ends[1]: self._ends[0]}
         waiting = select.poll()

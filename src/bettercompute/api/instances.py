@@ -398,6 +398,9 @@ def workflow_shape(workflow: Workflow, caller: Principal) -> WorkflowShape:
         image=workflow.data.get("image") if workflow.type == backups.TYPE else None,
         disks=len(disks),
         disks_copied=sum(bool(disk.sha256) for disk in disks),
+        live=workflow.data.get("live", False),
+        percent=workflow.data.get("percent", 0) if workflow.data.get("live") else None,
+        pause_ms=workflow.data.get("pause_ms"),
         started_at=rfc3339(workflow.started_at_ms),
         ended_at=rfc3339(workflow.ended_at_ms),
     )

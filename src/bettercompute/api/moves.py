@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends, Query
@@ -30,7 +31,7 @@ from bettercompute.models.moves import (
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import selector_keys
-from bettercompute.services.instances import drains, lookup, moves, repairs
+from bettercompute.services.instances import drains, live_moves, lookup, moves, repairs
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.services.instances.store_checks import check_store
 from bettercompute.store import bookings
@@ -57,21 +58,21 @@ async def move_instance(
     request: MoveRequest | None = None,
     skip_store_check: _SkipStoreCheck = False,
 ) -> InstanceShape:
-    """Stop an instance, copy its disks to another host, and start it there. Its `workflow` shows how far that is."""
-    destination = await _destination(context, caller, request or MoveRequest())
-    store_fault = "" if skip_store_check or not instance.entry.made else await _store_fault(context)
+    """Bring an instance to another host, with a restart or `live`. Its `workflow` shows how far that is."""
+    asked = request or MoveRequest()
+    if asked.drop_snapshots if asked.live else asked.bandwidth_bits_per_second:
+        raise refuse(Reason.BAD_REQUEST, "--bandwidth is only for --live, and --drop-snapshots only without it")
+    destination = await _destination(context, caller, asked)
+    store_fault = "" if skip_store_check or asked.live or not instance.entry.made else await _store_fault(context)
 
     async def work(transaction: Transaction) -> InstanceShape:
         if store_fault:  # only here, so that a repeated request gets its first answer
             raise refuse(Reason.CONFLICT, store_fault)
-        await moves.begin(
-            context,
-            transaction,
-            instance,
-            destination,
-            asked_by=caller.name,
-            drop_snapshots=request is not None and request.drop_snapshots,
-        )
+        if asked.live:
+            begin = partial(live_moves.begin, bits_per_second=asked.bandwidth_bits_per_second)
+        else:
+            begin = partial(moves.begin, drop_snapshots=asked.drop_snapshots)
+        await begin(context, transaction, instance, destination, asked_by=caller.name)
         return await _shape(transaction, instance, caller)
 
     return await once(InstanceShape, work)
@@ -133,8 +134,9 @@ async def drain_host(
     await label_scopes.check_nodes(context.database, caller, [node_id])
     await selector_keys.parse_for_nodes(context.database, request.selector or None)
     # Before the host is locked: among many hosts this takes a while.
-    shape = await _drain_shape(context, caller, node_id, selector=selector, since_ms=None)
-    store_fault = await _store_fault(context) if shape.instances and not skip_store_check else ""
+    shape = await _drain_shape(context, caller, node_id, selector=selector, since_ms=None, live=request.live)
+    needs_store = not all(one.live for one in shape.instances)
+    store_fault = await _store_fault(context) if needs_store and not skip_store_check else ""
     if store_fault:
         shape = _with_all_staying(shape, store_fault)
     if request.dry_run:
@@ -143,7 +145,9 @@ async def drain_host(
     async def work(transaction: Transaction) -> DrainShape:
         if store_fault:
             raise refuse(Reason.CONFLICT, store_fault)
-        await drains.begin(context, transaction, node_id, asked_by=caller.name, selector=selector, scope=scope)
+        await drains.begin(
+            context, transaction, node_id, asked_by=caller.name, selector=selector, scope=scope, live=request.live
+        )
         return shape.model_copy(update={"draining": True})
 
     return await once(DrainShape, work)
@@ -157,18 +161,18 @@ async def get_drain(
 ) -> DrainShape:
     """Return what is left on a host that is drained, and why."""
     drain = await stored_drains.get(context.database, node_id)
-    selector, since_ms = ("", None) if drain is None else (drain.selector, drain.since_ms)
-    return await _drain_shape(context, caller, node_id, selector=selector, since_ms=since_ms)
+    selector, since_ms, live = ("", None, False) if drain is None else (drain.selector, drain.since_ms, drain.live)
+    return await _drain_shape(context, caller, node_id, selector=selector, since_ms=since_ms, live=live)
 
 
 async def _drain_shape(
-    context: ApiContext, caller: Principal, node_id: str, *, selector: str, since_ms: int | None
+    context: ApiContext, caller: Principal, node_id: str, *, selector: str, since_ms: int | None, live: bool
 ) -> DrainShape:
     database, scope = context.database, label_scopes.requirements(caller)
     await drains.check_host(database, node_id)
     # Read on both sides, so that a move which ends meanwhile does not make the host look empty.
     was_moving = await stored_drains.count_moves(database, node_id) > 0
-    found = await drains.forecast(context, node_id, selector=selector, scope=scope, since_ms=since_ms)
+    found = await drains.forecast(context, node_id, selector=selector, scope=scope, since_ms=since_ms, live=live)
     leaving = [
         LeavingShape(
             instance_id=one.instance.instance_id,
@@ -179,6 +183,7 @@ async def _drain_shape(
             moving=one.is_moving,
             node_id=one.node_id,
             reason=one.reason,
+            live=one.is_live,
         )
         for one in found
     ]

@@ -44,6 +44,7 @@ def aside(entry: messages.InstanceSpec, *, instance_id: str, name: str, now_ms: 
     kept.machine_uuid = hardware.first_uuid(instance_id)
     kept.user_data_ref = kept.password_ref = ""
     kept.ClearField("rescue_image")
+    kept.ClearField("move")
     if kept.booking_id:
         kept.booking_id, kept.device_ids[:] = "", []
     return kept

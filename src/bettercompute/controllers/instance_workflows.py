@@ -11,9 +11,11 @@ from typing import Final
 
 from bettercompute.controllers.subjects import SubjectLoop
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import backups, drains, hosts, moves, workflows
+from bettercompute.services.instances import backups, drains, hosts, live_moves, moves, workflows
 from bettercompute.store import drains as stored_drains
 from bettercompute.store import instance_workflows
+from bettercompute.store.database import Transaction
+from bettercompute.store.instance_workflows import Workflow
 
 __all__ = ["NAME", "InstanceWorkflowsController"]
 
@@ -22,10 +24,13 @@ NAME: Final = "instance-workflows"
 _IDLE_INTERVAL_MS: Final = 10_000
 _BUSY_INTERVAL_MS: Final = 1_000
 
-_TYPES: Final[Mapping[str, workflows.TakeStep]] = {
-    backups.TYPE: backups.take_step,
-    moves.TYPE: moves.take_step,
-}
+
+async def _move(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
+    take_step = live_moves.take_step if workflow.data.get("live") else moves.take_step
+    return await take_step(context, transaction, workflow)
+
+
+_TYPES: Final[Mapping[str, workflows.TakeStep]] = {backups.TYPE: backups.take_step, moves.TYPE: _move}
 
 
 class InstanceWorkflowsController:

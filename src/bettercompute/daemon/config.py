@@ -6,6 +6,7 @@ because that would double the memory of an idle bcd. See docs/install/daemon.md,
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import re
 from collections.abc import Callable, Mapping
@@ -24,6 +25,7 @@ from bettercompute.daemon.instance_settings import (
     NO_RUNTIME,
     InstancesSettings,
     installed_firmware,
+    parse_endpoint,
 )
 from bettercompute.daemon.inventory.capabilities import NVIDIA_DRIVER, RebootSettings
 from bettercompute.daemon.inventory.facts import DEFAULT_PROGRAM_TIMEOUT_MS, MAX_PROGRAM_TIMEOUT_MS, FactSettings
@@ -294,6 +296,7 @@ def _instances(reader: _Reader, drivers: Mapping[str, Path]) -> InstancesSetting
         ),
         firmware=reader.path("instances.firmware") or installed_firmware(),
         nested=reader.boolean("instances.nested", default=defaults.nested),
+        link_endpoint=reader.endpoint("instances.link_endpoint"),
     )
 
 
@@ -443,6 +446,14 @@ class _Reader:
             return text == default or (_is_tcp_rule(text) and "*" not in text and "/" not in text)
 
         return self._take(key, default, requirement, is_valid)
+
+    def endpoint(self, key: str) -> str:
+        def is_valid(text: str) -> bool:
+            with contextlib.suppress(ValueError):
+                return text == "" or bool(parse_endpoint(text))
+            return False
+
+        return self._take(key, "", "must be an IP address, with or without a port, as in 192.0.2.10:51871", is_valid)
 
     def ipv4_address(self, key: str, *, example: str) -> str:
         requirement = f"must be empty or an IPv4 address with its port, as in {example}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -13,10 +14,12 @@ __all__ = [
     "CLOUD_HYPERVISOR",
     "FILES",
     "LIBVIRT_KVM",
+    "LINK_PORT",
     "NO_RUNTIME",
     "RUNTIME_KIND",
     "InstancesSettings",
     "installed_firmware",
+    "parse_endpoint",
     "runtime_of",
     "runtimes_of",
 ]
@@ -27,6 +30,7 @@ FILES: Final = "files"
 NO_RUNTIME: Final = "none"
 RUNTIME_KIND: Final = "runtime"
 """The kind of driver under which Hello lists a runtime."""
+LINK_PORT: Final = 51_871
 
 _PROGRAMS: Final = {LIBVIRT_KVM: "virsh", CLOUD_HYPERVISOR: "cloud-hypervisor"}
 # The second is that of Debian's package.
@@ -51,11 +55,24 @@ class InstancesSettings:
     """The file by which `cloud-hypervisor` boots its guests."""
     nested: bool = True
     """Whether guests may run virtual machines of their own, where the host's KVM allows it."""
+    link_endpoint: str = ""
+    """Where other hosts reach this one for live moves. Empty: at the uplink's address."""
 
 
 def installed_firmware() -> Path:
     """Return where this host has Cloud Hypervisor's firmware, or else where to put it."""
     return next((path for path in _FIRMWARES if os.access(path, os.F_OK)), _FIRMWARES[0])
+
+
+def parse_endpoint(text: str) -> str:
+    """Return `ADDRESS:PORT` in its plain form. The port may be left out. Raises `ValueError`."""
+    host, port = text, str(LINK_PORT)
+    if text.count(":") == 1 or "]:" in text:
+        host, _, port = text.rpartition(":")
+    address = ip_address(host.removeprefix("[").removesuffix("]"))
+    if "%" in host or not (port.isascii() and port.isdigit() and 0 < int(port) < 1 << 16):
+        raise ValueError("it is not an address with a port")
+    return f"{address}:{int(port)}" if address.version == 4 else f"[{address}]:{int(port)}"
 
 
 def runtimes_of(settings: InstancesSettings, root: HostRoot) -> tuple[str, ...]:

@@ -281,6 +281,12 @@ class WorkflowShape(Model):
     """How many disks it copies. 0: it has not begun to."""
     disks_copied: int
     """How many of `disks` are whole in the store."""
+    live: bool = False
+    """It moves a running guest. Its steps are `copying`, `starting` and `cleaning`, or `returning`."""
+    percent: int | None = None
+    """How much a live move has copied."""
+    pause_ms: int | None = None
+    """For how long a live move has paused the guest. Null: that is not known, or not yet."""
     started_at: Time | None
     """When it was asked for."""
     ended_at: Time | None

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from pydantic import Field
+
 from bettercompute.models.bookings import BookingStateName
 from bettercompute.models.fields import Body, NodeId, Text
 from bettercompute.models.instances import InstanceShape, InstanceStateName
@@ -35,6 +39,10 @@ class MoveRequest(Whereabouts):
 
     drop_snapshots: bool = False
     """Remove its snapshots, which cannot move with it. They are gone also if the move turns back."""
+    live: bool = False
+    """Move the running guest without a restart, or not at all."""
+    bandwidth_bits_per_second: Annotated[int, Field(ge=0, le=1 << 50, strict=True)] = 0
+    """With `live`: the most that the copy may take of the network. 0: no limit."""
 
 
 class CancelMoveRequest(Body):
@@ -87,6 +95,8 @@ class DrainRequest(Body):
     """Only say what would be done."""
     selector: Selector | None = None
     """The labels of the hosts that its instances may go to. Null: any."""
+    live: bool = False
+    """Restart no guest: those that run move live, or stay."""
 
 
 class LeavingShape(Model):
@@ -108,6 +118,8 @@ class LeavingShape(Model):
     """Where it goes, as far as can be said now. Null: it cannot move."""
     reason: str
     """Why it cannot move. Empty: it can."""
+    live: bool = False
+    """It moves while it runs, and not through the store."""
 
 
 class StayingBookingShape(Model):

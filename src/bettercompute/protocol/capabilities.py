@@ -50,6 +50,7 @@ INSTANCE_SHUTDOWN = "instance.shutdown"
 INSTANCE_BACKUP_CHAINS = "instance.backup-chains"
 INSTANCE_SNAPSHOTS = "instance.snapshots"
 INSTANCE_SEED_OPTIONS = "instance.seed-options"
+INSTANCE_LIVE_MOVE = "instance.live-move"
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +107,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
                 "streamed backups and moves, their restores, plans, and `instance.verify`",
             ),
             Capability(INSTANCE_SEED_OPTIONS, _INSTANCE_HOST, "an instance with `--hostname` or `--ssh-password`"),
+            Capability(INSTANCE_LIVE_MOVE, "a host with libvirt and wireguard-tools", "`instances move --live`"),
             Capability(INSTANCE_SNAPSHOTS, "a host with libvirt and qemu-storage-daemon", "`instances snapshot`"),
         )
     }

@@ -107,6 +107,7 @@ MAX_TIME_MS = 253_402_300_799_999
 HELLO_NONCE_BYTES = 16
 SHA256_BYTES = 32
 # An ephemeral public key, as an uncompressed P-256 point: 0x04, x, y.
+LINK_KEY_BYTES = 32
 EPK_BYTES = 65
 # r || s of ES256.
 SIGNATURE_BYTES = 64

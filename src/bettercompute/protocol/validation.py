@@ -89,6 +89,7 @@ COUNTS: Mapping[str, int] = {
 EXACT_BYTES: Mapping[str, int] = {
     "Hello.hello_nonce": limits.HELLO_NONCE_BYTES,
     "Hello.previous_hello_nonce": limits.HELLO_NONCE_BYTES,
+    "HostLink.public_key": limits.LINK_KEY_BYTES,
     "SecretRequest.epk": limits.EPK_BYTES,
     "WorkloadTokenRequest.epk": limits.EPK_BYTES,
 }

@@ -110,6 +110,11 @@ def test_billing(page):
     page.start_stack()
 
 
+@plays("live-moves.md", commands=4)
+def test_live_moves(page):
+    page.start_stack("--runtime", "files", "--nodes", "2")
+
+
 @plays("accounts.md", commands=9)
 def test_accounts(page):
     page.start_stack("--runtime", "files")

@@ -45,13 +45,19 @@ def move(
     drop_snapshots: Annotated[
         bool, typer.Option("--drop-snapshots", help="Remove its snapshots, which cannot move with it.")
     ] = False,
+    live: Annotated[bool, typer.Option("--live", help="Move the running guest without a restart.")] = False,
+    bandwidth: Annotated[
+        int | None, typer.Option(metavar="RATE", parser=options.bit_rate, help="With --live: a limit, such as 2Gbit.")
+    ] = None,
 ) -> None:
     """Move instances to other hosts, with their disks and addresses.
 
-    A guest is off while its disks are copied through the store. If anything fails, it starts again where it was.
+    With --live, the guest runs on and is paused only for a moment. Otherwise it is off while its disks are copied
+    through the store. If anything fails, it goes on where it was.
 
     \b
     Examples:
+      better-compute instances move web-1 --live --wait 1h
       better-compute instances move web-1 --node host-2 --wait 1h
       better-compute instances move web-1 --cancel
     """
@@ -62,6 +68,7 @@ def move(
     client = ApiClient.from_environment(api)
     action = ("move", "cancel") if cancel else ("move",)
     wishes = given({"node_id": node, "selector": selector, "drop_snapshots": drop_snapshots or None})
+    wishes |= given({"live": live or None, "bandwidth_bits_per_second": bandwidth})
     request = {"host_is_off": host_is_off} if cancel else wishes
     query = _query(skip_store_check and not cancel)
     sent, exit_code = send_each(
@@ -95,6 +102,8 @@ def _note_remark(instance: Mapping[str, Any]) -> None:
     workflow = instance["workflow"]
     if workflow and (workflow["type"], workflow["state"]) == ("move", "succeeded") and workflow["message"]:
         output.note(f"{instance['name']}: {output.one_line(workflow['message'])}")
+    elif workflow and workflow.get("pause_ms"):
+        output.note(f"{instance['name']} has moved live, with a pause of {workflow['pause_ms']} ms")
 
 
 def _query(skip_store_check: bool) -> str:
@@ -104,9 +113,13 @@ def _query(skip_store_check: bool) -> str:
 def _wait_for_move(client: ApiClient, instance: _Answer, *, until_s: float) -> _Answer:
     """Return the instance with this move when it has ended, and a guest that turned back has started again."""
     path, workflow_id = path_of("instances", instance["instance_id"]), instance["workflow"]["workflow_id"]
+    told = 0
 
     def look() -> _Answer:
+        nonlocal told
         found: _Answer = client.get(path)
+        if (percent := (found["workflow"] or {}).get("percent") or 0) >= told + 10 and percent < 100:
+            output.note(f"{found['name']}: {(told := percent)} % copied")
         # A drain may have begun the next move already.
         if found["workflow"] is None or found["workflow"]["workflow_id"] != workflow_id:
             found["workflow"] = client.get(f"{path}/workflows/{workflow_id}")
@@ -202,26 +215,31 @@ def drain(
     api: Api = None,
     json: Json = False,
     skip_store_check: _SkipStoreCheck = False,
+    live: Annotated[bool, typer.Option("--live", help="Restart no guest: move it live, or leave it.")] = False,
 ) -> None:
     """Disable a host, and move its instances away one after another.
 
-    Each guest is off while its disks are copied. --selector limits the hosts that they may go to. The drain goes on
-    without this command, until the host is empty or `capacity enable` ends it. Exits with 1 if --dry-run or --wait
-    finds an instance that cannot move.
+    Without --live, each guest is off while its disks are copied. --selector limits the hosts that they may go to. The
+    drain goes on without this command, until the host is empty or `capacity enable` ends it. Exits with 1 if --dry-run
+    or --wait finds an instance that cannot move.
 
     \b
     Examples:
-      better-compute capacity drain host-1 --dry-run
+      better-compute capacity drain host-1 --live --dry-run
       better-compute capacity drain host-1 --selector rack=7 --wait 6h
     """
-    client, request = ApiClient.from_environment(api), given({"node_id": node, "selector": selector})
+    client, request = (
+        ApiClient.from_environment(api),
+        given({"node_id": node, "selector": selector, "live": live or None}),
+    )
     path = "/v1/capacity/drain" + _query(skip_store_check)
     asks = not dry_run and should_prompt(yes=yes)
     if asks:
         forecast = post(client, path, request | {"dry_run": True})
         _print_forecast(forecast)
         if forecast["instances"]:
-            confirm(f"This disables {forecast['node_id']}, and shuts its guests down one after another.")
+            does = "moves its guests away" if live else "shuts its guests down"
+            confirm(f"This disables {forecast['node_id']}, and {does} one after another.")
     answer = post(client, path, request | {"dry_run": dry_run})
     node = answer["node_id"]
     if not (json or asks):
@@ -275,11 +293,14 @@ def _print_forecast(answer: Mapping[str, Any]) -> None:
             ),
             empty="",
         )
-    movable = [one for one in leaving if one["node_id"]]
+    if live := [one["name"] for one in leaving if one["node_id"] and one.get("live")]:
+        output.console.print(f"Live, without a restart: {', '.join(live)}.")
+    movable = [one for one in leaving if one["node_id"] and not one.get("live")]
     if movable:
         running = sum(one["state"] in ("running", "starting") for one in movable)
+        disk_bytes = sum(one["disk_bytes"] for one in movable)
         output.console.print(
-            f"Moving {output.pluralize(len(movable), 'instance')} copies up to {format_size(answer['disk_bytes'])} "
+            f"Moving {output.pluralize(len(movable), 'instance')} copies up to {format_size(disk_bytes)} "
             f"through the store, and restarts {output.pluralize(running, 'guest')}. Each is off while its own disks "
             "are copied."
         )

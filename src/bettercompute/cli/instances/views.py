@@ -82,10 +82,14 @@ def _workflow_fact(workflow: Mapping[str, Any]) -> tuple[str, str]:
     """Return the title and the text about a backup or a move."""
     if workflow["state"] == "running":
         title, text = workflow["type"], f"{workflow['step']}, begun {dated(workflow['started_at'])}"
-        if workflow["step"] == "copying" and workflow["disks"]:
+        if workflow["step"] == "copying" and workflow.get("live"):
+            text += f", live, {workflow['percent']} % copied"
+        elif workflow["step"] == "copying" and workflow["disks"]:
             text += f", {workflow['disks_copied']} of {output.pluralize(workflow['disks'], 'disk')} copied"
     else:
         title, text = f"last {workflow['type']}", f"{workflow['state']} {dated(workflow['ended_at'])}"
+    if workflow.get("pause_ms"):
+        text += f", live, with a pause of {workflow['pause_ms']} ms"
     return title, "\n".join(filter(None, (text, workflow["image"], cause(workflow))))
 
 

@@ -414,16 +414,20 @@ export function restoreDialog(instance, backup) {
 
 /** @param {Detail} instance */
 function moveDialog(instance) {
-  const values = { node_id: "", selector: "", drop_snapshots: false }, isStopped = instance.state === "stopped";
+  const values = { node_id: "", selector: "", drop_snapshots: false, live: false },
+    isStopped = instance.state === "stopped";
   actDialog(instance, "move", {
     button: "Move",
     content: () => [
+      instance.state === "running" && checkbox("Live, without a restart", values, "live"),
       h(
         "p",
         null,
-        !isStopped && h("b", null, "The guest is off until it has arrived. "),
-        `Its ${disksOf(instance)} from ${instance.node_id} through the store. It keeps its name and addresses.`,
-        " If the move fails, it stays where it is.",
+        values.live ? "The guest runs on, and is paused only for a moment." : [
+          !isStopped && h("b", null, "The guest is off until it has arrived. "),
+          `Its ${disksOf(instance)} from ${instance.node_id} through the store.`,
+        ],
+        " It keeps its name and addresses. If the move fails, it stays where it is.",
       ),
       fields(
         field("To the host", values, "node_id", { placeholder: "any that has room" }),

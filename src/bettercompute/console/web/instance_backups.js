@@ -36,17 +36,21 @@ const STEPS = {
 export function workflowNote(instance) {
   if (!instance.workflow || isGone(instance)) return false;
   const { type, state, step, reason, message, started_at, ended_at, disks, disks_copied } = instance.workflow;
+  const { live, percent, pause_ms } = instance.workflow;
   if (!isBusy(instance)) {
+    if (state === "succeeded" && pause_ms) return `It moved live at ${clock(ended_at)}, with a pause of ${pause_ms} ms`;
     if (state === "succeeded" && message) return [`The ${type} ended at ${clock(ended_at)}`, quiet(withCode(message))];
     return state === "failed" &&
       [mark("failed"), `The ${type} failed at ${clock(ended_at)}${reason && `: ${reason}`}`, quiet(withCode(message))];
   }
   const copied = step === "copying" && disks > 1 ? ` (${disks_copied} of ${disks} done)` : "";
+  const steps = live ? { ...STEPS, copying: `${percent} % is copied`, starting: "the new host takes it over" } : STEPS;
+  const what = `${live ? "live " : ""}${type}`;
   return [
     h(
       "div",
       { class: "acts" },
-      `A ${type} runs since ${clock(started_at)}: ${Object.hasOwn(STEPS, step) ? STEPS[step] : step}${copied}`,
+      `A ${what} runs since ${clock(started_at)}: ${Object.hasOwn(steps, step) ? steps[step] : step}${copied}`,
       offer("Cancel…", type === "backup" ? BUYER : PROVIDER, () => cancelDialog(instance)),
     ),
     message && quiet(withCode(message)),

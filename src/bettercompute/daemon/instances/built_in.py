@@ -10,11 +10,12 @@ from typing import Literal
 from bettercompute.daemon.instance_settings import CLOUD_HYPERVISOR, LIBVIRT_KVM, InstancesSettings
 from bettercompute.daemon.instances.cloud_hypervisor.runtime import CloudHypervisor
 from bettercompute.daemon.instances.libvirt_kvm import LibvirtKvm
+from bettercompute.daemon.instances.moving.libvirt_migration import LibvirtMigration
 from bettercompute.daemon.instances.runtime import Disk, Guest, Plan, Runtime, copies_only_stopped
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.tasks import run_all
 
-__all__ = ["built_in_runtime"]
+__all__ = ["built_in_runtime", "migration_of"]
 
 
 def built_in_runtime(names: Sequence[str], settings: InstancesSettings, root: Callable[[], HostRoot]) -> Runtime:
@@ -26,6 +27,11 @@ def built_in_runtime(names: Sequence[str], settings: InstancesSettings, root: Ca
     return _Both(LibvirtKvm(settings, root), CloudHypervisor(settings, root))
 
 
+def migration_of(runtime: Runtime) -> LibvirtMigration | None:
+    """Return what moves a runtime's guests while they run, if it can."""
+    return LibvirtMigration(runtime.define) if isinstance(runtime, LibvirtKvm | _Both) else None
+
+
 class _Both:
     """Passes each call to the guest's runtime. A guest that neither has is libvirt's, which knows to say so."""
 
@@ -35,6 +41,9 @@ class _Both:
 
     async def start(self, plan: Plan) -> None:
         await (self._cloud if plan.entry.runtime == CLOUD_HYPERVISOR else self._libvirt).start(plan)
+
+    async def define(self, plan: Plan, edit: Callable[[str], str] = str) -> None:
+        await self._libvirt.define(plan, edit)
 
     async def stop(self, allocation_id: str, *, force: bool) -> None:
         await self._of(allocation_id).stop(allocation_id, force=force)

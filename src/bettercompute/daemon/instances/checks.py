@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 
 from bettercompute.capacity import snapshots
 from bettercompute.capacity.hardware import is_machine_type
+from bettercompute.daemon.instance_settings import parse_endpoint
 from bettercompute.protocol import limits, messages
 
 __all__ = ["is_backup", "is_id", "is_obeyed", "problem_of"]
@@ -72,6 +73,7 @@ def _checks(entry: messages.InstanceSpec) -> Iterator[tuple[str, bool]]:
     yield "placement", _CPUS.fullmatch(entry.placement.cpus) is not None
     volume_ids = {volume.volume_id for volume in entry.volumes}
     yield "volumes", len(volume_ids) == len(entry.volumes) <= limits.MAX_VOLUMES and all(map(_is_volume, entry.volumes))
+    yield "move", not entry.HasField("move") or _is_move(entry.move)
     yield "snapshots", snapshots.are_valid(entry)
     yield "networks", len(entry.networks) <= 1 and all(map(_is_network, entry.networks))
     for rules in (entry.network_policy.ingress, entry.network_policy.egress):
@@ -91,6 +93,14 @@ def _is_image(image: messages.InstanceImage) -> bool:
         and len(image.sha256) == _SHA256_BYTES
         and image.format in {"qcow2", "raw"}
         and image.firmware in {"", "bios", "uefi"}
+    )
+
+
+def _is_move(move: messages.LiveMove) -> bool:
+    return (
+        is_id(move.move_id)
+        and len(move.peer.public_key) == limits.LINK_KEY_BYTES
+        and _parses(parse_endpoint, move.peer.endpoint)
     )
 
 

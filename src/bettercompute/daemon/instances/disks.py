@@ -159,14 +159,25 @@ class FileDisks:
             for image, disk, disk_bytes in _missing(folder, entry):
                 await self._copy(image, disk, disk_bytes=disk_bytes)
             await asyncio.to_thread(self._clear_away, folder, entry)
-            await self._grow(_root_disk(folder, entry), entry.root_disk_bytes)
-            for volume in entry.volumes:
-                if not volume.deleted:
-                    await self._grow(_volume(folder, volume), volume.size_bytes)
+            await self._grow_all(folder, entry)
             # Each start prepares anew, and a stop must need no space.
             if entry.state != messages.INSTANCE_STATE_STOPPED:
                 await asyncio.to_thread(_write_seed, folder, entry, seed)
         return self.attached(entry)
+
+    async def make_empty(self, entry: messages.InstanceSpec, *, seed: bytes) -> tuple[Disk, ...]:
+        """Make the disks into which a live move copies."""
+        folder = self._folder(entry.allocation_id)
+        with file_errors():
+            await asyncio.to_thread(make_folder, folder)
+            await self._grow_all(folder, entry)
+            await asyncio.to_thread(replace_file, LocalFiles(), folder / _CIDATA, seed)
+        return self.attached(entry)
+
+    async def seed_of(self, entry: messages.InstanceSpec) -> bytes:
+        """Return the content of cloud-init's disk."""
+        with file_errors():
+            return await asyncio.to_thread((self._folder(entry.allocation_id) / _CIDATA).read_bytes)
 
     async def own(self, entry: messages.InstanceSpec, *, running: bool, missing_ok: bool = False) -> dict[str, Path]:
         """Return the root disk and the volumes by volume id. That of the root disk is empty."""
@@ -391,6 +402,12 @@ class FileDisks:
                     await qemu_img("convert", *formats, source, partial)
                     await _resize(partial, size_bytes)
                     await asyncio.to_thread(move, partial, disk)
+
+    async def _grow_all(self, folder: Path, entry: messages.InstanceSpec) -> None:
+        await self._grow(_root_disk(folder, entry), entry.root_disk_bytes)
+        for volume in entry.volumes:
+            if not volume.deleted:
+                await self._grow(_volume(folder, volume), volume.size_bytes)
 
     async def _grow(self, disk: Path, size_bytes: int) -> None:
         """Make a disk at least this large. A missing one is created empty."""

@@ -15,11 +15,23 @@ from bettercompute.daemon.instances.runtime import Plan, cpu_weight
 from bettercompute.daemon.inventory.findings import listed_numbers
 from bettercompute.protocol import messages
 
-__all__ = ["AGENT_CHANNEL", "CPU_PERIOD_US", "NAME_PREFIX", "Definition", "definitions", "domain_uuid", "domain_xml"]
+__all__ = [
+    "AGENT_CHANNEL",
+    "CPU_PERIOD_US",
+    "LAYOUT",
+    "NAME_PREFIX",
+    "Definition",
+    "definitions",
+    "domain_uuid",
+    "domain_xml",
+    "layout_of",
+]
 
 NAME_PREFIX = "bc-"
 AGENT_CHANNEL = "org.qemu.guest_agent.0"
 CPU_PERIOD_US = 100_000
+LAYOUT = 1
+"""A running guest moves only into a domain with the very same devices. Who adds or moves one raises this number."""
 _OUR_NAMESPACE = "urn:better-compute:instance:1"
 # The size of OVMF's 64-bit PCI window by default. The emulated devices keep that much.
 _WINDOW_BYTES = 32 << 30
@@ -34,6 +46,7 @@ class Definition:
     machine_type: str
     vcpus: int
     is_weighed: bool
+    layout: int = 0
 
 
 def domain_uuid(allocation_id: str) -> str:
@@ -54,8 +67,15 @@ def definitions(text: str) -> dict[str, Definition]:
             machine_type=machine_type if is_machine_type(machine_type) else "",
             vcpus=int(domain.findtext("vcpu", "1")),
             is_weighed=domain.find("cputune/shares") is not None,
+            layout=layout_of(domain),
         )
     return found
+
+
+def layout_of(domain: Element) -> int:
+    """Return the version of a domain's devices. 0: an earlier release has defined it."""
+    stated = (one.get("layout", "") for one in domain.iterfind(f"metadata/{{{_OUR_NAMESPACE}}}allocation"))
+    return next((int(text) for text in stated if re.fullmatch("[0-9]{1,9}", text)), 0)
 
 
 def domain_xml(
@@ -73,7 +93,7 @@ def domain_xml(
     domain = Element("domain", type="qemu" if emulated else "kvm")
     _add(domain, "name", NAME_PREFIX + entry.allocation_id)
     _add(domain, "uuid", machine_uuid(entry))
-    _add(_add(domain, "metadata"), "bc:allocation", entry.allocation_id).set("xmlns:bc", _OUR_NAMESPACE)
+    _add(_add(domain, "metadata"), "bc:allocation", entry.allocation_id, layout=LAYOUT).set("xmlns:bc", _OUR_NAMESPACE)
     _add(domain, "title", "".join(filter(str.isprintable, entry.name)) or entry.allocation_id)
     _add_memory(domain, entry)
     _add_processors(domain, entry, emulated=emulated, nested=nested)

@@ -17,18 +17,21 @@ from pathlib import Path
 from typing import Final, Literal
 
 from bettercompute.capacity import backup_chains
-from bettercompute.daemon.instance_settings import LIBVIRT_KVM
+from bettercompute.daemon.instance_settings import LIBVIRT_KVM, LINK_PORT
 from bettercompute.daemon.instances.backups.pretended import PretendedBackups, forget_checkpoints
 from bettercompute.daemon.instances.backups.transfer import Transfer
 from bettercompute.daemon.instances.checks import is_backup
 from bettercompute.daemon.instances.downloads import download
 from bettercompute.daemon.instances.folders import checked_id
+from bettercompute.daemon.instances.moving.pretended import LocalLink, PretendedMigration
+from bettercompute.daemon.instances.moving_ports import Moving
 from bettercompute.daemon.instances.ports import Copy, Ports, Secret, Seed, Traffic
 from bettercompute.daemon.instances.records import FileRecords
 from bettercompute.daemon.instances.runtime import Disk, Guest, GuestState, InstanceFailed, Plan, Tap, no_such_disk
 from bettercompute.daemon.instances.store import HttpStore
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.protocol import messages
+from bettercompute.protocol.limits import LINK_KEY_BYTES
 from bettercompute.world import Clock
 
 __all__ = ["FilesRuntime", "pretended_ports", "pretended_room"]
@@ -49,6 +52,7 @@ def pretended_room() -> tuple[messages.HostRoom, messages.VolumeStorage]:
         processors=[messages.NumaProcessors(numa_node=0, cpus="0-15")],
         memory_bytes=64 << 30,
         disk_bytes=1 << 40,
+        link=messages.HostLink(public_key=bytes(LINK_KEY_BYTES), endpoint=f"127.0.0.1:{LINK_PORT}"),
     )
     return room, messages.VolumeStorage(total_bytes=room.disk_bytes, available_bytes=room.disk_bytes)
 
@@ -58,17 +62,18 @@ def pretended_ports(
 ) -> Ports:
     """Return a pretended host that keeps everything below a folder. `downloads` gives the address rules."""
     runtime = FilesRuntime(folder, clock=clock, boot_id=boot_id)
-    disks = _Disks(folder, downloads)
-    backups = PretendedBackups(disks.by_volume, downloads)
+    disks, network = _Disks(folder, downloads), _Network(runtime)
+    backups, link = PretendedBackups(disks.by_volume, downloads), LocalLink()
     return Ports(
         runtime=runtime,
         disks=disks,
         chains=backups,
         snapshots=backups,
-        network=_Network(runtime),
+        network=network,
         records=FileRecords(folder),
         connect=_connect,
         store=HttpStore(downloads),
+        moving=Moving(link=link, migration=PretendedMigration(runtime, link), disks=disks, network=network),
     )
 
 
@@ -104,6 +109,16 @@ class FilesRuntime:
         elif self._runs(allocation_id):
             self._write(allocation_id, GuestState.SHUT_DOWN)
         self._end_consoles(allocation_id, "serial", "vnc")
+
+    def arrive(self, allocation_id: str) -> None:
+        """Make a paused guest without a boot, as a live move does."""
+        self._write(allocation_id, GuestState.RUNNING, paused=True)
+
+    def set_paused(self, allocation_id: str, *, paused: bool) -> None:
+        """Pause or resume the guest, if there is one. As with libvirt, a look counts a paused guest as running."""
+        if self._runs(allocation_id):
+            path = self._folder / allocation_id / "guest.json"
+            _replace(path, json.dumps(json.loads(path.read_bytes()) | {"paused": paused}).encode())
 
     async def limit(self, plan: Plan) -> None:
         """Do nothing: the guest does not use its disks."""
@@ -176,8 +191,8 @@ class FilesRuntime:
             pass
         return None
 
-    def _write(self, allocation_id: str, state: GuestState) -> None:
-        guest = {"state": state, "boot_id": self._boot_id, "since_ms": self._clock.monotonic_ms()}
+    def _write(self, allocation_id: str, state: GuestState, *, paused: bool = False) -> None:
+        guest = {"state": state, "boot_id": self._boot_id, "since_ms": self._clock.monotonic_ms(), "paused": paused}
         _replace(self._folder / allocation_id / "guest.json", json.dumps(guest).encode())
         self._changed()
 
@@ -237,6 +252,13 @@ class _Disks:
         for path in (*folder.glob("backup-*"), *deleted):
             path.unlink(missing_ok=True)
         return self.attached(entry)
+
+    async def make_empty(self, entry: messages.InstanceSpec, *, seed: bytes) -> tuple[Disk, ...]:  # noqa: ARG002 - it has none
+        _replace(self._folder / entry.allocation_id / "root.disk", b"%d\n" % entry.rebuilds)
+        return self.attached(entry)
+
+    async def seed_of(self, entry: messages.InstanceSpec) -> bytes:  # noqa: ARG002 - as above
+        return b""
 
     def attached(self, entry: messages.InstanceSpec) -> tuple[Disk, ...]:
         disks = self.by_volume(entry).items()
@@ -308,6 +330,15 @@ class _Network:
 
     async def attach(self, entry: messages.InstanceSpec) -> Tap:
         return Tap(name="pretended", mac_address=entry.networks[0].mac_address)
+
+    async def expect(self, entry: messages.InstanceSpec, *, queues: int) -> Tap:  # noqa: ARG002 - it has one
+        return await self.attach(entry)
+
+    async def take_over(self, entry: messages.InstanceSpec, connections: Sequence[messages.TrackedConnection]) -> None:
+        pass
+
+    async def connections(self, entry: messages.InstanceSpec) -> list[messages.TrackedConnection]:  # noqa: ARG002 - it opens none
+        return []
 
     async def detach(self, entry: messages.InstanceSpec) -> None:
         self._runtime.running_ms.pop(entry.allocation_id, None)

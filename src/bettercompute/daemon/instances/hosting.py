@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, RUNTIME_KIND, runtimes_of
+from bettercompute.daemon.instances import link_identity
 from bettercompute.daemon.instances.checks import is_id
 from bettercompute.daemon.instances.examination import Verdict, examine, lacking_for_backups
 from bettercompute.daemon.instances.folders import TRIAL
@@ -38,6 +39,7 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_SEED_OPTIONS,
     capabilities.INSTANCE_BACKUP_CHAINS,
     capabilities.INSTANCE_SNAPSHOTS,
+    capabilities.INSTANCE_LIVE_MOVE,
 )
 
 
@@ -111,6 +113,8 @@ class LocalHosting:
             untold += [capabilities.INSTANCE_BACKUP_CHAINS, capabilities.INSTANCE_SNAPSHOTS]
         elif not self._has_libvirt:
             untold.append(capabilities.INSTANCE_SNAPSHOTS)
+        if not (self._pretends or self._has_link):
+            untold.append(capabilities.INSTANCE_LIVE_MOVE)
         return [name for name in CAPABILITIES if name not in untold]
 
     async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
@@ -140,24 +144,30 @@ class LocalHosting:
                 self._folder, clock=means.world.clock, boot_id=means.boot_id, downloads=lambda: means.config().logs
             )
         from bettercompute.daemon.instances import dial
+        from bettercompute.daemon.instances.built_in import migration_of
         from bettercompute.daemon.instances.disks import FileDisks
         from bettercompute.daemon.instances.file_chains import FileChains
         from bettercompute.daemon.instances.internal_snapshots import InternalSnapshots
+        from bettercompute.daemon.instances.moving.wireguard import WireGuardLink
+        from bettercompute.daemon.instances.moving_ports import Moving
         from bettercompute.daemon.instances.network import HostNetwork, tap_name
         from bettercompute.daemon.instances.ports import Ports
         from bettercompute.daemon.instances.records import FileRecords
         from bettercompute.daemon.instances.store import HttpStore
 
-        settings = self._config.instances
+        settings, runtime = self._config.instances, self._runtime()
         disks = FileDisks(
             settings, downloads=lambda: means.config().logs, keeps_trash=means.keeps_trash, clock=means.world.clock
         )
+        network = HostNetwork(settings, metadata_listen=self._config.metadata_listen)
+        migration, link = migration_of(runtime), WireGuardLink(self._config.state_dir / link_identity.KEY_FILE)
         return Ports(
-            runtime=self._runtime(),
+            runtime=runtime,
+            moving=Moving(link=link, migration=migration, disks=disks, network=network) if migration else None,
             disks=disks,
             chains=FileChains(disks, settings=lambda: means.config().logs, with_libvirt=self._has_libvirt),
             snapshots=InternalSnapshots(disks) if self._has_libvirt else None,
-            network=HostNetwork(settings, metadata_listen=self._config.metadata_listen),
+            network=network,
             records=FileRecords(self._folder),
             other_runtimes=self._others,
             store=HttpStore(lambda: means.config().logs),
@@ -186,6 +196,10 @@ class LocalHosting:
     def _has_libvirt(self) -> bool:
         return not self._by_driver and LIBVIRT_KVM in (self.runtime_name, *self._others)
 
+    @property
+    def _has_link(self) -> bool:
+        return self._has_libvirt and link_identity.has_programs()
+
     def _trial(self) -> Trial:
         from bettercompute.daemon.instances.trial import Trial
 
@@ -204,6 +218,8 @@ class LocalHosting:
         space = os.statvfs(next(path for path in (self._folder, *self._folder.parents) if path.exists()))
         room = host_room(self._means.root())
         room.runtimes.extend((self.runtime_name, *self._others))
+        if self._has_link and (link := link_identity.own_link(self._config.instances, self._config.state_dir)):
+            room.link.CopyFrom(link)
         # Without the blocks that are reserved for root: QEMU runs as another user.
         room.disk_bytes = (space.f_blocks - (space.f_bfree - space.f_bavail)) * space.f_frsize
         return room, messages.VolumeStorage(

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import structlog
 
 from bettercompute.capacity import snapshots
-from bettercompute.daemon.instances import rules
+from bettercompute.daemon.instances import handover, rules
 from bettercompute.daemon.instances.checks import problem_of
-from bettercompute.daemon.instances.places import Places
-from bettercompute.daemon.instances.ports import Ports, Seed, Traffic
+from bettercompute.daemon.instances.failures import sentence_of
+from bettercompute.daemon.instances.moving.mover import Mover
+from bettercompute.daemon.instances.ports import Seed, Traffic
 from bettercompute.daemon.instances.rules import Failure, Phase, Record, Situation, Step
 from bettercompute.daemon.instances.runtime import (
     Disk,
@@ -28,18 +29,16 @@ from bettercompute.daemon.instances.runtime import (
     Tap,
     shutdown_s,
 )
+from bettercompute.daemon.instances.surroundings import Surroundings
 from bettercompute.daemon.instances.usage import Meter
 from bettercompute.daemon.tasks import run_with_background, wait_for_event
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_NAMESERVERS
-from bettercompute.text.quoting import printable
-from bettercompute.world import Clock
 
 __all__ = ["Instance", "Surroundings", "sentence_of"]
 
 _log = structlog.get_logger("bcd.instances")
 
-_MESSAGE_CHARS_MAX: Final = 1_000
 _WITHOUT_RUNTIME: Final = frozenset({Step.ADMIT, Step.ACCEPT, Step.REST, Step.DISCARD})
 _RUNTIME_RETRY_S: Final = 1.0
 _POLL_S: Final = 0.1
@@ -48,27 +47,6 @@ _WANTED_S: Final = 0.5
 _AT_REST_S: Final = 600
 
 _T = TypeVar("_T")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
-    """What the instances of a host share."""
-
-    ports: Ports
-    runtime_name: str
-    clock: Clock
-    boot_id: str
-    places: Places
-    fetch_secret: Callable[[str, str], Awaitable[bytes]]
-    """Takes a reference and an allocation id."""
-    apply_rules: Callable[[], Awaitable[None]]
-    rules_soon: Callable[[], None]
-    look_soon: Callable[[], None]
-    report_soon: Callable[[], None]
-    is_blocked: Callable[[messages.InstanceSpec], bool]
-    """Returns whether a guest that is about to end stands in the way of this one."""
-    lend_devices: Callable[[messages.InstanceSpec], Awaitable[None]] | None = None
-    """Raises `InstanceFailed` unless the guest may have its GPUs."""
 
 
 class _Overtaken(Exception):
@@ -94,12 +72,13 @@ class Instance:
         self._save_due = False
         self._wake = asyncio.Event()
         self._deleted = asyncio.Event()
+        self._mover = Mover(self, around)
         if record is not None:
             self._restore(record)
 
     def want(self, entry: messages.InstanceSpec) -> None:
         """Take a newer entry."""
-        self.situation.entry = entry
+        self.situation.entry, self.situation.may_receive = entry, False
         self.situation.failure = self._last_failure = None
         if entry.state == messages.INSTANCE_STATE_DELETED:
             self._deleted.set()
@@ -148,8 +127,14 @@ class Instance:
         if situation.record is None:
             return
         stalled = guest is not None and guest.stalled
-        self._count(running=state is GuestState.RUNNING and not stalled, traffic=traffic)
+        executes = state is GuestState.RUNNING and not stalled and handover.may_run(situation.record.move.stage)
+        self._count(running=executes, traffic=traffic)
+        if situation.layout != (layout := None if guest is None else guest.layout):
+            situation.layout = layout
+            self._around.report_soon()
         if guest is not None and state is GuestState.RUNNING:
+            if situation.record.move.move.incoming and not (executes and self._meter.cpu_reading + self._meter.cpu_ms):
+                self._meter = replace(self._meter, cpu_reading=guest.cpu_ms)  # taking the copy was not the guest's work
             self._meter, situation.cleared = self._meter.with_cpu(guest.cpu_ms), False
             self._meter = self._meter.with_disks(read_bytes=guest.read_bytes, written_bytes=guest.written_bytes)
             if guest.machine_type and guest.machine_type != self._machine_type:
@@ -175,15 +160,38 @@ class Instance:
             return
         try:
             async with self._around.places.quick:
-                await self._store()
+                await self.store()
         except OSError as error:
             _log.warning("the usage of an instance could not be stored", allocation_id=self._id, why=str(error))
         self._around.report_soon()
 
     async def run(self) -> None:
         """Follow the newest entry, until cancelled."""
+        try:
+            await self._follow()
+        finally:
+            await self._mover.close()
+
+    def wake(self) -> None:
+        """Look for the next step."""
+        self._wake.set()
+
+    def count_time(self, *, running: bool) -> None:
+        """Count the running time until now, and go on counting only if `running`."""
+        self._count(running=True, traffic=None)
+        self._count(running=running, traffic=None)
+
+    async def leave_network(self) -> None:
+        """Count the last of the guest's traffic, and remove its tap."""
+        if (traffic := (await self._ports.network.traffic([self._id])).get(self._id)) is not None:
+            self._meter = self._meter.with_traffic(received_bytes=traffic.received_bytes, sent_bytes=traffic.sent_bytes)
+        await self._ports.network.detach(self._record.entry)
+
+    async def _follow(self) -> None:
         situation = self.situation
         while True:
+            if situation.record is not None:
+                self._mover.follow()
             before = rules.status_of(situation)
             step, wait_ms = rules.next_step(situation, now_ms=self._around.clock.monotonic_ms())
             if step is not None and not wait_ms:
@@ -234,7 +242,7 @@ class Instance:
     async def _perform(self, step: Step) -> None:
         if step not in _WITHOUT_RUNTIME:
             self._require_runtime()
-        perform = {
+        steps: dict[Step, Callable[[], Awaitable[None]]] = {
             Step.ADMIT: self._admit,
             Step.ACCEPT: self._accept,
             Step.PREPARE: self._prepare,
@@ -246,8 +254,11 @@ class Instance:
             Step.CLEAR: self._clear,
             Step.REST: self._rest,
             Step.DISCARD: self._discard,
-        }[step]
-        await perform()
+            Step.SEND: partial(self._move, self._mover.send),
+            Step.RECEIVE: partial(self._move, self._mover.receive),
+            Step.SETTLE: partial(self._move, self._mover.settle),
+        }
+        await steps[step]()
 
     # The steps.
 
@@ -268,15 +279,18 @@ class Instance:
                 changed_at_ms=entry.changed_at_ms,
             )
         around = self._around
-        await self._write(Record(entry=entry, boot_id=around.boot_id, since_ms=around.clock.now_ms(), made=entry.made))
+        first = Record(entry=entry, boot_id=around.boot_id, since_ms=around.clock.now_ms(), made=entry.made)
+        if entry.move.incoming:
+            # In the first record, so that no later entry can boot this allocation from its image.
+            first = replace(first, move=messages.LiveMoveStatus(move=entry.move, stage=handover.RECEIVING))
+        await self._write(first)
+        self.situation.may_receive = entry.move.incoming and entry is self.situation.entry
 
     async def _accept(self) -> None:
-        entry, network = self.situation.entry, self._ports.network
+        entry = self.situation.entry
         if rules.leaves_network(self._record, entry):
             # Not only after its shutdown: until then the host would answer for the addresses.
-            traffic = (await network.traffic([self._id])).get(self._id)
-            self._count(running=self.situation.guest is GuestState.RUNNING, traffic=traffic)
-            await network.detach(self._record.entry)
+            await self.leave_network()
         await self._write(rules.accept(self._record, entry))
         self.situation.prepared = False
         # A guest that is about to end is looked at once more, for the last of its usage.
@@ -286,7 +300,7 @@ class Instance:
     async def _prepare(self) -> None:
         self._disks = await self._unless_overtaken(self._make_disks())
         if not self._record.made:
-            await self._store(made=True)
+            await self.store(made=True)
         self.situation.prepared = True
 
     async def _make_disks(self) -> tuple[Disk, ...]:
@@ -330,7 +344,7 @@ class Instance:
             if self.situation.entry.changed_at_ms > self._record.entry.changed_at_ms:
                 return  # overtaken while it waited for a place
             self.situation.prepared = self.situation.cleared = False
-            await self._store(phase=Phase.STARTING)
+            await self.store(phase=Phase.STARTING)
             tap = await self._attach()
             has_gpus = self._record.entry.device_ids or self._record.entry.booking_id
             if has_gpus and self._around.lend_devices is not None:
@@ -340,7 +354,7 @@ class Instance:
             )
             await self._ports.runtime.start(Plan(entry=entry, disks=self._disks, tap=tap))
             self._count(running=True, traffic=None)
-            await self._store(phase=Phase.UP, done_ms=self._record.entry.changed_at_ms)
+            await self.store(phase=Phase.UP, done_ms=self._record.entry.changed_at_ms)
         _log.info("a guest was started", allocation_id=self._id, name=self._record.entry.name)
 
     async def _adjust(self) -> None:
@@ -351,15 +365,18 @@ class Instance:
                 disks = self._ports.disks.attached(record.entry)
                 await self._ports.runtime.limit(Plan(entry=record.entry, disks=disks, tap=tap))
         await self._settle_snapshots(running=True)
+        if record.entry.took_over and record.done_ms != record.entry.changed_at_ms:
+            with contextlib.suppress(InstanceFailed):  # the next boot tries again
+                await self._seed()
         if record.phase is not Phase.UP or record.done_ms != record.entry.changed_at_ms:
-            await self._store(phase=Phase.UP, done_ms=record.entry.changed_at_ms, made=True, turned_off=False)
+            await self.store(phase=Phase.UP, done_ms=record.entry.changed_at_ms, made=True, turned_off=False)
 
     async def _press(self) -> None:
         situation = self.situation
         if situation.first_press_ms is None and not self._record.rests:
             await self._unless_overtaken(self._get_ready())  # a guest is not stopped for a start that cannot follow
         if self._record.phase is not Phase.STOPPING:
-            await self._store(phase=Phase.STOPPING)
+            await self.store(phase=Phase.STOPPING)
         async with self._touching():
             # The time counts even if the button fails, so that the power is cut in the end.
             situation.last_press_ms = self._around.clock.monotonic_ms()
@@ -368,7 +385,7 @@ class Instance:
             await self._ports.runtime.stop(self._id, force=False)
 
     async def _note_off(self) -> None:
-        await self._store(phase=Phase.STOPPING, turned_off=True)
+        await self.store(phase=Phase.STOPPING, turned_off=True)
         _log.info("a guest has turned itself off", allocation_id=self._id)
 
     async def _note_crash(self) -> None:
@@ -376,7 +393,7 @@ class Instance:
         message = "the guest has crashed and is started again: see `console --log`"
         if self.situation.guest is GuestState.OFF:
             message = "something on the host has ended the guest, which is started again: see the host's journal"
-        await self._store(phase=Phase.STOPPING)
+        await self.store(phase=Phase.STOPPING)
         if self.situation.entry.changed_at_ms == changed_at_ms:
             self._fail(Step.START, "crashed", message)
 
@@ -389,15 +406,25 @@ class Instance:
             situation.attached = False
             await network.detach(self._record.entry)
             self._meter = self._meter.without_readings()
-            await self._store(phase=Phase.DOWN, power_cut_ms=record.entry.changed_at_ms if is_late else 0)
+            await self.store(phase=Phase.DOWN, power_cut_ms=record.entry.changed_at_ms if is_late else 0)
         situation.cleared, situation.first_press_ms, situation.stalled = True, None, False
 
     async def _rest(self) -> None:
         record = self._record
         await self._require_disk(made=record.made or self.situation.entry.made)
         if record.done_ms != record.entry.changed_at_ms:
-            await self._store(done_ms=record.entry.changed_at_ms)
+            await self.store(done_ms=record.entry.changed_at_ms)
         self.situation.rested = True
+
+    async def _move(self, step: Callable[[], Awaitable[None]]) -> None:
+        """It takes no place, because a copy may take hours."""
+        self.touches += 1
+        try:
+            await step()
+        finally:
+            self.touches += 1
+            self.situation.looked = False
+            self._around.rules_soon()
 
     async def _discard(self) -> None:
         async with self._around.places.quick:
@@ -424,7 +451,8 @@ class Instance:
         if record.entry.changed_at_ms > self.situation.entry.changed_at_ms:
             self.situation.entry = record.entry
 
-    async def _store(self, **values: Any) -> None:
+    async def store(self, **values: Any) -> None:
+        """Write the record with these values."""
         if values.get("phase", self._record.phase) is not self._record.phase:
             values["since_ms"] = self._around.clock.now_ms()
         await self._write(replace(self._record, **values))
@@ -500,18 +528,3 @@ class Instance:
         tap = await self._ports.network.attach(self._record.entry) if self._record.entry.networks else None
         self.situation.attached = True
         return tap
-
-
-def sentence_of(error: Exception) -> tuple[str, str]:
-    """Return the reason and the sentence for an error of a port, fit for a report."""
-    if isinstance(error, InstanceFailed):
-        reason, message = error.reason, error.message
-    elif isinstance(error, RuntimeDown):
-        reason, message = "runtime-down", str(error)
-    elif isinstance(error, OSError):
-        full = error.errno in {errno.ENOSPC, errno.EDQUOT}
-        reason, message = ("no-disk", f"{error}: free some space on the host") if full else ("host-error", str(error))
-    else:
-        _log.error("unexpected error while working on instances", exc_info=error)
-        reason, message = "bug", f"{type(error).__name__}: {error}"
-    return reason, printable(message[:_MESSAGE_CHARS_MAX])

@@ -112,19 +112,23 @@ class LibvirtKvm:
             await self._start(plan)
 
     async def _start(self, plan: Plan) -> None:
+        await self.define(plan)
+        # libvirt-guests may have saved the guest's memory at a shutdown. That does not fit disks that have changed.
+        start = ("start", NAME_PREFIX + plan.entry.allocation_id, "--force-boot")
+        await virsh(*start, unless="already (active|running)", timeout_s=_START_TIMEOUT_S)
+
+    async def define(self, plan: Plan, edit: Callable[[str], str] = str) -> None:
+        """Define the domain, with the XML that `edit` makes of the usual one."""
         allocation_id = plan.entry.allocation_id
-        definition = await asyncio.to_thread(self._write_definition, plan)
+        definition = await asyncio.to_thread(self._write_definition, plan, edit)
         try:
             await virsh("define", os.fspath(definition))
         finally:
             self._forget(allocation_id)
         with file_errors():
             host_shutdown.enlist(allocation_id, shutdown_s(plan.entry))
-        # libvirt-guests may have saved the guest's memory at a shutdown. That does not fit disks that have changed.
-        start = ("start", NAME_PREFIX + allocation_id, "--force-boot")
-        await virsh(*start, unless="already (active|running)", timeout_s=_START_TIMEOUT_S)
 
-    def _write_definition(self, plan: Plan) -> Path:
+    def _write_definition(self, plan: Plan, edit: Callable[[str], str] = str) -> Path:
         if self._settings.accelerator == "kvm" and not _KVM.exists():
             raise _no_kvm(f"the host has no {_KVM}")
         folder = folder_of(self._settings.folder, plan.entry.allocation_id)
@@ -147,7 +151,7 @@ class LibvirtKvm:
                 direct_io=_has_direct_io(plan.disks[0].path),
                 nested=self._settings.nested,
             )
-            LocalFiles().write_synced(folder / _DEFINITION, xml.encode())
+            LocalFiles().write_synced(folder / _DEFINITION, edit(xml).encode())
         return folder / _DEFINITION
 
     async def stop(self, allocation_id: str, *, force: bool) -> None:
@@ -288,6 +292,7 @@ class LibvirtKvm:
             written_bytes=sum(count for key, count in values.items() if key.endswith(".wr.bytes")),
             stalled=(state, reason) == (_PAUSED, _PAUSED_BY_IO_ERROR),
             machine_type=definition.machine_type,
+            layout=definition.layout if found is GuestState.RUNNING else None,
         )
 
     async def _weigh(self, guests: Mapping[str, Definition]) -> None:

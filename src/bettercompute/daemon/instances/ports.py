@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Protocol, TypeAlias
 
+from bettercompute.daemon.instances.moving_ports import Moving
 from bettercompute.daemon.instances.rules import Record
 from bettercompute.daemon.instances.runtime import Disk, Runtime, Tap
 from bettercompute.protocol import messages
@@ -252,3 +253,4 @@ class Ports:
     """What `runtime` runs besides the host's default."""
     chains: Chains | None = None
     snapshots: DiskSnapshots | None = None
+    moving: Moving | None = None

@@ -158,12 +158,14 @@ def _encode(record: Record) -> bytes:
     values = {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
     # As bytes, the entry keeps the fields of a newer control plane.
     values |= {"entry": base64.b64encode(record.entry.SerializeToString()).decode()}
+    values |= {"move": base64.b64encode(record.move.SerializeToString()).decode()}
     return json.dumps(values | {"meter": dataclasses.asdict(record.meter)}).encode() + b"\n"
 
 
 def _decode(data: bytes) -> Record:
     values = json.loads(data)
     values["entry"] = messages.InstanceSpec.FromString(base64.b64decode(values["entry"], validate=True))
+    values["move"] = messages.LiveMoveStatus.FromString(base64.b64decode(values.get("move", ""), validate=True))
     values["phase"] = Phase(values["phase"])
     values["meter"] = _of_known_fields(Meter, values["meter"])
     record = _of_known_fields(Record, values)

@@ -12,6 +12,7 @@ from enum import Enum, StrEnum, auto
 from typing import Final
 
 from bettercompute.capacity.hardware import machine_uuid
+from bettercompute.daemon.instances import handover
 from bettercompute.daemon.instances.checks import is_backup, problem_of
 from bettercompute.daemon.instances.runtime import GuestState, shutdown_s
 from bettercompute.daemon.instances.usage import Meter
@@ -30,9 +31,12 @@ __all__ = [
     "disks_at_rest",
     "failure_after",
     "fit",
+    "for_network",
     "leaves_network",
+    "needs_line",
     "next_step",
     "overtakes",
+    "peer_stage",
     "stands_in_way",
     "status_of",
 ]
@@ -87,6 +91,11 @@ class Step(Enum):
     REST = auto()
     """Check that the disk of a stopped instance is still there."""
     DISCARD = auto()
+    SEND = auto()
+    """Copy the running guest to another host, and decide whose it is."""
+    RECEIVE = auto()
+    SETTLE = auto()
+    """Take the next stage of a live move, and carry it out."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,6 +117,8 @@ class Record:
     """The one with which the guest has last run here."""
     power_cut_ms: int = 0
     """`changed_at_ms` of the last entry for which the guest did not shut down in time."""
+    move: messages.LiveMoveStatus = field(default_factory=messages.LiveMoveStatus)
+    """Its part in its last live move."""
 
     @property
     def deleted(self) -> bool:
@@ -117,12 +128,17 @@ class Record:
     @property
     def rests(self) -> bool:
         """Whether the guest is meant not to run."""
-        return self.turned_off or self.entry.state != _RUNNING
+        return self.turned_off or not _wants_guest(self.entry, self.move)
+
+    @property
+    def has_addresses(self) -> bool:
+        """Whether the guest's addresses are this host's, and not those of the other host of a live move."""
+        return handover.may_run(self.move.stage)
 
     @property
     def forced(self) -> bool:
         """Whether a stop or restart that cuts the power at once has yet to be carried out."""
-        return self.entry.forced_at_ms > self.done_ms
+        return self.entry.forced_at_ms > self.done_ms or self.move.stage in handover.BARRED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -161,6 +177,46 @@ class Situation:
     """While `held`: the entry that the disks are known to fit."""
     stalled: bool = False
     """The guest waits for space on the host's disk."""
+    layout: int | None = None
+    may_receive: bool = False
+    """This process has admitted the allocation for a guest that arrives, and has not begun to take it."""
+    peer_stage: handover.Stage = handover.NONE
+    """What the other host of a live move has said on their link."""
+    percent: int = 0
+
+
+def _wants_guest(entry: messages.InstanceSpec, move: messages.LiveMoveStatus) -> bool:
+    is_arriving = entry.move.incoming and entry.state != _DELETED
+    return move.stage not in handover.BARRED and (entry.state == _RUNNING or is_arriving)
+
+
+def peer_stage(situation: Situation) -> handover.Stage:
+    """Return what a host knows of the other host of a live move, from their link or through the control plane."""
+    record = situation.record
+    if record is not None and record.move.move.incoming and record.entry.took_over == record.move.move.move_id:
+        return handover.RELEASED
+    return situation.peer_stage
+
+
+def needs_line(situation: Situation) -> bool:
+    """Return whether the other host of a live move may still have to hear from this one."""
+    record = situation.record
+    if record is None or record.deleted or record.move.stage == handover.NONE:
+        return False
+    if record.move.stage not in handover.FINAL:
+        return True
+    if record.move.move.incoming or situation.peer_stage in handover.FINAL:
+        return False
+    return record.move.stage == handover.RELEASED or record.entry.move.move_id == record.move.move.move_id
+
+
+def for_network(record: Record) -> messages.InstanceSpec:
+    """Return an entry as `Network.apply` takes it: not deleted, and `incoming` while it must get no routes."""
+    entry = changed(record.entry, state=messages.INSTANCE_STATE_STOPPED if record.deleted else record.entry.state)
+    entry.ClearField("move")
+    if not record.has_addresses:
+        entry.move.incoming = True
+    return entry
 
 
 def changed(entry: messages.InstanceSpec, **values: int | str) -> messages.InstanceSpec:
@@ -177,7 +233,7 @@ def accept(record: Record, entry: messages.InstanceSpec) -> Record:
     if entry.state == _DELETED and problem_of(entry):
         # A delete needs only its ids, and the tap is removed by the values with which it was made.
         entry = changed(before, state=_DELETED, changed_at_ms=entry.changed_at_ms)
-    ends = entry.state != _RUNNING or entry.boots > before.boots or entry.rebuilds > before.rebuilds
+    ends = not _wants_guest(entry, record.move) or entry.boots > before.boots or entry.rebuilds > before.rebuilds
     ends = ends or entry.device_ids != before.device_ids or leaves_network(record, entry)
     return replace(
         record,
@@ -192,7 +248,8 @@ def leaves_network(record: Record, entry: messages.InstanceSpec) -> bool:
     before = record.entry
     if record.phase is Phase.DOWN or entry.state == _DELETED:
         return False
-    return entry.instance_id != before.instance_id or _addresses(entry) != _addresses(before)
+    has_passed = entry.instance_id != before.instance_id and not before.move.incoming
+    return has_passed or _addresses(entry) != _addresses(before)
 
 
 def stands_in_way(other: Situation, entry: messages.InstanceSpec) -> bool:
@@ -260,8 +317,23 @@ def _step_of(situation: Situation) -> Step | None:
         return _step_of_deleted(situation, record)
     if situation.entry.changed_at_ms > record.entry.changed_at_ms:
         return Step.ACCEPT
+    if record.move.stage != handover.NONE and not record.move.settled:
+        return _step_of_moving(situation, record)
     if not situation.looked:
         return None
+    is_to_leave = record.entry.HasField("move") and record.entry.move.move_id != record.move.move.move_id
+    return _step_of_guest(situation, record) or (Step.SEND if is_to_leave and record.has_addresses else None)
+
+
+def _step_of_moving(situation: Situation, record: Record) -> Step | None:
+    stage = record.move.stage
+    if stage == handover.RECEIVING and situation.may_receive:
+        return Step.RECEIVE
+    is_waiting = stage == handover.RECEIVED == handover.next_stage(stage, peer=peer_stage(situation))
+    return None if is_waiting else Step.SETTLE
+
+
+def _step_of_guest(situation: Situation, record: Record) -> Step | None:
     if situation.guest is GuestState.RUNNING:
         return _step_of_running(situation, record)
     return _step_of_down(situation, record) if record.phase is Phase.DOWN else _step_of_ended(situation, record)
@@ -279,7 +351,7 @@ def _step_of_deleted(situation: Situation, record: Record) -> Step | None:
 
 
 def _step_of_running(situation: Situation, record: Record) -> Step | None:
-    if record.phase is Phase.STOPPING or record.entry.state != _RUNNING:
+    if record.phase is Phase.STOPPING or not _wants_guest(record.entry, record.move):
         return Step.CLEAR if record.forced else Step.PRESS
     adjusted = record.phase is Phase.UP and situation.attached and record.done_ms == record.entry.changed_at_ms
     return None if adjusted else Step.ADJUST
@@ -305,7 +377,7 @@ def _step_of_down(situation: Situation, record: Record) -> Step | None:
     if not record.rests:
         return Step.START if situation.prepared else Step.PREPARE
     # A backup may be deleted before the first start, as after the move of a stopped instance.
-    needs_disks = record.made or is_backup(record.entry.image)
+    needs_disks = (record.made or is_backup(record.entry.image)) and record.move.stage not in handover.BARRED
     return Step.PREPARE if needs_disks and not situation.prepared else Step.REST
 
 
@@ -346,6 +418,11 @@ def status_of(situation: Situation, *, runtime_down: str = "") -> messages.Insta
     if record is not None:
         status.made, status.since_ms, status.machine_type = record.made, record.since_ms, record.machine_type
         status.usage.CopyFrom(record.meter.usage())
+        if situation.layout is not None:
+            status.layout = situation.layout
+        if record.move.stage != handover.NONE and record.move.move.move_id in (entry.move.move_id, entry.took_over):
+            status.move.CopyFrom(record.move)
+            status.move.percent = situation.percent
         if not record.deleted:
             status.addresses.extend(text.partition("/")[0] for net in record.entry.networks for text in net.addresses)
     return status
@@ -359,6 +436,8 @@ def _state_of(situation: Situation) -> tuple[messages.InstanceState.ValueType, s
         return _DELETED, LOST, "the host has deleted this instance before, and does not make it again: delete it"
     if failure is not None:
         return _DELETED if failure.reason == LOST else messages.INSTANCE_STATE_FAILED, failure.reason, failure.message
+    if record is not None and entry.state == _RUNNING and (away := _state_without_guest(situation, record)):
+        return away
     if record is not None and not record.deleted and record.done_ms == entry.changed_at_ms:
         if record.phase is Phase.UP and situation.stalled:
             cure = "it goes on by itself, and loses no data, when you have freed space there"
@@ -372,6 +451,22 @@ def _state_of(situation: Situation) -> tuple[messages.InstanceState.ValueType, s
         if record.phase is Phase.DOWN and record.rests:
             return messages.INSTANCE_STATE_STOPPED, *_remark(record)
     return messages.INSTANCE_STATE_CHANGING, "", ""
+
+
+def _state_without_guest(
+    situation: Situation, record: Record
+) -> tuple[messages.InstanceState.ValueType, str, str] | None:
+    """Return the state of an instance that is to run, where a live move keeps this allocation from running it."""
+    stage, move_id = record.move.stage, record.move.move.move_id
+    if stage == handover.RELEASED and situation.entry.move.move_id == move_id:
+        return _RUNNING, "", ""  # on the new host, to which the control plane is about to give the instance
+    if stage in handover.BARRED:
+        problem = "a live move has left the guest on another host, so these disks never start again"
+        return messages.INSTANCE_STATE_FAILED, "moved-away", f"{problem}: back them up if you need them, and delete it"
+    if stage == handover.RECEIVED and situation.entry.took_over != move_id:
+        problem = "the guest has arrived by a live move, and is paused until its old host says whether it runs on there"
+        return messages.INSTANCE_STATE_FAILED, "move-undecided", f"{problem}: start bcd on that host"
+    return None
 
 
 def _remark(record: Record) -> tuple[str, str]:

@@ -117,6 +117,8 @@ class Guest:
     """It is paused until the host's disk has space for its write."""
     machine_type: str = ""
     """QEMU's, with its version."""
+    layout: int | None = None
+    """The version of the devices with which it was booted. 0: an earlier release has booted it."""
 
 
 class Runtime(Protocol):

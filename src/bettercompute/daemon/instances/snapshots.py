@@ -15,8 +15,9 @@ from pathlib import Path
 import structlog
 
 from bettercompute.capacity import backup_chains
+from bettercompute.daemon.instances.failures import sentence_of
 from bettercompute.daemon.instances.folders import SCRATCH
-from bettercompute.daemon.instances.instance import Instance, sentence_of
+from bettercompute.daemon.instances.instance import Instance
 from bettercompute.daemon.instances.places import Places
 from bettercompute.daemon.instances.ports import Chains, Copy, Destination, Ports, Progress, Secret
 from bettercompute.daemon.instances.runtime import CopyingRuntime, Disk, InstanceFailed, copies_only_stopped

@@ -14,7 +14,8 @@ import structlog
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.instances import rules
 from bettercompute.daemon.instances.checks import is_id, is_obeyed, problem_of
-from bettercompute.daemon.instances.instance import Instance, Surroundings, sentence_of
+from bettercompute.daemon.instances.failures import sentence_of
+from bettercompute.daemon.instances.instance import Instance, Surroundings
 from bettercompute.daemon.instances.places import Places
 from bettercompute.daemon.instances.ports import Ports, Progress, Secret, Traffic
 from bettercompute.daemon.instances.rules import Phase
@@ -90,7 +91,7 @@ class Worker:
         self._loaded = self._looked = self._has_rules = False
         self._runtime_down = ""
         self._rules_lock = asyncio.Lock()
-        self._applied: list[tuple[str, int]] | None = None
+        self._applied: list[tuple[str, int, bool]] | None = None
 
     def take(self, entries: Iterable[messages.InstanceSpec]) -> None:
         """Take the entries of a signed spec. An older entry changes nothing, and neither does a missing one."""
@@ -337,13 +338,10 @@ class Worker:
                 for _, instance in sorted(self._instances.items())
                 if (record := instance.situation.record) and not (record.deleted and record.phase is Phase.DOWN)
             ]
-            versions = [(record.entry.allocation_id, record.entry.changed_at_ms) for record in records]
+            versions = [(one.entry.allocation_id, one.entry.changed_at_ms, one.has_addresses) for one in records]
             if versions != self._applied:
                 self._applied = None
-                stopped = messages.INSTANCE_STATE_STOPPED
-                await self.ports.network.apply(
-                    [rules.changed(one.entry, state=stopped) if one.deleted else one.entry for one in records]
-                )
+                await self.ports.network.apply(list(map(rules.for_network, records)))
                 self._applied = versions
                 if self._has_rules != bool(records):
                     self._has_rules = bool(records)

@@ -25,7 +25,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.capacity import hosts, room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import chains, moves, relocation
+from bettercompute.services.instances import chains, live_moves, moves, relocation
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import capacity, drains, instance_workflows, instances
@@ -57,6 +57,7 @@ class Leaving:
     is_moving: bool = False
     is_restarting: bool = False
     """Its move has turned back, and its guest does not run again yet."""
+    is_live: bool = False
 
 
 async def check_host(queries: Queries, node_id: str) -> None:
@@ -78,6 +79,7 @@ async def begin(
     asked_by: str,
     selector: str = "",
     scope: Sequence[Requirement] = (),
+    live: bool = False,
 ) -> None:
     """Disable a host and let the controller empty it. Each requirement of `scope` has a single value."""
     await check_host(transaction, node_id)
@@ -85,15 +87,15 @@ async def begin(
     _requirements(text)
     await hosts.disable(context, transaction, [node_id], asked_by=asked_by)
     staying = await _residents(transaction, node_id)
-    if staying:
+    if not all(_goes_live(one, live=live) for one in staying):
         await chains.store_named(context, transaction, None)
-    await drains.begin(transaction, node_id, asked_by=asked_by, selector=text)
+    await drains.begin(transaction, node_id, asked_by=asked_by, selector=text, live=live)
     await context.record(
         transaction,
         actor=asked_by,
         action="capacity.drain",
         target=f"node/{node_id}",
-        details={"instances": len(staying), "selector": selector},
+        details={"instances": len(staying), "selector": selector} | ({"live": True} if live else {}),
     )
 
 
@@ -104,6 +106,7 @@ async def forecast(
     selector: str = "",
     scope: Sequence[Requirement] = (),
     since_ms: int | None = None,
+    live: bool = False,
 ) -> list[Leaving]:
     """Return a host's instances in the order in which they move, each with where it would go.
 
@@ -118,13 +121,12 @@ async def forecast(
     demands: dict[str, Demand] = {}
     for one in residents:
         leaving = _by_last_move(one, latest.get(one.instance_id), since_ms=since_ms)
+        leaving = replace(leaving, is_live=_goes_live(one, live=live))
         if halt and not (leaving.is_moving or leaving.reason):
             leaving = replace(leaving, reason=halt)
         if not (leaving.is_moving or leaving.reason):
             try:
-                await chains.choose_store(context, queries, [node_id])
-                await moves.check_movable(queries, one)
-                demands[one.instance_id] = await relocation.demand(queries, one.entry, destination, avoid=[node_id])
+                demands[one.instance_id] = await _demand(context, leaving, destination)
             except Refused as refused:
                 leaving = replace(leaving, reason=refused.message)
         found.append(leaving)
@@ -168,7 +170,7 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
         return False
     if not all(host.is_reported for host in await capacity.hosts(database, node_ids=[node_id])):
         return False  # as after a restore. A move would stop its guest, and then wait for that report
-    left = await forecast(context, node_id, selector=drain.selector, since_ms=drain.since_ms)
+    left = await forecast(context, node_id, selector=drain.selector, since_ms=drain.since_ms, live=drain.live)
     if any(leaving.is_restarting for leaving in left):
         return False
     for leaving in left:
@@ -183,12 +185,27 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
 
 async def _move(context: ServiceContext, transaction: Transaction, *, instance: Instance, drain: Drain) -> None:
     destination = Destination(selector=_requirements(drain.selector))
-    await moves.begin(context, transaction, instance, destination, asked_by=drain.asked_by)
+    begin_move = live_moves.begin if _goes_live(instance, live=drain.live) else moves.begin
+    await begin_move(context, transaction, instance, destination, asked_by=drain.asked_by)
     # Only now is the host locked.
     node_id = instance.node_id
     has_changed = await drains.get(transaction, node_id) != drain or await drains.count_moves(transaction, node_id) > 1
     if has_changed or await ask(transaction, node_id, drain) is not None:
         raise refuse(Reason.CONFLICT, f"the drain of {node_id} has changed")
+
+
+def _goes_live(instance: Instance, *, live: bool) -> bool:
+    """A guest that does not run goes through the store in any drain, because that restarts nothing."""
+    return live and instance.state not in (State.STOPPED, State.OFF)
+
+
+async def _demand(context: ServiceContext, leaving: Leaving, destination: Destination) -> Demand:
+    queries, instance = context.database, leaving.instance
+    if leaving.is_live:
+        return await live_moves.demand(queries, instance, destination)
+    await chains.choose_store(context, queries, [instance.node_id])
+    await moves.check_movable(queries, instance)
+    return await relocation.demand(queries, instance.entry, destination, avoid=[instance.node_id])
 
 
 async def _residents(queries: Queries, node_id: str) -> list[Instance]:

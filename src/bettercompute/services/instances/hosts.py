@@ -22,7 +22,7 @@ from bettercompute.services.bookings import hosts as bookings
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import booked as booked_instances
-from bettercompute.services.instances import losses, metering, networks, rows
+from bettercompute.services.instances import live_moves, losses, metering, networks, rows
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.store import capacity, conditions, instance_samples, instances
 from bettercompute.store import specs as stored_specs
@@ -73,6 +73,8 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
     else:
         taken = _Taken(live=lost)
     live = taken.live
+    if taken.complete:
+        live = await live_moves.end_forgotten(context, transaction, node_id, live, now_ms=host.now_ms)
     if booked.granted is not None and taken.complete:
         live = await booked_instances.follow(context, transaction, node_id, live, booked.granted, now_ms=host.now_ms)
     await _publish(context, transaction, node_id, host, sections.compose(live), booked)

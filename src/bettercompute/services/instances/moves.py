@@ -27,7 +27,7 @@ from bettercompute.workflows import move
 from bettercompute.workflows.copying import Copied, Failed
 from bettercompute.workflows.move import Facts, Phase, Side
 
-__all__ = ["TYPE", "begin", "cancel", "check_movable", "take_step", "with_entry"]
+__all__ = ["TYPE", "Move", "begin", "cancel", "check_movable", "take_step", "with_entry", "write"]
 
 TYPE: Final = "move"
 
@@ -86,7 +86,7 @@ async def begin(
     )
     if not entry.made:  # the new host makes the disks from the instance's own image
         await chains.admit_like(transaction, entry.image, node_id=target, like=held.node_id)
-    await _write(context, transaction, workflow, stopped, node_id=held.node_id, before=held)
+    await write(context, transaction, workflow, stopped, node_id=held.node_id, before=held)
     await context.record(
         transaction,
         actor=asked_by,
@@ -187,14 +187,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         node_ids=workflow.node_ids if is_uploading else workflow.node_ids[1:],
         uploads=is_uploading and await copies.needs_dispatch(transaction, workflow),
     )
-    found = await instances.get_many(transaction, [workflow.instance_id, workflow.data.get("second_id", "")])
-    under_way = _Move(
-        context=context,
-        workflow=workflow,
-        instance=next((one for one in found if one.instance_id == workflow.instance_id), None),
-        second=next((one for one in found if one.part_of == workflow.instance_id), None),
-        now_ms=await controller_runs.now_ms(transaction),
-    )
+    under_way = await Move.read(context, transaction, workflow)
     match move.next_step(await under_way.facts(transaction, verdict)):
         case move.CopyDisks(may_deliver):
             return await under_way.copy(transaction, may_deliver=may_deliver)
@@ -220,7 +213,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
 
 
 @dataclass(slots=True, kw_only=True)
-class _Move:
+class Move:
     """A move's rows, under the locks of both hosts."""
 
     context: ServiceContext
@@ -230,14 +223,30 @@ class _Move:
     """The row of the allocation that the instance does not have."""
     now_ms: int
 
+    @classmethod
+    async def read(cls, context: ServiceContext, transaction: Transaction, workflow: Workflow) -> Move:
+        """Read the rows of a workflow."""
+        found = await instances.get_many(transaction, [workflow.instance_id, workflow.data.get("second_id", "")])
+        return cls(
+            context=context,
+            workflow=workflow,
+            instance=next((one for one in found if one.instance_id == workflow.instance_id), None),
+            second=next((one for one in found if one.part_of == workflow.instance_id), None),
+            now_ms=await controller_runs.now_ms(transaction),
+        )
+
     async def facts(self, transaction: Transaction, verdict: Verdict) -> Facts:
+        """Return what decides the next step."""
         workflow, instance, data = self.workflow, self.instance, self.workflow.data
         phase = Phase(workflow.step)
         has_moved = phase in (Phase.STARTING, Phase.CLEANING)
         source, target = (self.second, instance) if has_moved else (instance, self.second)
         # The new host has made a copy that a restored database has forgotten, and has since reported it.
-        is_room_taken = phase in (Phase.STOPPING, Phase.COPYING) and await instances.has_allocation(
-            transaction, data["target_allocation_id"]
+        is_cold = not data.get("live")
+        is_room_taken = (
+            is_cold
+            and phase in (Phase.STOPPING, Phase.COPYING)
+            and await instances.has_allocation(transaction, data["target_allocation_id"])
         )
         return Facts(
             phase=phase,
@@ -249,7 +258,8 @@ class _Move:
                 or instance.entry.allocation_id != data["target_allocation_id" if has_moved else "source_allocation_id"]
                 # No request changes a stopped entry meanwhile, except by deleting it.
                 or (
-                    not has_moved
+                    is_cold
+                    and not has_moved
                     and instance.entry.state != messages.INSTANCE_STATE_DELETED
                     and instance.entry.changed_at_ms != data["changed_at_ms"]
                 )
@@ -263,6 +273,7 @@ class _Move:
         )
 
     async def copy(self, transaction: Transaction, *, may_deliver: bool) -> bool:
+        """Carry out `move.CopyDisks`. Return whether another step can follow at once."""
         instance = self._instance
         if self.workflow.step != Phase.COPYING:
             # The new host's report replaces the old one's, so the move itself must tell of a power cut.
@@ -281,23 +292,25 @@ class _Move:
             entry.image.firmware = firmware
             target = self.workflow.node_ids[1]
             await chains.admit(transaction, entry.image, node_id=target)
-            await _write(self.context, transaction, self.workflow, entry, node_id=target, before=None)
+            await write(self.context, transaction, self.workflow, entry, node_id=target, before=None)
             await self.enter(transaction, Phase.ARRIVING, second_id=entry.instance_id)
         return False
 
     async def switch(self, transaction: Transaction) -> None:
+        """Carry out `move.Switch`."""
         there = await self._reserved(transaction) if self.second is None else self.second.entry
-        second_id = await self._exchange(
+        second_id = await self.exchange(
             transaction, there, node_id=self.workflow.node_ids[1], state=self._wanted, suffix="old"
         )
         await self.enter(transaction, Phase.STARTING, second_id=second_id, was_switched=True)
 
     async def turn_back(self, transaction: Transaction, reason: str, message: str) -> None:
+        """Carry out `move.TurnBack`."""
         instance, noted = self._instance, dict[str, Any]()
         await copies.stop(self.context, transaction, self.workflow)
         if self.workflow.step == Phase.STARTING and self.second is not None:
             source = self.workflow.node_ids[0]
-            noted["second_id"] = await self._exchange(
+            noted["second_id"] = await self.exchange(
                 transaction, self.second.entry, node_id=source, state=_STOPPED, suffix="new"
             )
             has_not_started = instance.state is State.FAILED and not is_paused(instance.state, reason=instance.reason)
@@ -317,6 +330,7 @@ class _Move:
         )
 
     async def resume(self, transaction: Transaction, *, keep: bool) -> None:
+        """Carry out `move.Resume`."""
         instance, second, message = self._instance, self.second, self.workflow.data["message"]
         if remark := self.workflow.data.get("remark"):
             message += f"; {remark}"
@@ -341,6 +355,7 @@ class _Move:
         await self._end(transaction, self.workflow.data["reason"], message)
 
     async def abandon(self, transaction: Transaction, reason: str, message: str, *, keep: bool) -> None:
+        """Carry out `move.Abandon`."""
         if keep and self.second is not None and self.second.state not in (State.DELETING, State.DELETED):
             # Its entry stays as it is: a newer one would undo what its host knows better.
             await instances.reveal(transaction, self.second.instance_id)
@@ -360,6 +375,7 @@ class _Move:
             await room.set_state(transaction, allocation_id, "ended")
 
     async def enter(self, transaction: Transaction, phase: Phase, **noted: Any) -> None:
+        """Store the step, and further data."""
         changed = replace(self.workflow, step=phase, data={**self.workflow.data, **noted})
         self.workflow = await instance_workflows.update(transaction, changed)
 
@@ -395,7 +411,7 @@ class _Move:
             allocation_id=data["target_allocation_id"], placement=held.share.placement, device_ids=data["device_ids"]
         )
 
-    async def _exchange(
+    async def exchange(
         self,
         transaction: Transaction,
         there: messages.InstanceSpec,
@@ -414,8 +430,8 @@ class _Move:
         left = self._aside(instance.entry, suffix)
         if self.second is not None:
             await instances.remove(transaction, [self.second.instance_id])
-        await _write(self.context, transaction, self.workflow, entry, node_id=node_id, before=instance)
-        await _write(self.context, transaction, self.workflow, left, node_id=instance.node_id, before=instance)
+        await write(self.context, transaction, self.workflow, entry, node_id=node_id, before=instance)
+        await write(self.context, transaction, self.workflow, left, node_id=instance.node_id, before=instance)
         return left.instance_id
 
     def _aside(self, entry: messages.InstanceSpec, suffix: str) -> messages.InstanceSpec:
@@ -424,14 +440,14 @@ class _Move:
 
     async def _rewrite(self, transaction: Transaction, row: Instance, state: messages.InstanceState.ValueType) -> None:
         entry = handover.later(row.entry, now_ms=self.now_ms, state=state)
-        await _write(self.context, transaction, self.workflow, entry, node_id=row.node_id, before=row)
+        await write(self.context, transaction, self.workflow, entry, node_id=row.node_id, before=row)
 
     async def _end(self, transaction: Transaction, reason: str, message: str) -> None:
         state = WorkflowState.CANCELLED if reason in (move.CANCELLED, CALLER_REVOKED, PAUSED) else WorkflowState.FAILED
         await workflows.end(self.context, transaction, self.workflow, state, reason=reason, message=message)
 
 
-async def _write(
+async def write(
     context: ServiceContext,
     transaction: Transaction,
     workflow: Workflow,

@@ -19,7 +19,7 @@ from bettercompute.store import instances, outbox
 from bettercompute.store.database import Transaction
 from bettercompute.store.instances import Instance
 
-__all__ = ["hold", "write"]
+__all__ = ["failure_event", "hold", "write"]
 
 _ALLOCATION_STATES: Final = {State.DELETING: "ending", State.DELETED: "ended"}
 _LOST_REASON: Final = "host-lost"
@@ -102,6 +102,17 @@ async def write(
                 )
             )
     await outbox.publish(transaction, events)
+
+
+def failure_event(context: ServiceContext, instance: Instance, *, reason: str, message: str) -> outbox.NewEvent:
+    """Return the event for an instance whose guest does not run, although its host has not said so."""
+    entry, node_id = instance.entry, instance.node_id
+    named = {"instanceId": entry.instance_id, "name": entry.name, "owner": entry.owner, "nodeId": node_id}
+    states = {"state": State.FAILED.value, "before": instance.state.value, "adopted": False}
+    payload = named | states | {"reason": reason, "message": message}
+    return outbox.NewEvent(
+        id=context.world.ids.uuid7(), type=telemetry.EVENT_INSTANCE_FAILED, node_id=node_id, payload=payload
+    )
 
 
 def _is_given_up(item: Learned, stored: Instance | None) -> bool:

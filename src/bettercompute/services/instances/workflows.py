@@ -18,7 +18,7 @@ from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import copies
+from bettercompute.services.instances import copies, rows
 from bettercompute.services.secrets.rules import check_node_access
 from bettercompute.store import capacity, instance_workflows, instances, outbox
 from bettercompute.store.database import Transaction
@@ -26,7 +26,7 @@ from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.store.interruptions import may_continue
 
-__all__ = ["TakeStep", "ask", "begin", "busy", "cancel", "end", "note_failure", "store_of", "take_step"]
+__all__ = ["TakeStep", "ask", "begin", "busy", "call_person", "cancel", "end", "note_failure", "store_of", "take_step"]
 
 TakeStep: TypeAlias = Callable[[ServiceContext, Transaction, Workflow], Awaitable[bool]]
 """One step of a running workflow, under the locks of its hosts. It returns whether another can follow at once."""
@@ -56,14 +56,18 @@ async def begin(
     data: Mapping[str, Any],
     other_node_ids: Sequence[str] = (),
     store: Store | None = None,
+    copies_through_store: bool = True,
 ) -> Workflow:
     """Store a running workflow, under the host's lock. Refuses if the instance has one.
 
     It streams into `store`. Without one, it makes plain copies in the configured store.
     """
     node_ids = [instance.node_id, *other_node_ids]
-    data, store = (data, store_of(context)) if store is None else ({**data, "store": store.name}, store)
-    if not store.is_signed and (secret := store.authorization):
+    if store is not None:
+        data = {**data, "store": store.name}
+    elif copies_through_store:
+        store = store_of(context)
+    if store is not None and not store.is_signed and (secret := store.authorization):
         # The broker would refuse too, but only after a move has stopped its guest.
         await check_node_access(transaction, [secret], node_ids=node_ids, allowed=[secret])
     if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
@@ -171,6 +175,15 @@ async def ask(
     elif workflow.reason in (PAUSED, RESTORED):
         shown = replace(workflow, reason="", message="")
     return workflow if shown == workflow else await instance_workflows.update(transaction, shown), verdict
+
+
+async def call_person(
+    context: ServiceContext, transaction: Transaction, workflow: Workflow, reason: str, message: str
+) -> None:
+    """Say why a workflow cannot go on by itself, and send the event for an instance that needs somebody."""
+    await instance_workflows.update(transaction, replace(workflow, reason=reason, message=message))
+    if (instance := await instances.get(transaction, workflow.instance_id)) is not None:
+        await outbox.publish(transaction, [rows.failure_event(context, instance, reason=reason, message=message)])
 
 
 async def note_failure(transaction: Transaction, *, workflow_id: str, error: str) -> None:

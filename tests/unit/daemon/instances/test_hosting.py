@@ -26,7 +26,7 @@ def hosting(runtime, config, root=None):
 
 
 async def test_the_room_is_that_of_the_machine_and_of_the_file_system_that_will_hold_the_folder(tmp_path):
-    config = DaemonConfig(instances=InstancesSettings(folder=tmp_path / "not" / "yet"))
+    config = DaemonConfig(state_dir=tmp_path, instances=InstancesSettings(folder=tmp_path / "not" / "yet"))
     room, storage = await hosting("libvirt-kvm", config, recorded_host(tmp_path / "root", "gpu_server")).measure()
     assert [(one.numa_node, one.cpus) for one in room.processors] == [(0, "0-1,4-5"), (1, "2-3,6-7")]
     pages = {(one.numa_node, one.size_bytes): one.count for one in room.huge_pages}
@@ -44,6 +44,7 @@ def test_a_driver_lists_its_runtime_itself_and_pins_no_processors(monkeypatch):
         "instance.placement",
         "instance.cpu-limit",
         "instance.snapshots",
+        "instance.live-move",
     }
 
 

@@ -61,6 +61,8 @@ class Card:
     queues: int = 1
     connections: int = 0
     """How many it may have tracked. 0: the host's default."""
+    is_elsewhere: bool = False
+    """During a live move, the other host has its addresses."""
 
 
 _STAND_IN_ADDRESSES: Final = (ip_address("192.88.99.201"), ip_address("3fff:bc:1::1"))
@@ -107,6 +109,7 @@ def card_of(entry: messages.InstanceSpec) -> Card:
             # Only QEMU is told of several queues, and such a tap refuses a program that does not ask for them.
             queues=min(max(entry.vcpus, 1), _QUEUES_MAX) if entry.runtime == LIBVIRT_KVM else 1,
             connections=entry.limits.connections,
+            is_elsewhere=entry.move.incoming,
         )
     except (ValueError, Refused) as error:
         raise InstanceFailed(

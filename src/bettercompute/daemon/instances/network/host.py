@@ -128,6 +128,39 @@ class HostNetwork:
             queues = max(card.queues, 2) if (await read_tap(card.tap)).multi_queue else 1
         return Tap(name=card.tap, mac_address=card.mac_address, queues=queues)
 
+    async def expect(self, entry: messages.InstanceSpec, *, queues: int) -> Tap:
+        """Give a guest that arrives a tap without routes, of the kind that it has on its old host."""
+        card = card_of(entry)
+        with _as_failure():
+            async with self._lock:
+                routing = await self._look()
+                _check_reachable(card, routing)
+                await self._enforce(routing)
+                await self._add_tap(replace(card, queues=queues), routing)
+                await run_ip([f"link set {card.tap} up"])
+        return Tap(name=card.tap, mac_address=card.mac_address, queues=queues)
+
+    async def take_over(self, entry: messages.InstanceSpec, connections: Sequence[messages.TrackedConnection]) -> None:
+        """Give that guest its connections and routes. Its old host may still answer for it, so nobody is asked."""
+        if not entry.networks:
+            return
+        card = replace(card_of(entry), is_elsewhere=False)
+        with _as_failure():
+            async with self._lock:
+                if card.tap in (cards := self._cards or {}) and card.tap in tap_counters():
+                    self._cards = cards | {card.tap: card}
+                    routing = await self._look()
+                    await run_blocking(lambda: netlink.track_connections(connections, card.prefixes))
+                    await run_ip(self._wiring(card, routing))
+                    await _answer_for(_proxies(card, routing), routing)
+
+    async def connections(self, entry: messages.InstanceSpec) -> list[messages.TrackedConnection]:
+        """Return the connections that a guest has opened. Behind NAT they have this host's address, and end."""
+        if not entry.networks or (card := card_of(entry)).nat:
+            return []
+        with _as_failure():
+            return await run_blocking(lambda: netlink.connections_from(card.prefixes))
+
     async def detach(self, entry: messages.InstanceSpec) -> None:
         """Remove a guest's tap, and with it its routes, and stop answering for its addresses."""
         with _as_failure():
@@ -227,13 +260,16 @@ class HostNetwork:
         await self._enforce(routing)
         # Another guest with the same address may have passed its probe at the same time.
         _check_routes(card, routing)
+        await self._add_tap(card, routing)
+        await run_ip(self._wiring(card, routing))
+        await _answer_for(_proxies(card, routing), routing)
+
+    async def _add_tap(self, card: Card, routing: Routing) -> None:
         await run_blocking(lambda: netlink.forget_connections(card.prefixes))
         if card.tap not in routing.interfaces:
             await run_ip(new_tap(card.tap, multi_queue=card.queues > 1))
             await self._counters.begin(card.tap)
         kernel_settings.configure_tap(card)
-        await run_ip(self._wiring(card, routing))
-        await _answer_for(_proxies(card, routing), routing)
 
     async def _remove(self, name: str, *, even_if_held: bool) -> None:
         async with self._lock:
@@ -257,7 +293,7 @@ class HostNetwork:
         await self._enforce(routing)
         attached = [card for card in (self._cards or {}).values() if card.tap in routing.interfaces]
         wanted: set[tuple[Address, str]] = set()
-        for card in attached:
+        for card in (card for card in attached if not card.is_elsewhere):
             if kernel_settings.lacks_settings(card):
                 kernel_settings.configure_tap(card)
             try:
@@ -350,6 +386,15 @@ def _as_failure() -> Iterator[None]:
 
 async def _check_addresses(card: Card, routing: Routing) -> None:
     """Raise `InstanceFailed` unless the host can give a guest its addresses without taking them from anybody."""
+    probes = _check_reachable(card, routing)
+    holders = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))
+    for (address, interface), holder in zip(probes, holders, strict=True):
+        if holder:
+            raise _in_use(f"the machine {holder} on {interface.name} answers for {address}")
+
+
+def _check_reachable(card: Card, routing: Routing) -> list[tuple[Address, Interface]]:
+    """Raise `InstanceFailed` unless this host can route a guest's addresses. Return where others might have them."""
     _check_routes(card, routing)
     others = [each for name, each in routing.interfaces.items() if not name.startswith(TAP_PREFIX)]
     probes: list[tuple[Address, Interface]] = []
@@ -381,10 +426,7 @@ async def _check_addresses(card: Card, routing: Routing) -> None:
             on_segment = any(address in own.network for own in interface.addresses)
             if interface.mac_address and interface.carrier and (on_segment or interface.name in uplinks):
                 probes.append((address, interface))
-    holders = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))
-    for (address, interface), holder in zip(probes, holders, strict=True):
-        if holder:
-            raise _in_use(f"the machine {holder} on {interface.name} answers for {address}")
+    return probes
 
 
 def _check_routes(card: Card, routing: Routing) -> None:

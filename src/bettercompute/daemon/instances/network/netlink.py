@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
+from itertools import islice
 from typing import Final
 
 from bettercompute.daemon.instances.network.cards import Address, Prefix
+from bettercompute.protocol import messages
 
 __all__ = [
     "Step",
     "changes_of_routing",
     "changes_of_rules",
+    "connections_from",
     "forget_connections",
     "heard",
     "steps",
     "traces",
+    "track_connections",
     "track_datagrams",
 ]
 
@@ -33,6 +38,12 @@ _ORIGINAL, _REPLY, _ZONE = 1, 2, 18
 _ADDRESSES: Final = 1
 _NEW, _CREATE, _ACKNOWLEDGE = 0x100, 0x400, 0x4
 _PROTOCOL, _TIMEOUT = 2, 7
+_STATUS, _PROTOCOL_STATE = 3, 4
+_SEEN_REPLY, _ASSURED, _CONFIRMED = 2, 4, 8
+# TCP's state ESTABLISHED, and for each direction its flag and mask not to check a window that nobody has seen.
+_ESTABLISHED: Final = ((1, b"\3"), (4, b"\x08\x08"), (5, b"\x08\x08"))
+_CONNECTIONS_MAX: Final = 100_000
+_TIMEOUT_MS_MAX: Final = 2**32 - 1
 _GROUP_NFTABLES: Final = 7
 _GROUP_TRACES: Final = 9
 # From <linux/netfilter/nf_tables.h> and <linux/netfilter.h>.
@@ -62,41 +73,92 @@ class Step:
 
 def forget_connections(prefixes: Sequence[Prefix]) -> None:
     """Delete the tracked connections of these addresses, which would pass the rules of their next holder. It blocks."""
-    with _open(_NETFILTER) as listing, _open(_NETFILTER) as deleting:
-        for prefix in prefixes:
-            family = bytes([socket.AF_INET if prefix.version == 4 else socket.AF_INET6, 0, 0, 0])
-            start = prefix.network_address.packed[: prefix.prefixlen // 8]
-            listing.send(_message(_GET, _REQUEST | _DUMP, family))
-            for connection in _dump(listing):
-                # Searching the bytes first saves parsing the connections of all others.
-                if start not in connection:
-                    continue
-                found = _attributes(connection[len(family) :])
-                ends = [
-                    each
-                    for way in (_ORIGINAL, _REPLY)
-                    for each in _attributes(_attributes(found[way])[_ADDRESSES]).values()
-                ]
-                if any(ip_address(end) in prefix for end in ends):
-                    zone = _attribute(_ZONE, found[_ZONE]) if _ZONE in found else b""
-                    deleting.send(
-                        _message(_DELETE, _REQUEST, family + _attribute(_ORIGINAL | _NESTED, found[_ORIGINAL]) + zone)
-                    )
+    with _open(_NETFILTER) as deleting:
+        for prefix, found in _connections_near(prefixes):
+            ends = [
+                each
+                for way in (_ORIGINAL, _REPLY)
+                for each in _attributes(_attributes(found[way])[_ADDRESSES]).values()
+            ]
+            if any(ip_address(end) in prefix for end in ends):
+                zone = _attribute(_ZONE, found[_ZONE]) if _ZONE in found else b""
+                named = _attribute(_ORIGINAL | _NESTED, found[_ORIGINAL]) + zone
+                deleting.send(_message(_DELETE, _REQUEST, _family(prefix.version) + named))
+
+
+def connections_from(prefixes: Sequence[Prefix]) -> list[messages.TrackedConnection]:
+    """Return the answered connections of TCP and UDP that these addresses have opened. It blocks."""
+    opened = []
+    for prefix, found in _connections_near(prefixes):
+        original = _attributes(found[_ORIGINAL])
+        (source, target), ports = _attributes(original[_ADDRESSES]).values(), _attributes(original[_PROTOCOL])
+        protocol, state = ports[1][0], _attributes(_attributes(found.get(_PROTOCOL_STATE, b"")).get(1, b"")).get(1)
+        is_open = protocol == socket.IPPROTO_UDP or (protocol == socket.IPPROTO_TCP and state == _ESTABLISHED[0][1])
+        if is_open and ip_address(source) in prefix and int.from_bytes(found[_STATUS]) & _SEEN_REPLY:
+            opened.append(
+                messages.TrackedConnection(
+                    protocol=protocol,
+                    source=source,
+                    source_port=int.from_bytes(ports[2]),
+                    target=target,
+                    target_port=int.from_bytes(ports[3]),
+                    timeout_ms=min(1000 * int.from_bytes(found[_TIMEOUT]), _TIMEOUT_MS_MAX),
+                )
+            )
+        if len(opened) == _CONNECTIONS_MAX:
+            break
+    return opened
+
+
+def track_connections(connections: Iterable[messages.TrackedConnection], prefixes: Sequence[Prefix]) -> None:
+    """Track those connections that one of these addresses has opened. Another host has named them. It blocks."""
+    established = _attribute(1 | _NESTED, b"".join(_attribute(*each) for each in _ESTABLISHED))
+    with _open(_NETFILTER) as line:
+        for one in islice(connections, _CONNECTIONS_MAX):
+            with contextlib.suppress(ValueError, OverflowError):
+                source, target = (ip_address(one.source), one.source_port), (ip_address(one.target), one.target_port)
+                is_own = source[0].version == target[0].version and any(source[0] in prefix for prefix in prefixes)
+                if is_own and one.protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
+                    body = _connection(one.protocol, source, target, timeout_s=one.timeout_ms // 1000)
+                    body += _attribute(_STATUS, (_SEEN_REPLY | _ASSURED | _CONFIRMED).to_bytes(4))
+                    if one.protocol == socket.IPPROTO_TCP:
+                        body += _attribute(_PROTOCOL_STATE | _NESTED, established)
+                    line.send(_message(_NEW, _REQUEST | _CREATE, body))
 
 
 def track_datagrams(source: tuple[Address, int], target: tuple[Address, int]) -> None:
     """Track a flow of UDP for a few seconds, as if its first datagram had passed."""
-    family, first = (socket.AF_INET, 1) if source[0].version == 4 else (socket.AF_INET6, 3)
-    body = bytes([family, 0, 0, 0]) + _attribute(_TIMEOUT, (10).to_bytes(4))
-    for way, ends in ((_ORIGINAL, (source, target)), (_REPLY, (target, source))):
-        addresses = b"".join(_attribute(first + side, end[0].packed) for side, end in enumerate(ends))
-        ports = b"".join(_attribute(2 + side, end[1].to_bytes(2)) for side, end in enumerate(ends))
-        protocol = _attribute(_PROTOCOL | _NESTED, _attribute(1, bytes([socket.IPPROTO_UDP])) + ports)
-        body += _attribute(way | _NESTED, _attribute(_ADDRESSES | _NESTED, addresses) + protocol)
+    body = _connection(socket.IPPROTO_UDP, source, target, timeout_s=10)
     with _open(_NETFILTER) as line:
         line.send(_message(_NEW, _REQUEST | _CREATE | _ACKNOWLEDGE, body))
         if error := -struct.unpack_from("=i", line.recv(_DATAGRAM_BYTES), _MESSAGE.size)[0]:
             raise OSError(error, "the kernel does not track a connection: load the module nf_conntrack_netlink")
+
+
+def _family(version: int) -> bytes:
+    return bytes([socket.AF_INET if version == 4 else socket.AF_INET6, 0, 0, 0])
+
+
+def _connections_near(prefixes: Sequence[Prefix]) -> Iterator[tuple[Prefix, dict[int, bytes]]]:
+    """Yield at least the connections of each prefix. Searching the bytes first saves parsing those of all others."""
+    with _open(_NETFILTER) as listing:
+        for prefix in prefixes:
+            family, start = _family(prefix.version), prefix.network_address.packed[: prefix.prefixlen // 8]
+            listing.send(_message(_GET, _REQUEST | _DUMP, family))
+            yield from ((prefix, _attributes(one[len(family) :])) for one in _dump(listing) if start in one)
+
+
+def _connection(protocol: int, source: tuple[Address, int], target: tuple[Address, int], *, timeout_s: int) -> bytes:
+    body, first = (
+        _family(source[0].version) + _attribute(_TIMEOUT, timeout_s.to_bytes(4)),
+        1 if source[0].version == 4 else 3,
+    )
+    for way, ends in ((_ORIGINAL, (source, target)), (_REPLY, (target, source))):
+        addresses = b"".join(_attribute(first + side, end[0].packed) for side, end in enumerate(ends))
+        ports = b"".join(_attribute(2 + side, end[1].to_bytes(2)) for side, end in enumerate(ends))
+        named = _attribute(_PROTOCOL | _NESTED, _attribute(1, bytes([protocol])) + ports)
+        body += _attribute(way | _NESTED, _attribute(_ADDRESSES | _NESTED, addresses) + named)
+    return body
 
 
 def traces() -> socket.socket:

@@ -93,6 +93,50 @@ INSTANCE_STATE_DELETED: InstanceState.ValueType  # 5
 """Gone; nothing of it is left."""
 Global___InstanceState: _TypeAlias = InstanceState  # noqa: Y015
 
+class _LiveMoveStage:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LiveMoveStageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LiveMoveStage.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LIVE_MOVE_STAGE_UNSPECIFIED: _LiveMoveStage.ValueType  # 0
+    """It has no part in one."""
+    LIVE_MOVE_STAGE_SENDING: _LiveMoveStage.ValueType  # 1
+    """The old host copies the guest."""
+    LIVE_MOVE_STAGE_KEPT: _LiveMoveStage.ValueType  # 2
+    """The old host goes on running it. This is final."""
+    LIVE_MOVE_STAGE_RELEASED: _LiveMoveStage.ValueType  # 3
+    """The old host never runs it again. This is final."""
+    LIVE_MOVE_STAGE_RECEIVING: _LiveMoveStage.ValueType  # 4
+    """The new host takes the copy."""
+    LIVE_MOVE_STAGE_RECEIVED: _LiveMoveStage.ValueType  # 5
+    """The new host has all of it, paused, and waits for the old host's decision."""
+    LIVE_MOVE_STAGE_TAKEN: _LiveMoveStage.ValueType  # 6
+    """The new host runs it. This is final."""
+    LIVE_MOVE_STAGE_DROPPED: _LiveMoveStage.ValueType  # 7
+    """The new host never runs it. This is final."""
+
+class LiveMoveStage(_LiveMoveStage, metaclass=_LiveMoveStageEnumTypeWrapper):
+    """How far one host has got with a live move. It is on that host's disk before anybody learns of it."""
+
+LIVE_MOVE_STAGE_UNSPECIFIED: LiveMoveStage.ValueType  # 0
+"""It has no part in one."""
+LIVE_MOVE_STAGE_SENDING: LiveMoveStage.ValueType  # 1
+"""The old host copies the guest."""
+LIVE_MOVE_STAGE_KEPT: LiveMoveStage.ValueType  # 2
+"""The old host goes on running it. This is final."""
+LIVE_MOVE_STAGE_RELEASED: LiveMoveStage.ValueType  # 3
+"""The old host never runs it again. This is final."""
+LIVE_MOVE_STAGE_RECEIVING: LiveMoveStage.ValueType  # 4
+"""The new host takes the copy."""
+LIVE_MOVE_STAGE_RECEIVED: LiveMoveStage.ValueType  # 5
+"""The new host has all of it, paused, and waits for the old host's decision."""
+LIVE_MOVE_STAGE_TAKEN: LiveMoveStage.ValueType  # 6
+"""The new host runs it. This is final."""
+LIVE_MOVE_STAGE_DROPPED: LiveMoveStage.ValueType  # 7
+"""The new host never runs it. This is final."""
+Global___LiveMoveStage: _TypeAlias = LiveMoveStage  # noqa: Y015
+
 class _SectionConvergence:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1894,6 +1938,8 @@ class InstanceSpec(_message.Message):
     SUSPENDED_WITH_OWNER_FIELD_NUMBER: _builtins.int
     STARTS_AT_RESUME_FIELD_NUMBER: _builtins.int
     RESIZING_FIELD_NUMBER: _builtins.int
+    MOVE_FIELD_NUMBER: _builtins.int
+    TOOK_OVER_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Names the instance."""
     allocation_id: _builtins.str
@@ -1966,6 +2012,8 @@ class InstanceSpec(_message.Message):
     """That suspension has stopped it, so its end starts it."""
     resizing: _builtins.bool
     """The guest may still run with its former size, whose room is kept until this entry has been carried out."""
+    took_over: _builtins.str
+    """The id of a live move whose old host has released the guest to this allocation, or was declared lost."""
     @_builtins.property
     def image(self) -> Global___InstanceImage:
         """The image."""
@@ -2005,6 +2053,10 @@ class InstanceSpec(_message.Message):
     @_builtins.property
     def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceSnapshot]:
         """Needs `instance.snapshots`."""
+
+    @_builtins.property
+    def move(self) -> Global___LiveMove:
+        """The live move that this allocation is an end of; absent: none. Needs `instance.live-move`."""
 
     def __init__(
         self,
@@ -2054,14 +2106,368 @@ class InstanceSpec(_message.Message):
         suspended_with_owner: _builtins.bool = ...,
         starts_at_resume: _builtins.bool = ...,
         resizing: _builtins.bool = ...,
+        move: Global___LiveMove | None = ...,
+        took_over: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "limits", b"limits", "network_policy", b"network_policy", "placement", b"placement", "rescue_image", b"rescue_image"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "limits", b"limits", "move", b"move", "network_policy", b"network_policy", "placement", b"placement", "rescue_image", b"rescue_image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "erases_for", b"erases_for", "forced_at_ms", b"forced_at_ms", "hostname", b"hostname", "image", b"image", "instance_id", b"instance_id", "left_over", b"left_over", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "protected", b"protected", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "snapshots", b"snapshots", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "erases_for", b"erases_for", "forced_at_ms", b"forced_at_ms", "hostname", b"hostname", "image", b"image", "instance_id", b"instance_id", "left_over", b"left_over", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "move", b"move", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "protected", b"protected", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "snapshots", b"snapshots", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "took_over", b"took_over", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InstanceSpec: _TypeAlias = InstanceSpec  # noqa: Y015
+
+@_typing.final
+class HostLink(_message.Message):
+    """How other hosts reach a host over WireGuard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PUBLIC_KEY_FIELD_NUMBER: _builtins.int
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    public_key: _builtins.bytes
+    """X25519."""
+    endpoint: _builtins.str
+    """`ADDRESS:PORT`, of UDP."""
+    def __init__(
+        self,
+        *,
+        public_key: _builtins.bytes = ...,
+        endpoint: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "public_key", b"public_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostLink: _TypeAlias = HostLink  # noqa: Y015
+
+@_typing.final
+class LiveMove(_message.Message):
+    """A move of a running guest, as one of its two hosts is told of it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MOVE_ID_FIELD_NUMBER: _builtins.int
+    INCOMING_FIELD_NUMBER: _builtins.int
+    PEER_FIELD_NUMBER: _builtins.int
+    BANDWIDTH_BITS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    CANCELLED_FIELD_NUMBER: _builtins.int
+    move_id: _builtins.str
+    """A UUID, the same on both hosts."""
+    incoming: _builtins.bool
+    """This is the new host. Its entry is STOPPED, so that only the handover lets a guest run."""
+    bandwidth_bits_per_second: _builtins.int
+    """0: no limit."""
+    cancelled: _builtins.bool
+    """The old host keeps the guest, unless it has released it already."""
+    @_builtins.property
+    def peer(self) -> Global___HostLink:
+        """The other host."""
+
+    def __init__(
+        self,
+        *,
+        move_id: _builtins.str = ...,
+        incoming: _builtins.bool = ...,
+        peer: Global___HostLink | None = ...,
+        bandwidth_bits_per_second: _builtins.int = ...,
+        cancelled: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["peer", b"peer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bandwidth_bits_per_second", b"bandwidth_bits_per_second", "cancelled", b"cancelled", "incoming", b"incoming", "move_id", b"move_id", "peer", b"peer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LiveMove: _TypeAlias = LiveMove  # noqa: Y015
+
+@_typing.final
+class LiveMoveStatus(_message.Message):
+    """An allocation's part in its last live move."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MOVE_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    PERCENT_FIELD_NUMBER: _builtins.int
+    PAUSE_MS_FIELD_NUMBER: _builtins.int
+    SETTLED_FIELD_NUMBER: _builtins.int
+    stage: Global___LiveMoveStage.ValueType
+    """How far this host has got."""
+    reason: _builtins.str
+    """Why it has given up, as a short stable code."""
+    message: _builtins.str
+    """The same for people."""
+    percent: _builtins.int
+    """How much the old host has copied of what it knows so far."""
+    pause_ms: _builtins.int
+    """For how long the guest was paused, as the new host has measured it; 0: not known."""
+    settled: _builtins.bool
+    """It has carried out a final stage."""
+    @_builtins.property
+    def move(self) -> Global___LiveMove:
+        """As its entry had it."""
+
+    def __init__(
+        self,
+        *,
+        move: Global___LiveMove | None = ...,
+        stage: Global___LiveMoveStage.ValueType = ...,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+        percent: _builtins.int = ...,
+        pause_ms: _builtins.int = ...,
+        settled: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["move", b"move"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "move", b"move", "pause_ms", b"pause_ms", "percent", b"percent", "reason", b"reason", "settled", b"settled", "stage", b"stage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LiveMoveStatus: _TypeAlias = LiveMoveStatus  # noqa: Y015
+
+@_typing.final
+class LiveMoveWord(_message.Message):
+    """What one host of a live move tells the other over their link. A field that is left out stays as it was said before."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STAGE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    HARDWARE_FIELD_NUMBER: _builtins.int
+    SEED_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    COPIED_FIELD_NUMBER: _builtins.int
+    CONNECTIONS_FIELD_NUMBER: _builtins.int
+    PAUSED_MS_FIELD_NUMBER: _builtins.int
+    stage: Global___LiveMoveStage.ValueType
+    """Its own."""
+    reason: _builtins.str
+    """As in `LiveMoveStatus`."""
+    message: _builtins.str
+    """As in `LiveMoveStatus`."""
+    seed: _builtins.bytes
+    """With it: the guest's disk for cloud-init, which libvirt does not copy, because it is read-only."""
+    copied: _builtins.bool
+    """From the old host: the guest is paused, and all of it is sent."""
+    paused_ms: _builtins.int
+    """With RELEASED: for how long the guest has been paused."""
+    @_builtins.property
+    def hardware(self) -> Global___GuestHardware:
+        """From the old host, first."""
+
+    @_builtins.property
+    def target(self) -> Global___MigrationTarget:
+        """From the new host: it is ready."""
+
+    @_builtins.property
+    def connections(self) -> _containers.RepeatedCompositeFieldContainer[Global___TrackedConnection]:
+        """After that: the connections that the guest has opened."""
+
+    def __init__(
+        self,
+        *,
+        stage: Global___LiveMoveStage.ValueType = ...,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+        hardware: Global___GuestHardware | None = ...,
+        seed: _builtins.bytes = ...,
+        target: Global___MigrationTarget | None = ...,
+        copied: _builtins.bool = ...,
+        connections: _abc.Iterable[Global___TrackedConnection] | None = ...,
+        paused_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hardware", b"hardware", "target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connections", b"connections", "copied", b"copied", "hardware", b"hardware", "message", b"message", "paused_ms", b"paused_ms", "reason", b"reason", "seed", b"seed", "stage", b"stage", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LiveMoveWord: _TypeAlias = LiveMoveWord  # noqa: Y015
+
+@_typing.final
+class GuestHardware(_message.Message):
+    """What a running guest has, besides what its entry says. The new host checks each value."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class CapabilitiesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bool
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    LAYOUT_FIELD_NUMBER: _builtins.int
+    MACHINE_TYPE_FIELD_NUMBER: _builtins.int
+    EMULATED_FIELD_NUMBER: _builtins.int
+    CPU_MODEL_FIELD_NUMBER: _builtins.int
+    CPU_FEATURES_FIELD_NUMBER: _builtins.int
+    CPU_FEATURES_OFF_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
+    FIRMWARE_BYTES_FIELD_NUMBER: _builtins.int
+    VARIABLES_BYTES_FIELD_NUMBER: _builtins.int
+    SMM_FIELD_NUMBER: _builtins.int
+    CAPABILITIES_FIELD_NUMBER: _builtins.int
+    layout: _builtins.int
+    """The version of bcd's choice of devices."""
+    machine_type: _builtins.str
+    """QEMU's, with its version."""
+    emulated: _builtins.bool
+    """Its processor is emulated."""
+    cpu_model: _builtins.str
+    """QEMU's name of the processor; empty: all that the emulator has."""
+    queues: _builtins.int
+    """Of its network card."""
+    firmware_bytes: _builtins.int
+    """The size of its UEFI firmware; 0: it has a BIOS."""
+    variables_bytes: _builtins.int
+    """The size of its UEFI variables."""
+    smm: _builtins.bool
+    """That firmware needs System Management Mode."""
+    @_builtins.property
+    def cpu_features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What it has beyond that model."""
+
+    @_builtins.property
+    def cpu_features_off(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What it lacks of that model."""
+
+    @_builtins.property
+    def capabilities(self) -> _containers.ScalarMap[_builtins.str, _builtins.bool]:
+        """The migration capabilities of the old host's QEMU, each with whether libvirt has set it by itself."""
+
+    def __init__(
+        self,
+        *,
+        layout: _builtins.int = ...,
+        machine_type: _builtins.str = ...,
+        emulated: _builtins.bool = ...,
+        cpu_model: _builtins.str = ...,
+        cpu_features: _abc.Iterable[_builtins.str] | None = ...,
+        cpu_features_off: _abc.Iterable[_builtins.str] | None = ...,
+        queues: _builtins.int = ...,
+        firmware_bytes: _builtins.int = ...,
+        variables_bytes: _builtins.int = ...,
+        smm: _builtins.bool = ...,
+        capabilities: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "cpu_features", b"cpu_features", "cpu_features_off", b"cpu_features_off", "cpu_model", b"cpu_model", "emulated", b"emulated", "firmware_bytes", b"firmware_bytes", "layout", b"layout", "machine_type", b"machine_type", "queues", b"queues", "smm", b"smm", "variables_bytes", b"variables_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GuestHardware: _TypeAlias = GuestHardware  # noqa: Y015
+
+@_typing.final
+class MigrationTarget(_message.Message):
+    """Where a new host takes a guest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class CapabilitiesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bool
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    DISK_PORT_FIELD_NUMBER: _builtins.int
+    CAPABILITIES_FIELD_NUMBER: _builtins.int
+    disk_port: _builtins.int
+    """Of NBD, for the disks."""
+    @_builtins.property
+    def capabilities(self) -> _containers.ScalarMap[_builtins.str, _builtins.bool]:
+        """As in `GuestHardware`."""
+
+    def __init__(
+        self,
+        *,
+        disk_port: _builtins.int = ...,
+        capabilities: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "disk_port", b"disk_port"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MigrationTarget: _TypeAlias = MigrationTarget  # noqa: Y015
+
+@_typing.final
+class TrackedConnection(_message.Message):
+    """A connection that a guest has opened, whose answers its firewall admits."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    SOURCE_PORT_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    TARGET_PORT_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    protocol: _builtins.int
+    """6 or 17."""
+    source: _builtins.bytes
+    """The guest's address, in 4 or 16 bytes."""
+    source_port: _builtins.int
+    """Its port."""
+    target: _builtins.bytes
+    """The other end's address."""
+    target_port: _builtins.int
+    """Its port."""
+    timeout_ms: _builtins.int
+    """For how much longer it is tracked if nothing is sent."""
+    def __init__(
+        self,
+        *,
+        protocol: _builtins.int = ...,
+        source: _builtins.bytes = ...,
+        source_port: _builtins.int = ...,
+        target: _builtins.bytes = ...,
+        target_port: _builtins.int = ...,
+        timeout_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["protocol", b"protocol", "source", b"source", "source_port", b"source_port", "target", b"target", "target_port", b"target_port", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrackedConnection: _TypeAlias = TrackedConnection  # noqa: Y015
 
 @_typing.final
 class InstanceSnapshot(_message.Message):
@@ -2655,6 +3061,8 @@ class InstanceStatus(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     MADE_FIELD_NUMBER: _builtins.int
     MACHINE_TYPE_FIELD_NUMBER: _builtins.int
+    MOVE_FIELD_NUMBER: _builtins.int
+    LAYOUT_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Which."""
     state: Global___InstanceState.ValueType
@@ -2673,6 +3081,8 @@ class InstanceStatus(_message.Message):
     """The host has made its root disk."""
     machine_type: _builtins.str
     """QEMU's versioned machine type, once the guest has started."""
+    layout: _builtins.int
+    """As in `GuestHardware`, of the running guest; 0: an older bcd has booted it; absent: not known."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its addresses."""
@@ -2684,6 +3094,10 @@ class InstanceStatus(_message.Message):
     @_builtins.property
     def spec(self) -> Global___InstanceSpec:
         """The host's entry, where the node's spec has none or an older one. Only in the signed statement."""
+
+    @_builtins.property
+    def move(self) -> Global___LiveMoveStatus:
+        """Absent: it was never part of one."""
 
     def __init__(
         self,
@@ -2700,12 +3114,16 @@ class InstanceStatus(_message.Message):
         spec: Global___InstanceSpec | None = ...,
         made: _builtins.bool = ...,
         machine_type: _builtins.str = ...,
+        move: Global___LiveMoveStatus | None = ...,
+        layout: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_layout", b"_layout", "layout", b"layout", "move", b"move", "spec", b"spec", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "allocation_id", b"allocation_id", "changed_at_ms", b"changed_at_ms", "instance_id", b"instance_id", "machine_type", b"machine_type", "made", b"made", "message", b"message", "reason", b"reason", "since_ms", b"since_ms", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_layout", b"_layout", "addresses", b"addresses", "allocation_id", b"allocation_id", "changed_at_ms", b"changed_at_ms", "instance_id", b"instance_id", "layout", b"layout", "machine_type", b"machine_type", "made", b"made", "message", b"message", "move", b"move", "reason", b"reason", "since_ms", b"since_ms", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__layout: _TypeAlias = _typing.Literal["layout"]  # noqa: Y015
+    _WhichOneofArgType__layout: _TypeAlias = _typing.Literal["_layout", b"_layout"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__layout) -> _WhichOneofReturnType__layout | None: ...
 
 Global___InstanceStatus: _TypeAlias = InstanceStatus  # noqa: Y015
 
@@ -2767,6 +3185,7 @@ class HostRoom(_message.Message):
     TAKES_ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     LACKS_FIELD_NUMBER: _builtins.int
     CLUSTER_OWNER_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
     memory_bytes: _builtins.int
     """Memory, reserved huge pages included."""
     disk_bytes: _builtins.int
@@ -2797,6 +3216,10 @@ class HostRoom(_message.Message):
     def lacks(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostLack]:
         """What it lacks for some or all guests. An older daemon states nothing here."""
 
+    @_builtins.property
+    def link(self) -> Global___HostLink:
+        """Absent: it takes no part in live moves."""
+
     def __init__(
         self,
         *,
@@ -2810,10 +3233,11 @@ class HostRoom(_message.Message):
         takes_assignments: _builtins.bool = ...,
         lacks: _abc.Iterable[Global___HostLack] | None = ...,
         cluster_owner: _builtins.str | None = ...,
+        link: Global___HostLink | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_owner", b"_cluster_owner", "cluster_owner", b"cluster_owner"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_owner", b"_cluster_owner", "cluster_owner", b"cluster_owner", "link", b"link"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_owner", b"_cluster_owner", "cluster_owner", b"cluster_owner", "devices", b"devices", "disk_bytes", b"disk_bytes", "huge_pages", b"huge_pages", "in_cluster", b"in_cluster", "lacks", b"lacks", "memory_bytes", b"memory_bytes", "processors", b"processors", "runtimes", b"runtimes", "takes_assignments", b"takes_assignments"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_owner", b"_cluster_owner", "cluster_owner", b"cluster_owner", "devices", b"devices", "disk_bytes", b"disk_bytes", "huge_pages", b"huge_pages", "in_cluster", b"in_cluster", "lacks", b"lacks", "link", b"link", "memory_bytes", b"memory_bytes", "processors", b"processors", "runtimes", b"runtimes", "takes_assignments", b"takes_assignments"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__cluster_owner: _TypeAlias = _typing.Literal["cluster_owner"]  # noqa: Y015
     _WhichOneofArgType__cluster_owner: _TypeAlias = _typing.Literal["_cluster_owner", b"_cluster_owner"]  # noqa: Y015

@@ -1,0 +1,63 @@
+"""Which of two hosts may run a guest that moves. These are pure functions. See docs/internals/live-handover.md.
+
+Each host has a stage, which it writes to its disk before it acts on it or tells it. The stage is also its whole message
+to the other host, so a message may be lost, repeated or late. The old host alone decides, and only once.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+from bettercompute.protocol import messages
+
+__all__ = [
+    "BARRED",
+    "DROPPED",
+    "FINAL",
+    "KEPT",
+    "NONE",
+    "RECEIVED",
+    "RECEIVING",
+    "RELEASED",
+    "SENDING",
+    "TAKEN",
+    "Stage",
+    "may_run",
+    "next_stage",
+]
+
+Stage: TypeAlias = "messages.LiveMoveStage.ValueType"
+
+NONE: Final = messages.LIVE_MOVE_STAGE_UNSPECIFIED
+SENDING: Final = messages.LIVE_MOVE_STAGE_SENDING
+KEPT: Final = messages.LIVE_MOVE_STAGE_KEPT
+RELEASED: Final = messages.LIVE_MOVE_STAGE_RELEASED
+RECEIVING: Final = messages.LIVE_MOVE_STAGE_RECEIVING
+RECEIVED: Final = messages.LIVE_MOVE_STAGE_RECEIVED
+TAKEN: Final = messages.LIVE_MOVE_STAGE_TAKEN
+DROPPED: Final = messages.LIVE_MOVE_STAGE_DROPPED
+
+FINAL: Final = frozenset({KEPT, RELEASED, TAKEN, DROPPED})
+BARRED: Final = frozenset({RELEASED, DROPPED})
+"""Such an allocation never runs a guest again, whatever an entry says."""
+
+
+def next_stage(own: Stage, *, peer: Stage, copied: bool = False, troubled: bool = False) -> Stage:
+    """Return a host's next stage.
+
+    `copied`: its own part of the copy is done, which on the new host includes syncing the disks. `troubled`: it has
+    failed, timed out, been cancelled or restarted.
+    """
+    if own == SENDING:
+        return KEPT if troubled or peer == DROPPED else RELEASED if copied and peer == RECEIVED else own
+    if own == RECEIVING:
+        return DROPPED if troubled or peer == KEPT else RECEIVED if copied else own
+    if own == RECEIVED:
+        # No trouble ends this wait: the old host may have released the guest, and this is then its only copy.
+        return TAKEN if peer == RELEASED else DROPPED if peer == KEPT else own
+    return own
+
+
+def may_run(own: Stage) -> bool:
+    """Return whether a host in this stage may let the guest execute."""
+    return own in (NONE, SENDING, KEPT, TAKEN)

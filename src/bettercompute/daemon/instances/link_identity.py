@@ -1,0 +1,58 @@
+"""The key and the endpoint by which other hosts reach this one for live moves. See docs/vms/live-moves.md."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import socket
+from pathlib import Path
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from bettercompute.daemon.instance_settings import LINK_PORT, InstancesSettings, parse_endpoint
+from bettercompute.pki.durable_files import LocalFiles, replace_file
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import LINK_KEY_BYTES
+
+__all__ = ["KEY_FILE", "has_programs", "own_link", "private_key"]
+
+KEY_FILE: Final = "link.key"
+# No packet is sent to these. They stand for any place behind the default routes.
+_FAR: Final = {socket.AF_INET: "192.88.99.1", socket.AF_INET6: "3fff::1"}
+
+
+def has_programs() -> bool:
+    """Return whether wireguard-tools is installed."""
+    return shutil.which("wg") is not None
+
+
+def private_key(file: Path) -> bytes:
+    """Return this host's key, which is made at its first use. Raises `OSError`."""
+    files = LocalFiles()
+    if len(key := files.read(file) or b"") != LINK_KEY_BYTES:
+        replace_file(files, file, key := os.urandom(LINK_KEY_BYTES))
+    return key
+
+
+def own_link(settings: InstancesSettings, state_dir: Path) -> messages.HostLink | None:
+    """Return what the host signs into its report. None: it has no address to offer, or cannot store a key."""
+    if not (endpoint := settings.link_endpoint or _uplink_address(settings)):
+        return None
+    try:
+        public_key = X25519PrivateKey.from_private_bytes(private_key(state_dir / KEY_FILE)).public_key()
+    except OSError:
+        return None  # the host must still report its room
+    return messages.HostLink(public_key=public_key.public_bytes_raw(), endpoint=parse_endpoint(endpoint))
+
+
+def _uplink_address(settings: InstancesSettings) -> str:
+    uplink = settings.uplink if isinstance(settings.uplink, str) else next(iter(settings.uplink), "")
+    for family, far in _FAR.items():
+        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            if uplink:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, uplink.encode())
+            probe.connect((far, LINK_PORT))
+            return str(probe.getsockname()[0])
+    return ""

@@ -1,0 +1,130 @@
+"""What a live move needs of a host. The methods raise `InstanceFailed` or `RuntimeDown`."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from ipaddress import IPv6Address, IPv6Network
+from typing import Final, NamedTuple, Protocol, TypeAlias
+
+from bettercompute.daemon.instances.runtime import Disk, Plan, Tap
+from bettercompute.protocol import messages
+
+__all__ = ["INNER_NETWORK", "MEMORY_PORT", "WORDS_PORT", "Ends", "Link", "Migration", "Moving", "Streams", "ends_of"]
+
+INNER_NETWORK: Final = IPv6Network("fd6b:6263::/32")
+WORDS_PORT: Final = 51_872
+MEMORY_PORT: Final = 51_873
+
+Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class Ends(NamedTuple):
+    """The addresses of a move's hosts within the link."""
+
+    own: IPv6Address
+    peer: IPv6Address
+
+
+def ends_of(move: messages.LiveMove) -> Ends:
+    """Return addresses that only this move has, so that rules and sockets can be told apart by them."""
+    pair = INNER_NETWORK.network_address.packed[:4] + hashlib.sha256(move.move_id.encode()).digest()[:11]
+    old, new = IPv6Address(pair + b"\1"), IPv6Address(pair + b"\2")
+    return Ends(own=new, peer=old) if move.incoming else Ends(own=old, peer=new)
+
+
+class Link(Protocol):
+    """The way between two hosts, on which only they can speak."""
+
+    def to_peer(self, move: messages.LiveMove) -> AbstractAsyncContextManager[None]:
+        """Keep the link to a move's other host open."""
+        ...
+
+    async def listen(
+        self, ends: Ends, port: int, serve: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+    ) -> asyncio.Server:
+        """Take the other host's connections. It also raises `OSError`, like `dial`."""
+        ...
+
+    async def dial(self, ends: Ends, port: int) -> Streams:
+        """Connect to the other host."""
+        ...
+
+
+class Migration(Protocol):
+    """Copies a running guest's memory and disks. Each host calls only its own runtime."""
+
+    async def offer(self, plan: Plan) -> messages.GuestHardware:
+        """On the old host: begin, and say what the guest has."""
+        ...
+
+    async def expect(self, plan: Plan, hardware: messages.GuestHardware, ends: Ends) -> messages.MigrationTarget:
+        """On the new host: make a guest that waits for the copy, or refuse the hardware."""
+        ...
+
+    async def send(
+        self, plan: Plan, target: messages.MigrationTarget, ends: Ends, progress: Callable[[int], None]
+    ) -> None:
+        """On the old host: copy, and leave the guest paused. `progress` takes a percentage."""
+        ...
+
+    async def paused_ms(self, allocation_id: str) -> int:
+        """On the old host: return for how long the guest was paused before `send` returned."""
+        ...
+
+    async def finish(self, plan: Plan) -> None:
+        """On the new host: wait for the end of the copy, and sync the disks. The guest stays paused."""
+        ...
+
+    def hang_up(self, allocation_id: str) -> None:
+        """Close what this process has open for a copy, as its death would."""
+        ...
+
+    async def end(self, allocation_id: str, ends: Ends) -> None:
+        """Hang up, and abort the copy if it is under way, also that of an earlier process."""
+        ...
+
+    async def resume(self, allocation_id: str) -> None:
+        """Let the guest execute, if there is one."""
+        ...
+
+
+class MovingDisks(Protocol):
+    """What a live move needs beyond `Disks`."""
+
+    async def make_empty(self, entry: messages.InstanceSpec, *, seed: bytes) -> tuple[Disk, ...]:
+        """Make the disks into which a live move copies, and cloud-init's disk with this content."""
+        ...
+
+    async def seed_of(self, entry: messages.InstanceSpec) -> bytes:
+        """Return the content of cloud-init's disk."""
+        ...
+
+
+class MovingNetwork(Protocol):
+    """What a live move needs beyond `Network`."""
+
+    async def expect(self, entry: messages.InstanceSpec, *, queues: int) -> Tap:
+        """Give a guest that arrives by a live move a tap without routes."""
+        ...
+
+    async def take_over(self, entry: messages.InstanceSpec, connections: Sequence[messages.TrackedConnection]) -> None:
+        """Give that guest its routes and its connections, and answer for its addresses at once."""
+        ...
+
+    async def connections(self, entry: messages.InstanceSpec) -> list[messages.TrackedConnection]:
+        """Return the connections that a guest has opened, and that can outlive a move."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Moving:
+    """All through which a live move touches a host."""
+
+    link: Link
+    migration: Migration
+    disks: MovingDisks
+    network: MovingNetwork

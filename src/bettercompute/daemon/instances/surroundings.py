@@ -1,0 +1,34 @@
+"""What the worker lends to each of its instances."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from bettercompute.daemon.instances.places import Places
+from bettercompute.daemon.instances.ports import Ports
+from bettercompute.protocol import messages
+from bettercompute.world import Clock
+
+__all__ = ["Surroundings"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Surroundings:
+    """What the instances of a host share."""
+
+    ports: Ports
+    runtime_name: str
+    clock: Clock
+    boot_id: str
+    places: Places
+    fetch_secret: Callable[[str, str], Awaitable[bytes]]
+    """Takes a reference and an allocation id."""
+    apply_rules: Callable[[], Awaitable[None]]
+    rules_soon: Callable[[], None]
+    look_soon: Callable[[], None]
+    report_soon: Callable[[], None]
+    is_blocked: Callable[[messages.InstanceSpec], bool]
+    """Returns whether a guest that is about to end stands in the way of this one."""
+    lend_devices: Callable[[messages.InstanceSpec], Awaitable[None]] | None = None
+    """Raises `InstanceFailed` unless the guest may have its GPUs."""

@@ -1,0 +1,254 @@
+"""Begin the move of a running guest, and carry out the steps of `workflows.live_move`. See docs/vms/live-moves.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from bettercompute.capacity import handover, hardware, snapshots
+from bettercompute.capacity.placement import Demand
+from bettercompute.capacity.sections import Learned
+from bettercompute.capacity.states import State
+from bettercompute.errors import Refused
+from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.rollouts.workflows import WorkflowState
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import moves, relocation, rows, workflows
+from bettercompute.services.instances.relocation import Destination
+from bettercompute.store import controller_runs, instance_workflows, instances
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.instance_workflows import Workflow
+from bettercompute.store.instances import Instance
+from bettercompute.text.quoting import printable
+from bettercompute.workflows import live_move, move
+from bettercompute.workflows.live_move import Words
+from bettercompute.workflows.move import Phase
+
+__all__ = ["begin", "demand", "end_forgotten", "take_step"]
+
+_LIBVIRT: Final = "libvirt-kvm"
+_UNDECIDED: Final = "move-undecided"
+# libvirt takes a limit in whole MiB a second.
+_BITS_PER_SECOND_MIN: Final = 8 << 20
+
+
+async def demand(queries: Queries, instance: Instance, destination: Destination) -> Demand:
+    """Return what a running guest needs of its next host, or refuse one that cannot move live."""
+    entry, node_id = instance.entry, instance.node_id
+    signed = await _statement(queries, node_id)
+    status = _status_in(signed, entry.allocation_id)
+    obstacles = (
+        (instance.state is not State.RUNNING, f"it is {instance.state}, not running"),
+        (entry.runtime != _LIBVIRT, f"its runtime is {entry.runtime}"),
+        (entry.device_ids, "it has GPUs"),
+        (snapshots.kept(entry), "it has snapshots, which `instances snapshot --remove` removes"),
+        (entry.HasField("rescue_image"), "it is being rescued, which `instances rescue --cancel` ends"),
+        (not signed.room.HasField("link"), f"{node_id} has no link: upgrade its bcd, and install wireguard-tools"),
+        (status.HasField("layout") and not status.layout, "an older bcd has booted it: restart it once"),
+    )
+    if why := next((text for applies, text in obstacles if applies), ""):
+        raise refuse(Reason.CONFLICT, f"{entry.name} cannot move live, because {why}; or move it without --live")
+    await moves.check_movable(queries, instance)
+    needed = await relocation.demand(queries, entry, destination, avoid=[node_id])
+    return replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_LIVE_MOVE))
+
+
+async def begin(
+    context: ServiceContext,
+    transaction: Transaction,
+    instance: Instance,
+    destination: Destination,
+    *,
+    asked_by: str,
+    bits_per_second: int = 0,
+) -> Workflow:
+    """Take room on another host, and tell both hosts of each other. The transaction must hold no host's lock yet."""
+    entry = instance.entry
+    if 0 < bits_per_second < _BITS_PER_SECOND_MIN:
+        raise refuse(Reason.BAD_REQUEST, "the bandwidth of a move is too low: give 10Mbit or more")
+    if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
+        raise workflows.busy(instance, other)
+    if destination.node_id == instance.node_id:
+        raise refuse(Reason.CONFLICT, f"instance {entry.name} is on {instance.node_id} already: choose another host")
+    needed = await demand(transaction, instance, destination)
+    target = await relocation.choose(transaction, entry, needed)
+    held = await relocation.hold(transaction, instance, target)
+    links = [(await _statement(transaction, node_id)).room.link for node_id in (held.node_id, target)]
+    if not links[1].endpoint:
+        raise _no_address(target)
+    ids, now_ms = context.world.ids, await controller_runs.now_ms(transaction)
+    there = await relocation.take_room(transaction, entry, needed, node_id=target, allocation_id=ids.uuid7())
+    arriving = handover.aside(there, instance_id=ids.uuid7(), name=handover.suffixed(entry.name, "new"), now_ms=now_ms)
+    arriving.machine_uuid = hardware.machine_uuid(entry)
+    data = {
+        "live": True,
+        "source_allocation_id": entry.allocation_id,
+        "target_allocation_id": there.allocation_id,
+        "second_id": arriving.instance_id,
+        "machine_uuid": arriving.machine_uuid,
+        "runs": True,
+    }
+    workflow = await workflows.begin(
+        context,
+        transaction,
+        held,
+        workflow_type=moves.TYPE,
+        asked_by=asked_by,
+        step=Phase.COPYING,
+        data=data,
+        other_node_ids=[target],
+        copies_through_store=False,
+    )
+    leaving = handover.later(held.entry, now_ms=now_ms, state=held.entry.state)
+    move_id = workflow.workflow_id
+    leaving.move.CopyFrom(messages.LiveMove(move_id=move_id, peer=links[1], bandwidth_bits_per_second=bits_per_second))
+    arriving.move.CopyFrom(messages.LiveMove(move_id=move_id, peer=links[0], incoming=True))
+    await moves.write(context, transaction, workflow, leaving, node_id=held.node_id, before=held)
+    await moves.write(context, transaction, workflow, arriving, node_id=target, before=None)
+    await context.record(
+        transaction,
+        actor=asked_by,
+        action="instance.move",
+        target=f"instance/{entry.name}",
+        details={
+            "instance_id": entry.instance_id,
+            "owner": entry.owner,
+            "from": held.node_id,
+            "to": target,
+            "live": True,
+        },
+        node_ids=workflow.node_ids,
+    )
+    return workflow
+
+
+async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
+    """Take a step of a running live move. See `workflows.TakeStep`."""
+    workflow, verdict = await workflows.ask(transaction, workflow, node_ids=workflow.node_ids, uploads=False)
+    under_way = await moves.Move.read(context, transaction, workflow)
+    words = await _words(transaction, under_way)
+    await _note_progress(transaction, under_way, words)
+    match live_move.next_step(await under_way.facts(transaction, verdict), words):
+        case live_move.Withdraw(reason, message):
+            await _rewrite(transaction, under_way, withdraw=True)
+            await under_way.enter(transaction, Phase.RETURNING, reason=reason, message=message)
+        case live_move.Undecided() if under_way.workflow.reason != _UNDECIDED:
+            old, new = workflow.node_ids
+            cure = f"start its bcd, or, if the machine is off for good, run `better-compute capacity lost {old}`"
+            message = f"the guest is paused on {new} until {old} says whether it has kept it: {cure}"
+            await workflows.call_person(context, transaction, under_way.workflow, _UNDECIDED, message)
+        case move.Switch():
+            await _switch(transaction, under_way)
+        case move.Clean():
+            await under_way.discard_second(transaction)
+            await under_way.enter(transaction, Phase.CLEANING)
+            return True
+        case move.Finish():
+            await workflows.end(context, transaction, under_way.workflow, WorkflowState.SUCCEEDED)
+        case move.Abandon(reason, message, keep):
+            if reason != "overtaken" and workflow.step != Phase.STARTING:
+                await _rewrite(transaction, under_way, withdraw=False)
+                reason, message = workflow.data.get("reason", reason), workflow.data.get("message", message)
+            await under_way.abandon(transaction, printable(reason), printable(message), keep=keep)
+        case _:
+            pass
+    return False
+
+
+async def end_forgotten(
+    context: ServiceContext,
+    transaction: Transaction,
+    node_id: str,
+    live: Sequence[messages.InstanceSpec],
+    *,
+    now_ms: int,
+) -> Sequence[messages.InstanceSpec]:
+    """Return a host's entries, with the moves taken out that have no workflow any more, as after a restore.
+
+    The hosts still agree where the guest runs. Their reports then say so, and the other one's instance is `failed`.
+    """
+    kept = []
+    for entry in live:
+        workflow = await instance_workflows.get(transaction, entry.move.move_id) if entry.HasField("move") else None
+        is_known = not entry.HasField("move") or (workflow is not None and workflow.state is WorkflowState.RUNNING)
+        if is_known or entry.state == messages.INSTANCE_STATE_DELETED:
+            kept.append(entry)
+            continue
+        state = messages.INSTANCE_STATE_RUNNING if entry.move.incoming else entry.state
+        kept.append(ended := handover.later(entry, now_ms=now_ms, state=state))
+        ended.ClearField("move")
+        before = {one.instance_id: one for one in await instances.get_many(transaction, [entry.instance_id])}
+        await rows.write(context, transaction, [Learned(entry=ended)], node_id=node_id, before=before, created_by="")
+    return kept
+
+
+async def _switch(transaction: Transaction, under_way: moves.Move) -> None:
+    """Give the instance its new allocation. The entry also tells the new host of the decision."""
+    instance, second, workflow = under_way.instance, under_way.second, under_way.workflow
+    assert instance is not None, "without it, the move is overtaken"
+    assert second is not None, "only the move removes it"
+    instance.entry.ClearField("move")
+    instance.entry.took_over, second.entry.made = workflow.workflow_id, True
+    second_id = await under_way.exchange(
+        transaction, second.entry, node_id=second.node_id, state=instance.entry.state, suffix="old"
+    )
+    under_way.workflow = replace(workflow, reason="", message="")
+    await under_way.enter(transaction, Phase.STARTING, second_id=second_id, percent=100)
+
+
+async def _rewrite(transaction: Transaction, under_way: moves.Move, *, withdraw: bool) -> None:
+    """Mark the move in the old host's entry as cancelled, or take it out."""
+    instance = under_way.instance
+    if instance is None or instance.state in (State.DELETING, State.DELETED):
+        return
+    entry = handover.later(instance.entry, now_ms=under_way.now_ms, state=instance.entry.state)
+    entry.move.cancelled = True
+    if not withdraw:
+        entry.ClearField("move")
+    context, workflow = under_way.context, under_way.workflow
+    await moves.write(context, transaction, workflow, entry, node_id=instance.node_id, before=instance)
+
+
+async def _words(queries: Queries, under_way: moves.Move) -> Words:
+    workflow, entry = under_way.workflow, under_way.instance.entry if under_way.instance else messages.InstanceSpec()
+    source, target = [
+        _status_in(await _statement(queries, node_id), workflow.data[f"{side}_allocation_id"])
+        for side, node_id in zip(("source", "target"), workflow.node_ids, strict=True)
+    ]
+    said = [
+        one.move if one.move.move.move_id == workflow.workflow_id else messages.LiveMoveStatus()
+        for one in (source, target)
+    ]
+    return Words(
+        source=said[0],
+        target=said[1],
+        is_withdrawn=entry.move.cancelled,
+        source_knows=source.changed_at_ms >= entry.changed_at_ms,
+        received_ms=under_way.now_ms - workflow.data.get("received_at_ms", under_way.now_ms),
+    )
+
+
+async def _note_progress(transaction: Transaction, under_way: moves.Move, words: Words) -> None:
+    data = under_way.workflow.data
+    noted = {"percent": min(words.source.percent, 100), "pause_ms": words.target.pause_ms}
+    noted = {name: number for name, number in noted.items() if number > data.get(name, 0)}
+    if words.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED and "received_at_ms" not in data:
+        noted["received_at_ms"] = under_way.now_ms
+    if noted:
+        await under_way.enter(transaction, Phase(under_way.workflow.step), **noted)
+
+
+async def _statement(queries: Queries, node_id: str) -> messages.AttestedReportBody:
+    host = await instances.host(queries, node_id, condition="")
+    return messages.AttestedReportBody() if host is None or host.statement is None else host.statement
+
+
+def _status_in(statement: messages.AttestedReportBody, allocation_id: str) -> messages.InstanceStatus:
+    return next((one for one in statement.instances if one.allocation_id == allocation_id), messages.InstanceStatus())
+
+
+def _no_address(node_id: str) -> Refused:
+    cure = "give it a default route, or set `link_endpoint` under [instances]"
+    return refuse(Reason.CONFLICT, f"{node_id} has no address at which another host can reach it: {cure}")

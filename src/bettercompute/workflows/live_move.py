@@ -1,0 +1,121 @@
+"""Follow the live move of an instance. Its two hosts decide where the guest runs, and the rows come after them.
+
+See docs/internals/live-handover.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+from bettercompute.capacity.states import State, is_paused
+from bettercompute.delivery.interruptions import RESTORED, Wait
+from bettercompute.protocol import messages
+from bettercompute.workflows import move
+from bettercompute.workflows.move import CANCELLED, Abandon, Clean, Facts, Phase, Switch
+
+__all__ = ["Step", "Undecided", "Withdraw", "Words", "next_step"]
+
+_GONE: Final = (None, State.DELETING, State.DELETED)
+_TARGET_AWAY_MS_MAX: Final = 60_000
+_UNDECIDED_MS: Final = 15_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Words:
+    """What the hosts have signed about this move. The status of one that has not begun is empty."""
+
+    source: messages.LiveMoveStatus
+    target: messages.LiveMoveStatus
+    is_withdrawn: bool
+    """The old host's entry says that the move is cancelled."""
+    source_knows: bool
+    """The old host has that entry."""
+    received_ms: int = 0
+    """For how long the new host has been known to wait for the decision."""
+
+
+@dataclass(frozen=True, slots=True)
+class Withdraw:
+    """Ask the old host to keep the guest."""
+
+    reason: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class Undecided:
+    """Call a person: the guest is paused on the new host, and the old one says nothing."""
+
+
+Step: TypeAlias = Withdraw | Undecided | Switch | Clean | move.Finish | Abandon | None
+"""None: wait."""
+
+
+def next_step(facts: Facts, words: Words) -> Step:
+    """Return what follows."""
+    if facts.phase is Phase.CLEANING:
+        return move.Finish() if isinstance(move.next_step(facts), move.Finish) else None
+    if facts.is_overtaken:
+        return Abandon("overtaken", "the database was restored, and the hosts know how the move went on", keep=True)
+    if (facts.target if facts.phase is Phase.STARTING else facts.source).state in _GONE:
+        return Abandon(CANCELLED, "the instance was deleted", keep=False)
+    if isinstance(facts.verdict, Wait) and facts.verdict.reason == RESTORED:
+        return None
+    return _starting(facts) if facts.phase is Phase.STARTING else _copying(facts, words)
+
+
+def _copying(facts: Facts, words: Words) -> Step:
+    source, target = facts.source, facts.target
+    has_received = words.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED
+    if words.source.stage == messages.LIVE_MOVE_STAGE_RELEASED or words.target.stage == messages.LIVE_MOVE_STAGE_TAKEN:
+        return Switch()
+    if words.source.stage == messages.LIVE_MOVE_STAGE_KEPT:
+        return Abandon(words.source.reason, f"on {source.node_id}: {words.source.message}", keep=False)
+    if words.target.stage == messages.LIVE_MOVE_STAGE_DROPPED:
+        return Abandon(words.target.reason, f"on {target.node_id}: {words.target.message}", keep=False)
+    if source.is_lost or source.state is State.LOST:
+        if has_received:
+            return Switch()
+        # The new host may have the only copy, and not have said so yet.
+        is_known = target.is_lost or (target.is_present and words.target.stage != messages.LIVE_MOVE_STAGE_RECEIVING)
+        return Abandon("lost", f"the old host {source.node_id} is lost", keep=True) if is_known else None
+    if words.is_withdrawn and words.source_knows and words.source.stage == messages.LIVE_MOVE_STAGE_UNSPECIFIED:
+        return Abandon(CANCELLED, "the old host had not begun", keep=False)
+    if not words.is_withdrawn and (trouble := _trouble(facts)):
+        return trouble
+    return Undecided() if has_received and words.received_ms > _UNDECIDED_MS else None
+
+
+def _trouble(facts: Facts) -> Withdraw | None:
+    source, target = facts.source, facts.target
+    if facts.cancelled_by:
+        return Withdraw(CANCELLED, f"{facts.cancelled_by} has cancelled the move")
+    if facts.verdict is not None:
+        return Withdraw(facts.verdict.reason, facts.verdict.message)
+    if target.is_lost or target.away_ms > _TARGET_AWAY_MS_MAX:
+        return Withdraw("host-away", f"the new host {target.node_id} went offline")
+    if source.state in (State.STOPPING, State.STOPPED):
+        return Withdraw(CANCELLED, "the instance was stopped")
+    for side in (source, target):
+        if side.state is State.FAILED:
+            return Withdraw(side.reason, f"on {side.node_id}: {side.message}")
+    return None
+
+
+def _starting(facts: Facts) -> Step:
+    """There is no way back: the old host has released the guest."""
+    target = facts.target
+    is_there = is_paused(target.state, reason=target.reason) or target.state in (
+        State.RUNNING,
+        State.OFF,
+        State.STOPPED,
+    )
+    if is_there and target.is_present:
+        return Clean()
+    kept = f"the disks on {facts.source.node_id} are kept as another instance, which can be backed up but not started"
+    if target.state is State.LOST and (target.is_present or target.is_lost):
+        return Abandon("lost", f"the new host {target.node_id} has lost the guest; {kept}", keep=True)
+    if facts.cancelled_by and (target.state is State.FAILED or not target.is_present):
+        return Abandon(CANCELLED, f"the guest belongs to {target.node_id}, which does not run it; {kept}", keep=True)
+    return None

@@ -1,0 +1,93 @@
+"""Live moves of pretended guests, through a real control plane and real daemons."""
+
+import json
+import subprocess
+
+import pytest
+
+from tests.e2e.conftest import BETTER_COMPUTE, dev_stack, until
+
+WAIT = ("--wait", "2m")
+
+
+@pytest.fixture(scope="module")
+def stack():
+    with dev_stack("--runtime", "files", "--nodes", "2", "--gpus", "1") as running:
+        running.run("plans", "add", "small", "--hourly", "3600")
+        yield running
+
+
+def create(stack, name, *options):
+    return json.loads(stack.run("instances", "create", name, "--image", "demo", *options, *WAIT, "--json").stdout)
+
+
+def test_a_guest_moves_without_a_boot_and_is_billed_and_backed_up_as_before(stack):
+    before = create(stack, "web", "--plan", "small", "--owner", "acme", "--volume", "1GiB", "--node", "node-1")
+    stack.run("instances", "backup", "web", *WAIT)
+    for node_id in ("node-2", "node-1"):
+        done = stack.run("instances", "move", "web", "--live", *WAIT)
+        assert done.stdout == f"web: running on {node_id}, {before['addresses'][0]}\n"
+        log = [*BETTER_COMPUTE, "instances", "console", "web", "--log"]
+        assert b"booted" not in subprocess.check_output(log, env=stack.environment)
+    assert "live, with a pause of" in " ".join(stack.run("instances", "show", "web").stdout.split())
+    stack.run("instances", "backup", "web", *WAIT)
+    assert [one["name"] for one in stack.client.get("/v1/instances", all=True)["items"]] == ["web"]
+    items = stack.client.get("/v1/ledger/costs", owner="acme")["items"]
+    hours = {one["kind"]: one["quantity"] for one in items if one["kind"] != "backup"}
+    assert hours["instance"] == hours["volume"]
+    assert not stack.client.get("/v1/events", type="instance.failed")["items"]
+
+
+@pytest.mark.parametrize(
+    ("request_line", "state", "ends"),
+    [
+        ("move NAME --cancel", "running", "cancelled"),
+        ("stop NAME", "stopped", "cancelled"),
+        ("delete NAME", "deleted", "cancelled"),
+    ],
+)
+def test_a_request_during_the_copy_ends_the_move(stack, request_line, state, ends):
+    path = "/v1/instances/" + create(stack, state, "--node", "node-1")["instance_id"]
+    stack.run("instances", "move", state, "--live", "--bandwidth", "100Mbit")
+    until(lambda: stack.client.get(path)["workflow"]["percent"], what="the copy")
+    assert "% copied" in stack.run("instances", "show", state).stdout
+    stack.run("instances", *request_line.replace("NAME", state).split(), *WAIT)
+    until(lambda: stack.client.get(path)["workflow"]["state"] != "running", what="the end")
+    until(lambda: stack.client.get(path)["state"] == state, what=state)
+    assert (stack.client.get(path)["node_id"], stack.client.get(path)["workflow"]["state"]) == ("node-1", ends)
+    until(lambda: stack.client.get("/v1/capacity/node-2")["instances"] == 0, what="the room")
+
+
+def test_what_cannot_move_live_is_refused_with_its_cure(stack):
+    def refusal(name, *options):
+        done = stack.run("instances", "move", name, "--live", *options, check=False)
+        assert done.returncode == 2
+        return " ".join(done.stderr.split())
+
+    create(stack, "gpu", "--gpus", "1", "--node", "node-1")
+    assert "it has GPUs; or move it without --live" in refusal("gpu")
+    create(stack, "large", "--memory", "40GiB", "--node", "node-1")
+    assert "10Mbit or more" in refusal("large", "--bandwidth", "1Mbit")
+    create(stack, "filler", "--memory", "40GiB", "--node", "node-2")
+    assert "no-memory" in refusal("large")
+    stack.run("instances", "snapshot", "large", *WAIT)
+    assert "it has snapshots" in refusal("large")
+    stack.run("instances", "stop", "filler", *WAIT)
+    assert "it is stopped" in refusal("filler")
+
+
+def test_a_live_drain_restarts_no_guest_and_says_which_stays():
+    with dev_stack("--runtime", "files", "--nodes", "2", "--gpus", "1") as stack:
+        for name, *options in (("runs",), ("rests",), ("gpu", "--gpus", "1")):
+            create(stack, name, "--node", "node-1", *options)
+        stack.run("instances", "stop", "rests", *WAIT)
+        done = stack.run("capacity", "drain", "node-1", "--live", *WAIT, check=False)
+        plan = " ".join(done.stdout.split())
+        assert all(part in plan for part in ("without a restart: runs.", "restarts 0 guests", "it has GPUs")), plan
+        found = {one["name"]: one for one in stack.client.get("/v1/instances")["items"]}
+        assert (done.returncode, found["runs"]["workflow"]["live"]) == (1, True)
+        assert {name: (one["node_id"], one["state"]) for name, one in found.items()} == {
+            "runs": ("node-2", "running"),
+            "rests": ("node-2", "stopped"),
+            "gpu": ("node-1", "running"),
+        }

@@ -1,0 +1,271 @@
+"""Running guests move between two hosts with the real libvirt, QEMU and wireguard-go, through the command line."""
+
+import contextlib
+import random
+import re
+import socket
+import subprocess
+from ipaddress import ip_network
+
+import pytest
+
+from bettercompute.daemon.instance_settings import InstancesSettings
+from bettercompute.daemon.instances.moving_ports import MEMORY_PORT, WORDS_PORT, ends_of
+from bettercompute.daemon.instances.network import HostNetwork, netlink
+from bettercompute.protocol import messages
+from tests.e2e.conftest import until
+from tests.hosts import namespaces, sector
+from tests.hosts.machine import need
+from tests.hosts.pretended_guests import PATIENCE_S, entry, passes
+from tests.hosts.provider import WAIT, providing
+from tests.hosts.test_network import Bench
+
+SMALL = ("--memory", "128MiB", "--disk", "1GiB")
+DATA = random.Random(1).randbytes(24 << 20)
+ONLY_REPLIES = """
+table inet own { chain input { type filter hook input priority 0; iifname "uplink" ct state new drop; }; }
+"""
+NO_LINK = "table inet cut { chain input { type filter hook input priority -1; udp dport 51871 drop; }; }\n"
+
+
+class Pair:
+    def __init__(self, provider, second):
+        self.provider, self.hosts = provider, {one.node_id: one for one in (provider, second)}
+
+    def create(self, name, image="sector", *options):
+        self.provider.run(
+            "instances", "create", name, "--image", image, "--network", "segment", *SMALL, *options, *WAIT
+        )
+        if image != "uefi":
+            until(lambda: "boot 1" in self.log(name), what="the boot")
+
+    def sides(self, name):
+        """Return the instance's host and the other one."""
+        node_id = self.provider.show(name)["node_id"]
+        return sorted(self.hosts.values(), key=lambda host: host.node_id != node_id)
+
+    def log(self, name):
+        shown = self.provider.show(name)
+        return self.hosts[shown["node_id"]].path(shown["allocation_id"], "serial.log").read_text()
+
+    def echoes(self, name, key=b"x", answer=b"x"):
+        with self.provider.started("instances", "console", name) as console:
+            console.stdin.write(key)
+            return console.stdout.read(1) == key and (key == answer or console.stdout.read(1) == answer)
+
+    def domains(self):
+        listed = {node_id: host.machine.virsh("list", "--all") for node_id, host in self.hosts.items()}
+        return [(node_id, line.split(None, 2)[2]) for node_id, text in listed.items() for line in text.splitlines()]
+
+    def begin_slowly(self, name):
+        moving = self.provider.json("instances", "move", name, "--live", "--bandwidth", "10Mbit")
+        until(lambda: self.provider.show(name)["workflow"]["percent"], what="the copy")
+        return moving["workflow"]["workflow_id"]
+
+    def outcome(self, name):
+        until(lambda: self.provider.show(name)["workflow"]["state"] != "running", what="the end of the move")
+        until(lambda: self.provider.show(name)["state"] == "running", what="the guest")
+        return self.provider.show(name)["workflow"]
+
+
+@pytest.fixture(scope="module")
+def pair(machine, machine_site, images, tmp_path_factory):
+    need("wg", "wireguard-go", "ss")
+    with (
+        providing(machine, tmp_path_factory.mktemp("provider")) as provider,
+        provider.second_host(machine_site) as second,
+    ):
+        for host in (provider, second):
+            host.machine.network.run("nft", "-f", "-", stdin=ONLY_REPLIES)
+        provider.run("networks", "add", "segment", "--range", "192.0.2.100-192.0.2.120")
+        provider.run("images", "add", "sector", "--url", images.add(sector.SECTOR + DATA).url)
+        provider.run("images", "add", "uefi", "--url", images.add(sector.SECTOR).url, "--firmware", "uefi")
+        yield Pair(provider, second)
+
+
+@pytest.fixture
+def guest(pair):
+    pair.create("web", "sector", "--volume", "1GiB", "--vcpus", "2")
+    yield "web"
+    pair.provider.run("instances", "delete", "web", *WAIT)
+
+
+def move_live(pair, name):
+    old, new = pair.sides(name)
+    moved = pair.provider.json("instances", "move", name, "--live", *WAIT)
+    assert (moved["node_id"], moved["state"], pair.domains()) == (new.node_id, "running", [(new.node_id, "running")])
+    assert moved["workflow"]["pause_ms"] > 0
+    answers = [moved["addresses"][0] in host.machine.network.ip("neighbour show proxy") for host in (old, new)]
+    assert answers == [False, True]
+    return moved
+
+
+@pytest.mark.parametrize("times", [2, pytest.param(10, marks=pytest.mark.long)])
+def test_a_guest_moves_back_and_forth_without_a_boot_and_keeps_its_disk(pair, guest, times):
+    for _ in range(times):
+        moved = move_live(pair, guest)
+        assert pair.echoes(guest, sector.WRITE, b"!")
+        assert "boot" not in pair.log(guest)
+    pair.provider.run("instances", "restart", guest, *WAIT)
+    until(lambda: "boot 2" in pair.log(guest), what="the second boot")
+    pair.provider.run("instances", "stop", guest, *WAIT)
+    [disk] = pair.sides(guest)[0].path(moved["allocation_id"]).glob("root-*.qcow2")
+    assert disk.stat().st_blocks * 512 < 2 * len(DATA), "it stays sparse"
+    raw = pair.provider.folder / "raw"
+    subprocess.run(["qemu-img", "dd", "-O", "raw", "bs=1M", "count=24", f"if={disk}", f"of={raw}"], check=True)
+    assert raw.read_bytes()[8 << 20 :] == DATA[(8 << 20) - 512 : -512]
+    for host in pair.hosts.values():
+        until(lambda host=host: "bclink" not in host.machine.network.ip("link show"), what="the end of the link")
+
+
+@pytest.mark.parametrize("times", [2, pytest.param(10, marks=pytest.mark.long)])
+def test_a_guest_with_uefi_moves(pair, times):
+    pair.create("efi", "uefi")
+    for _ in range(times):
+        move_live(pair, "efi")
+    pair.provider.run("instances", "delete", "efi", *WAIT)
+
+
+def cancel(pair, old, new):
+    pair.provider.run("instances", "move", "web", "--cancel")
+
+
+def kill_old_bcd(pair, old, new):
+    old.kill_bcd()
+    old.start_bcd()
+
+
+def kill_new_bcd(pair, old, new):
+    kill_old_bcd(pair, new, old)
+
+
+def kill_old_libvirt(pair, old, new):
+    old.machine.kill("libvirtd")
+    old.machine.start("libvirtd")
+
+
+def kill_new_libvirt(pair, old, new):
+    kill_old_libvirt(pair, new, old)
+
+
+def kill_new_qemu(pair, old, new):
+    new.machine.kill_process(new.machine.guest_process(new.machine.virsh("list", "--name")))
+
+
+def cut_link(pair, old, new):
+    for host in (old, new):
+        host.machine.network.run("nft", "-f", "-", stdin=NO_LINK)
+    pair.outcome("web")
+    until(lambda: "None" in old.machine.virsh("domjobinfo", old.machine.virsh("list", "--name")), what="the abort")
+    for host in (old, new):
+        host.machine.network.run("nft", "delete table inet cut")
+
+
+@pytest.mark.parametrize(
+    "fail",
+    [
+        cancel,
+        kill_old_bcd,
+        *(
+            pytest.param(one, marks=pytest.mark.long)
+            for one in (kill_new_bcd, kill_old_libvirt, kill_new_libvirt, kill_new_qemu, cut_link)
+        ),
+    ],
+)
+def test_a_failure_during_the_copy_leaves_the_guest_running_where_it_was(pair, guest, fail):
+    old, new = pair.sides(guest)
+    pair.begin_slowly(guest)
+    fail(pair, old, new)
+    assert pair.outcome(guest)["state"] == ("cancelled" if fail is cancel else "failed")
+    until(lambda: pair.domains() == [(old.node_id, "running")], what="one copy")
+    assert (pair.echoes(guest), re.findall(r"boot \d", pair.log(guest))) == (True, ["boot 1"])
+    move_live(pair, guest)
+
+
+def test_only_root_on_the_old_host_reaches_the_ports_of_a_move(pair, guest, machine_site):
+    old, new = pair.sides(guest)
+    address = str(ends_of(messages.LiveMove(move_id=pair.begin_slowly(guest))).peer)
+    [disk_port] = set(map(int, re.findall(rf"\[{address}\]:(\d+)", new.machine.network.run("ss", "-ltn")))) - {
+        WORDS_PORT,
+        MEMORY_PORT,
+    }
+
+    def reaches(network, port, *, user="0"):
+        connect = ("timeout", "1", "bash", "-c", f": </dev/tcp/{address}/{port}")
+        return not subprocess.run(network.command("setpriv", "--reuid", user, *connect), check=False).returncode
+
+    segment = re.search(r"inet6 (fe80\S+)/", new.machine.network.ip("address show uplink"))[1]
+    machine_site.router.ip(f"route add {address} via {segment} dev segment")
+    new.machine.network.run("nft", "delete table inet own")
+    with new.machine.network.socket(socket.AF_INET6) as other_service:
+        other_service.bind(("::", 22))
+        other_service.listen()
+        assert (reaches(old.machine.network, disk_port), reaches(old.machine.network, 22)) == (True, False)
+    for port in (disk_port, WORDS_PORT):
+        assert not reaches(old.machine.network, port, user="65534")
+        assert not reaches(new.machine.network, port)
+        assert not reaches(machine_site.router, port)
+    new.machine.network.run("nft", "-f", "-", stdin=ONLY_REPLIES)
+    pair.provider.run("instances", "move", guest, "--cancel", *WAIT)
+
+
+def test_only_the_connections_that_a_guest_has_opened_are_tracked_on_its_new_host():
+    guest, track = (
+        [ip_network("127.0.0.7")],
+        "table ip t { chain c { type filter hook output priority 0; ct state new; }; }",
+    )
+    with namespaces.Namespace() as old, namespaces.Namespace() as new, old.socket() as server, old.socket() as client:
+        for host in (old, new):
+            host.run("nft", track)
+        server.bind(("127.0.0.1", 0))
+        server.listen()
+        client.bind(("127.0.0.7", 0))
+        client.connect(server.getsockname())
+        with old.entered():
+            [opened] = netlink.connections_from(guest)
+            assert netlink.connections_from([ip_network("127.0.0.1")]) == []
+        anothers = messages.TrackedConnection(
+            protocol=6, source=bytes([127, 0, 0, 8]), target=opened.target, timeout_ms=9_000
+        )
+        with new.entered():
+            netlink.track_connections([messages.TrackedConnection(source=b"x"), anothers, opened], guest)
+            [tracked] = netlink.connections_from([ip_network("127.0.0.0/8")])
+        assert (tracked.source_port, tracked.target_port) == (client.getsockname()[1], server.getsockname()[1])
+
+
+async def test_a_guest_behind_a_firewall_keeps_its_connections_in_both_directions(tmp_path):
+    address, ends = "192.0.2.50", contextlib.ExitStack()
+    leaving, arriving = (entry(address, allow=["tcp/80"]) for _ in range(2))
+    arriving.move.incoming = True
+
+    def connect(caller, called, to, port):
+        listener, client = ends.enter_context(called.socket()), ends.enter_context(caller.socket())
+        listener.bind((to, port))
+        listener.listen()
+        client.settimeout(PATIENCE_S)
+        client.connect((to, port))
+        return client, ends.enter_context(listener.accept()[0])
+
+    with Bench(tmp_path / "old") as old, namespaces.second_host(namespaces.Site(old.host, old.router)) as host, ends:
+        guest, new = (
+            await old.start(leaving),
+            HostNetwork(InstancesSettings(folder=tmp_path / "new"), metadata_listen=""),
+        )
+        outgoing, far_server = connect(guest, old.router, namespaces.FAR, 8_000)
+        far_client, incoming = connect(old.router, guest, address, 80)
+        passes(host, old.router, namespaces.ROUTER)
+        with host.entered():
+            await new.apply([arriving])
+            tap = await new.expect(arriving, queues=1)
+            await new.forwarding_blocked()  # which repairs all that it finds
+        assert address not in host.ip("route show", "neighbour show proxy")
+        connections = await old.network.connections(leaving)
+        guest.move_to(host, tap)
+        await old.network.detach(leaving)
+        with host.entered():
+            await new.take_over(arriving, connections)
+        for far, near in ((far_server, outgoing), (far_client, incoming)):
+            for sender, receiver in ((far, near), (near, far)):
+                sender.sendall(b"x")
+                receiver.settimeout(PATIENCE_S)
+                assert receiver.recv(1) == b"x"

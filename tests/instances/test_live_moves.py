@@ -1,0 +1,129 @@
+"""The control plane follows a live move. The test plays both hosts, and signs the stages that they could have."""
+
+import json
+
+import pytest
+
+from bettercompute.daemon.instances.handover import DROPPED, KEPT, RECEIVED, RECEIVING, RELEASED, SENDING, TAKEN
+from bettercompute.protocol import capabilities, messages
+from bettercompute.store import instances, nodes
+from tests.instances.made_up_hosts import host_room
+from tests.instances.shop import CLAIMS, api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.test_host_reports import status
+
+# ruff: noqa: F811 - fixtures
+
+
+class Hosts:
+    def __init__(self, shop):
+        self.shop = shop
+
+    async def entries(self, node_id):
+        return [one.entry for one in await instances.of_host(self.shop.database, node_id, statuses=())]
+
+    async def sign(self, node_id, stage=None, *, layout=1, link=True, entries=None, **said):
+        room, statuses = host_room(), []
+        if link:
+            room.link.CopyFrom(messages.HostLink(public_key=node_id.encode() * 16, endpoint="192.0.2.1:51871"))
+        for entry in entries or await self.entries(node_id):
+            move = stage and messages.LiveMoveStatus(move=entry.move, stage=stage, **said)
+            statuses.append(status(entry, entry.state, made=True, layout=layout, move=move, carried=bool(entries)))
+        await self.shop.signs(node_id, *statuses, at_ms=self.shop.now_ms, room=room, knows_assignments=True)
+        for _ in range(2):
+            await self.shop.work()
+
+    async def begin(self):
+        await self.shop.ask("POST", "instances/web/move", {"live": True})
+        await self.sign("h1", SENDING, percent=40)
+        await self.sign("h2", RECEIVING)
+
+    async def vanish(self, node_id):
+        await self.shop.database.query("UPDATE nodes SET state = 'disconnected' WHERE node_id = $1", node_id)
+
+    async def shown(self):
+        found = await self.shop.ask("GET", "instances/web")
+        return found["node_id"], found["workflow"]["state"], found["workflow"]["reason"]
+
+
+@pytest.fixture
+async def hosts(shop):
+    async with shop.database.transaction() as transaction:
+        for node_id in ("h1", "h2"):
+            wanted = capabilities.labels([*CLAIMS, capabilities.INSTANCE_LIVE_MOVE])
+            await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=wanted)
+    await shop.order("web")
+    made = Hosts(shop)
+    for node_id in ("h1", "h2"):
+        await made.sign(node_id)
+    return made
+
+
+@pytest.mark.parametrize(("node_id", "stage"), [("h1", RELEASED), ("h2", TAKEN)])
+async def test_either_hosts_word_of_the_release_outweighs_a_cancel(shop, hosts, node_id, stage):
+    await hosts.begin()
+    await shop.ask("POST", "instances/web/move/cancel")
+    await shop.work()
+    assert await hosts.shown() == ("h1", "running", "")
+    await hosts.sign(node_id, stage)
+    [new], [old] = await hosts.entries("h2"), await hosts.entries("h1")
+    assert (new.name, bool(new.took_over), old.state) == ("web", True, messages.INSTANCE_STATE_STOPPED)
+    await hosts.sign("h2")
+    assert await hosts.shown() == ("h2", "succeeded", "")
+    assert [one.state for one in await hosts.entries("h1")] == [messages.INSTANCE_STATE_DELETED]
+
+
+@pytest.mark.parametrize(("node_id", "stage"), [("h1", KEPT), ("h2", DROPPED)])
+async def test_a_host_that_gives_up_ends_the_move_with_its_reason(shop, hosts, node_id, stage):
+    await hosts.begin()
+    await hosts.sign(node_id, stage, reason="poorer-cpu", message="avx512f")
+    assert await hosts.shown() == ("h1", "failed", "poorer-cpu")
+    [old], [new] = await hosts.entries("h1"), await hosts.entries("h2")
+    assert (old.HasField("move"), old.state) == (False, messages.INSTANCE_STATE_RUNNING)
+    assert new.state == messages.INSTANCE_STATE_DELETED
+    assert "avx512f" not in str(await shop.ask("GET", "instances/web", who="acme"))
+
+
+async def test_a_paused_guest_calls_a_person_once_and_goes_on_when_its_old_host_is_declared_lost(shop, hosts):
+    await hosts.begin()
+    await hosts.vanish("h1")
+    await hosts.sign("h2", RECEIVED)
+    for _ in range(2):
+        await shop.turn_to(shop.now_ms + 20_000)
+        await shop.work()
+    [event] = await shop.events("instance.failed")
+    assert "capacity lost h1" in json.loads(event["payload"])["message"]
+    assert await hosts.shown() == ("h1", "running", "move-undecided")
+    await shop.ask("POST", "capacity/h1/lost", {"why": "burnt"})
+    await shop.work()
+    await hosts.sign("h2")
+    assert await hosts.shown() == ("h2", "succeeded", "")
+
+
+async def test_a_move_that_a_restored_database_has_forgotten_stops_no_guest(shop, hosts):
+    put_back = await shop.copy_database()
+    await hosts.begin()
+    held = {node_id: await hosts.entries(node_id) for node_id in ("h1", "h2")}
+    await put_back()
+    for node_id, stage in (("h1", RELEASED), ("h2", TAKEN)):
+        await hosts.sign(node_id, stage, entries=held[node_id])
+    found = [(one.name, one.state, one.HasField("move")) for host in held for one in await hosts.entries(host)]
+    assert found == [(name, messages.INSTANCE_STATE_RUNNING, False) for name in ("web", "web-new")]
+
+
+async def test_older_daemons_and_customers_are_refused_before_the_guest_is_touched(shop, hosts):
+    async def refusal(**options):
+        return await shop.refused("POST", "instances/web/move", {"live": True}, **options)
+
+    before = await hosts.entries("h1")
+    assert "access-denied" in await refusal(who="acme")
+    await hosts.sign("h2", link=False)
+    assert "link_endpoint" in await refusal()
+    await shop.database.query("DELETE FROM node_labels WHERE node_id = 'h2' AND key LIKE '%live-move'")
+    assert "instance.live-move" in await refusal()
+    await hosts.sign("h1", layout=0)
+    assert "restart it once" in await refusal()
+    await hosts.sign("h1", link=False)
+    assert "install wireguard-tools" in await refusal()
+    plan = await shop.ask("POST", "capacity/drain", {"node_id": "h1", "live": True, "dry_run": True})
+    assert [(one["node_id"], "h1 has no link" in one["reason"]) for one in plan["instances"]] == [(None, True)]
+    assert await hosts.entries("h1") == before
