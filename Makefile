@@ -131,7 +131,7 @@ mutation: $(VENV)/mutation/.installed  ## change the rules of sessions and comma
 bench: $(VENV)/.dev  ## the figures of bench/README.md, as JSON lines; BENCHES= some of them; QUICK=1 only shows that the benches run
 	@for name in $(BENCHES); do $(BIN)/python bench/$$name.py $(if $(QUICK),--quick); done
 
-bench-peers: $(VENV)/.dev build/peers/.installed  ## beside OpenSSH, Salt, ClusterShell, Ansible, JetStream and restic; ONLY= one part
+bench-peers: $(VENV)/.dev build/peers/.installed  ## beside OpenSSH, Salt, ClusterShell, Ansible, JetStream, restic and virsh; ONLY= one part
 	@$(BIN)/python -m bench.peers $(if $(QUICK),--quick) $(addprefix --only ,$(ONLY))
 
 docs: $(VENV)/.dev  ## the generated pages of docs/

@@ -1,4 +1,4 @@
-"""better-compute beside OpenSSH, Salt, ClusterShell, Ansible, NATS JetStream and restic, in turns on loopback.
+"""better-compute beside OpenSSH, Salt, ClusterShell, Ansible, NATS JetStream, restic and virsh, in turns on loopback.
 
 Each part prints one row, which begins with its ratios: `cp_to_scp` is our figure divided by that of scp in the same
 turn, and the median of all turns.
@@ -11,10 +11,10 @@ import sys
 
 from bench.commands import FULL, QUICK
 from bench.measure import allow_many_files, options
-from bench.peers import backups, command_rate, waits
+from bench.peers import backups, command_rate, live_moves, waits
 from bench.peers.sandbox import Missing, isolate
 
-PARTS = ("cp", "one-node", "fleet", "commands", "backups", "large-backups")
+PARTS = ("cp", "one-node", "fleet", "commands", "backups", "large-backups", "live-moves")
 FLEET_PEERS = ("salt", "clustershell", "ansible")
 
 
@@ -47,6 +47,9 @@ def main() -> None:
             mib=size(wanted.mib, full=2048, quick=64), repeats=size(wanted.repeats, full=3)
         ),
         "large-backups": lambda: backups.memory(mib=size(wanted.mib, full=20_480, quick=64)),
+        "live-moves": lambda: live_moves.beside_virsh(
+            mib=size(wanted.mib, full=4096, quick=1024), repeats=size(wanted.repeats, full=3)
+        ),
     }
     isolate()
     allow_many_files()

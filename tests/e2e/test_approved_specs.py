@@ -100,3 +100,22 @@ async def test_a_token_that_could_read_a_secret_cannot_hand_out_its_label(fleet)
         labelled = await fleet.call("PATCH", "/v1/nodes/n1/labels", {"set": {"team": team}}, token=made["token"])
         invited = await fleet.call("POST", "/v1/tokens", {"labels": {"team": team}}, token=made["token"])
         assert (labelled.is_success, invited.is_success) == (allowed, allowed)
+
+
+async def test_one_token_drains_no_host_for_a_reboot_before_approvers_have_signed(fleet):
+    await fleet.start_guest("old")
+    await fleet.start("new", runtime="files")
+    await fleet.sign((await fleet.ask("POST", "/v1/capacity/enable", {"node_ids": ["new"]}))["approval_batch_id"])
+    rollout = await fleet.ask("POST", "/v1/rollouts", {"kind": "node.reboot", "nodes": ["old"], "drain": True})
+    path = f"/v1/rollouts/{rollout['rollout_id']}"
+
+    async def waits():
+        return (await fleet.ask("GET", path))["waits_for"] == "approval"
+
+    await eventually(waits)
+    assert (await fleet.ask("GET", "/v1/capacity/old"))["enabled"]
+    assert (await fleet.ask("GET", "/v1/instances/guest"))["workflow"] is None
+    await fleet.sign(rollout["rollout_id"])
+    await reaches(fleet, path, "failed")
+    [turn] = (await fleet.ask("GET", f"{path}/nodes"))["items"]
+    assert (turn["reason"], (await fleet.ask("GET", "/v1/instances/guest"))["node_id"]) == ("reached", "new")

@@ -20,6 +20,7 @@ RATIOS = {
     "commands": {"commands_to_jetstream"},
     "backups": {"first_to_restic", "runs_to_restic", "scattered_to_restic", "restore_to_restic"},
     "large-backups": {"memory_mb"},
+    "live-moves": {"move_to_virsh", "pause_ms"},
 }
 
 

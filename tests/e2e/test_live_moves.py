@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import time
 
 import pytest
 
@@ -65,7 +66,7 @@ def test_what_cannot_move_live_is_refused_with_its_cure(stack):
         return " ".join(done.stderr.split())
 
     create(stack, "gpu", "--gpus", "1", "--node", "node-1")
-    assert "it has GPUs; or move it without --live" in refusal("gpu")
+    assert "it has GPUs; or move it with --no-live" in refusal("gpu")
     create(stack, "large", "--memory", "40GiB", "--node", "node-1")
     assert "10Mbit or more" in refusal("large", "--bandwidth", "1Mbit")
     create(stack, "filler", "--memory", "40GiB", "--node", "node-2")
@@ -91,3 +92,32 @@ def test_a_live_drain_restarts_no_guest_and_says_which_stays():
             "rests": ("node-2", "stopped"),
             "gpu": ("node-1", "running"),
         }
+
+
+def test_hosts_reboot_in_turn_and_no_guest_boots_or_is_billed_twice():
+    with dev_stack("--runtime", "files", "--nodes", "2") as stack:
+        stack.run("plans", "add", "small", "--hourly", "3600")
+        began_s = time.time()
+        for number in (1, 2):
+            create(stack, f"web-{number}", "--plan", "small", "--owner", "acme", "--node", f"node-{number}")
+        plan = stack.run("run", "inventory.refresh", "--all", "--drain", "--dry-run").stdout
+        assert all(f"without a restart: web-{number}." in plan for number in (1, 2))
+        stack.run("run", "inventory.refresh", "--all", "--drain", "--yes")
+        for one in stack.client.get("/v1/instances")["items"]:
+            log = [*BETTER_COMPUTE, "instances", "console", one["name"], "--log"]
+            assert (one["state"], b"booted" in subprocess.check_output(log, env=stack.environment)) == (
+                "running",
+                False,
+            )
+        assert [one["enabled"] for one in stack.client.get("/v1/capacity")["items"]] == [True, True]
+        costs = stack.client.get("/v1/ledger/costs", owner="acme")["items"]
+        assert [0 < float(one["amount"]) <= time.time() - began_s for one in costs] == [True, True]
+
+
+def test_hosts_get_only_a_processor_model_that_all_can_run(stack):
+    both = ("capacity", "cpu-model", "--node", "node-[1-2]")
+    assert "Nehalem, Skylake-Server" in stack.run(*both).stdout
+    assert "but Skylake-Server" in " ".join(stack.run(*both, "Skylake", check=False).stderr.split())
+    for given, stored in (("nehalem", "Nehalem"), ("host", "")):
+        stack.run(*both, given)
+        assert stack.client.get("/v1/capacity/node-2")["cpu_model"] == stored

@@ -36,6 +36,7 @@ from bettercompute.daemon.devices import rules as device_rules
 from bettercompute.daemon.identity import tpm_key
 from bettercompute.daemon.identity.tpm import KeyBlob, Tpm
 from bettercompute.daemon.instances import uefi_variables
+from bettercompute.daemon.instances.moving import libvirt_rpc
 from bettercompute.daemon.journal.database import DATABASE_NAME, JournalDatabase
 from bettercompute.daemon.journal.records import AppendEvents, EventEntry, JournalLimits, PutDocument
 from bettercompute.daemon.sections import SectionFailed
@@ -776,6 +777,9 @@ TARGETS = {
     "webhook_url": Target(
         lambda data: why_refused(parse_url(_text(data)).host, allow_loopback=False),
         lambda: [b"https://me:p%40@chat.test:8443/a?b#c", b"http://[::ffff:10.0.0.1]/"],
+    ),
+    "libvirt_reply": Target(
+        lambda data: libvirt_rpc.Reply(data).numbers(), lambda: [libvirt_rpc.parameters({"downtime": 80, "uri": "a"})]
     ),
     "selector": Target(selector, lambda: [b"gpu=h100,site!=x"]),
     "stream_frames": Target(

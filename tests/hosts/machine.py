@@ -11,6 +11,7 @@ import os
 import shutil
 import socket
 import subprocess
+import uuid
 from pathlib import Path
 
 import pytest
@@ -76,6 +77,8 @@ class Machine:
         (folder / "drivers" / drivers[0].name).symlink_to(drivers[0])
         for name, text in CONFIGURATION.items():
             (folder / "etc/libvirt" / name).write_text(text)
+        with (folder / "etc/libvirt/libvirtd.conf").open("a") as settings:
+            print(f'host_uuid = "{uuid.uuid4()}"', file=settings)  # or `virsh migrate` takes two machines for one
         for name, line in (("passwd", f"{QEMU_ID}:{QEMU_ID}::/:/bin/false"), ("group", f"{QEMU_ID}:")):
             (folder / "etc" / name).write_text(f"libvirt-qemu:x:{line}\n{Path('/etc', name).read_text()}")
 

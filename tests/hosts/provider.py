@@ -24,10 +24,10 @@ class Host:
 
     def __init__(self, node_id, machine, folder):
         self.node_id, self.machine, self.folder = node_id, machine, folder
-        self.bcd = None
+        self.bcd, self.program = None, BCD
 
     def start_bcd(self):
-        command = self.machine.command(*BCD, "node", "--config", self.folder / "bcd.toml")
+        command = self.machine.command(*self.program, "node", "--config", self.folder / "bcd.toml")
         with (self.folder / "bcd.log").open("ab") as log:
             self.bcd = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, umask=0o077)
 
@@ -115,6 +115,9 @@ class Provider(Host):
 
     def json(self, *arguments):
         return json.loads(self.run(*arguments, "--json").stdout)
+
+    def why_closed(self, host):
+        return self.json("capacity", "show", host.node_id)["reason"]
 
     def show(self, name):
         return self.json("instances", "show", name)

@@ -133,7 +133,7 @@ def test_an_instance_moves_with_its_address_and_its_volume_and_moves_back(provid
     with provider.second_host(machine_site) as second:
         for left, host, boots in ((provider, second, "3"), (second, provider, "4")):
             before = provider.show("db-1")
-            provider.run("instances", "move", "db-1", *WAIT)
+            provider.run("instances", "move", "db-1", "--no-live", *WAIT)
             moved = provider.show("db-1")
             assert (moved["state"], moved["node_id"]) == ("running", host.node_id)
             assert (moved["instance_id"], moved["addresses"]) == (first["instance_id"], [address])

@@ -1,12 +1,18 @@
 """Running guests move between two hosts with the real libvirt, QEMU and wireguard-go, through the command line."""
 
 import contextlib
+import json
 import random
 import re
+import shutil
+import signal
 import socket
 import subprocess
+import sys
 from ipaddress import ip_network
+from pathlib import Path
 
+import psutil
 import pytest
 
 from bettercompute.daemon.instance_settings import InstancesSettings
@@ -26,6 +32,12 @@ ONLY_REPLIES = """
 table inet own { chain input { type filter hook input priority 0; iifname "uplink" ct state new drop; }; }
 """
 NO_LINK = "table inet cut { chain input { type filter hook input priority -1; udp dport 51871 drop; }; }\n"
+NO_INPUT = "table inet cut { chain input { type filter hook input priority 0; iifname bclink drop; }; }\n"
+# As on a processor without the feature, QEMU leaves it out and starts.
+POORER_QEMU = """#!/bin/bash
+for one; do [ "$before" = -cpu ] && one+=,popcnt=off; before=$one; all+=("$one"); done
+exec /var/tmp/qemu-system-x86_64 -L /usr/share/qemu -L /usr/share/seabios "${all[@]}"
+"""
 
 
 class Pair:
@@ -77,6 +89,10 @@ def pair(machine, machine_site, images, tmp_path_factory):
     ):
         for host in (provider, second):
             host.machine.network.run("nft", "-f", "-", stdin=ONLY_REPLIES)
+            host.program = (sys.executable, Path(__file__).with_name("stopping_bcd.py"), host.folder / "stop")
+            host.kill_bcd()
+            host.start_bcd()
+        until(lambda: not any(map(provider.why_closed, (provider, second))), what="the hosts")
         provider.run("networks", "add", "segment", "--range", "192.0.2.100-192.0.2.120")
         provider.run("images", "add", "sector", "--url", images.add(sector.SECTOR + DATA).url)
         provider.run("images", "add", "uefi", "--url", images.add(sector.SECTOR).url, "--firmware", "uefi")
@@ -180,6 +196,92 @@ def test_a_failure_during_the_copy_leaves_the_guest_running_where_it_was(pair, g
     until(lambda: pair.domains() == [(old.node_id, "running")], what="one copy")
     assert (pair.echoes(guest), re.findall(r"boot \d", pair.log(guest))) == (True, ["boot 1"])
     move_live(pair, guest)
+
+
+@pytest.mark.parametrize(
+    ("moment", "fail"),
+    [
+        pytest.param(moment, fail, marks=() if (moment, fail) == ("after RELEASED", kill_old_bcd) else pytest.mark.long)
+        for moment in ("before RECEIVED", "after RECEIVED", "before RELEASED", "after RELEASED", "after TAKEN")
+        for fail in (kill_old_bcd, kill_new_bcd, kill_old_libvirt, kill_new_libvirt, kill_new_qemu)
+    ],
+)
+def test_a_kill_at_each_step_of_the_handover_leaves_one_running_copy(pair, guest, moment, fail):
+    old, new = pair.sides(guest)
+    stopping = old if "RELEASED" in moment else new
+    (stopping.folder / "stop").write_text(moment)
+    pair.provider.run("instances", "move", guest, "--live")
+    until(lambda: psutil.Process(stopping.bcd.pid).status() == psutil.STATUS_STOPPED, what=moment)
+    fail(pair, old, new)
+    stopping.bcd.send_signal(signal.SIGCONT)
+
+    def has_ended():
+        assert [state for _, state in pair.domains()].count("running") <= 1
+        return pair.provider.show(guest)["workflow"]["state"] != "running"
+
+    until(has_ended, what="the end of the move")
+    has_moved = pair.outcome(guest)["state"] == "succeeded"
+    until(lambda: pair.domains() == [((new if has_moved else old).node_id, "running")], what="one copy")
+    if has_moved and fail is kill_new_qemu:
+        until(lambda: "boot 2" in pair.log(guest), what="a boot from the new disks")
+    else:
+        assert (pair.echoes(guest), "boot 2" in pair.log(guest)) == (True, False)
+
+
+def stays(pair, name):
+    """Return why a live move has failed, which must not have touched the guest."""
+    until(lambda: "boot" in pair.log(name), what="the boot")
+    old, log = pair.sides(name)[0], pair.log(name)
+    assert pair.provider.run("instances", "move", name, "--live", *WAIT, check=False).returncode == 1
+    until(lambda: pair.domains() == [(old.node_id, "running")], what="one copy")
+    workflow = pair.outcome(name)
+    assert (workflow["percent"], pair.echoes(name), pair.log(name)[len(log) :].count("boot")) == (0, True, 0)
+    return workflow["reason"], workflow["message"]
+
+
+def test_a_guest_of_a_common_model_moves_but_not_to_a_poorer_processor(pair):
+    both = ("capacity", "cpu-model", "--node", "host-[1-2]")
+    assert "Nehalem" in pair.provider.json(*both)["common"]
+    pair.provider.run(*both, "Nehalem")
+    pair.create("common")
+    move_live(pair, "common")
+    pair.provider.run("instances", "restart", "common", "--force", *WAIT)
+    now, poorer = (host.machine for host in pair.sides("common"))
+    assert ">Nehalem<" in now.virsh("dumpxml", now.virsh("list", "--name"))
+    qemu = shutil.which("qemu-system-x86_64")
+    poorer.path("/var/tmp/poorer").write_text(POORER_QEMU)
+    poorer.path("/var/tmp/poorer").chmod(0o755)
+    shutil.copy(qemu, poorer.path("/var/tmp"))
+    subprocess.run(poorer.command("mount", "-n", "--bind", "/var/tmp/poorer", qemu), check=True)
+    try:
+        reason, message = stays(pair, "common")
+    finally:
+        subprocess.run(poorer.command("umount", "-n", "-l", qemu), check=True)
+        pair.provider.run(*both, "host")
+        pair.provider.run("instances", "delete", "common", *WAIT)
+    assert (reason, "popcnt" in message, "capacity cpu-model" in message) == ("poorer-cpu", True, True)
+
+
+@pytest.mark.long
+def test_a_firewall_on_the_link_is_found_by_the_check_and_ends_a_move(pair, guest):
+    _, new = pair.sides(guest)
+
+    def link():
+        found = json.loads(pair.provider.run("capacity", "check", new.node_id, "--json", check=False).stdout)
+        return next((one["outcome"], one["message"]) for one in found["checks"] if one["name"] == "link")
+
+    assert link()[0] == "ok"
+    new.machine.network.run("nft", "-f", "-", stdin=NO_INPUT)
+    try:
+        (outcome, cure), (reason, message) = link(), stays(pair, guest)
+    finally:
+        new.machine.network.run("nft", "delete table inet cut")
+    assert (outcome, "ufw allow in on bclink" in cure, reason, "bclink" in message) == (
+        "warning",
+        True,
+        "no-link",
+        True,
+    )
 
 
 def test_only_root_on_the_old_host_reaches_the_ports_of_a_move(pair, guest, machine_site):

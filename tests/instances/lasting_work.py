@@ -13,7 +13,7 @@ from bettercompute.services import rollouts
 from bettercompute.services.backups import plans
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue_in
 from bettercompute.services.commands.targets import Targets
-from bettercompute.services.instances import backups, drains, moves
+from bettercompute.services.instances import backups, drains, live_moves, moves
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
 from bettercompute.store import commands, delivery, instance_workflows, instances
@@ -22,7 +22,7 @@ from bettercompute.store.sessions import SessionKey
 from bettercompute.workflows.backup_plans import Plan
 from tests.contract.gateway import seed
 from tests.contract.gateway.test_store_delivery import demand
-from tests.instances.made_up_hosts import CLAIMED, add_host, add_node
+from tests.instances.made_up_hosts import CLAIMED, add_host, add_node, host_room
 from tests.instances.test_host_reports import Plane, status
 from tests.unit.controllers import test_upgrade_rollouts
 from tests.unit.controllers.made_up_rack import AGENT
@@ -67,10 +67,11 @@ class Rollout(Work):
         spec = messages.NodeSpec(daemon=messages.DaemonSection(log_level="debug"))
         change = {
             "command": {"kind": self.kind},
+            "drain": {"kind": self.kind, "drain": True},
             "spec": {"spec": spec},
             "follow": {"spec": spec, "follow": True},
             "upgrade": {"version": "9.0.0"},
-        }[self.name]
+        }[self.name.removesuffix("-first")]
         if self.name == "upgrade":
             self.kind = "daemon.upgrade"
             await test_upgrade_rollouts.report(self.context, "x86_64", "h1")
@@ -110,6 +111,7 @@ class MachineWorkflow(Work):
 
 class OnInstance(Work):
     kind, claimed = "instance.snapshot", CLAIMED
+    link = None
 
     async def begin(self, caller, names=("web",)):
         self.plane = Plane(self.database)
@@ -130,7 +132,8 @@ class OnInstance(Work):
         for row in await self.database.query("SELECT node_id FROM nodes WHERE role = 'node' AND state = 'connected'"):
             held = await instances.of_host(self.database, row["node_id"], statuses=())
             statuses = [status(one.entry, one.entry.state, made=True) for one in held]
-            await self.plane.signs(row["node_id"], *statuses, knows_assignments=True)
+            (room := host_room()).MergeFrom(messages.HostRoom(link=self.link))
+            await self.plane.signs(row["node_id"], *statuses, room=room, knows_assignments=True)
 
     async def control(self):
         controller = InstanceWorkflowsController(self.context)
@@ -181,6 +184,20 @@ class Move(OnInstance):
 
 class MoveOnto(Move):
     node_id = "h2"
+
+
+class LiveMove(OnInstance):
+    claimed = (*CLAIMED, capabilities.INSTANCE_LIVE_MOVE)
+    link = messages.HostLink(public_key=bytes(32), endpoint="192.0.2.1:51871")
+
+    async def request(self, transaction, instance, caller):
+        await live_moves.begin(self.context, transaction, instance, Destination(), asked_by=caller)
+
+    async def outcome(self):
+        workflow = await self.workflow()
+        if workflow.state != "running" or workflow.step == "returning":
+            return ENDS
+        return WAITS if workflow.reason else GOES
 
 
 class Drain(OnInstance):

@@ -22,6 +22,7 @@ from tests.instances.lasting_work import (
     Backup,
     Command,
     Drain,
+    LiveMove,
     MachineWorkflow,
     Move,
     MoveOnto,
@@ -79,6 +80,8 @@ TABLE = {
     #                               token  user   kept   expiry pause  kind   restore node  replaced
     "run":       (Command,         (ENDS,  ENDS,  GOES,  GOES,  WAITS, WAITS, WAITS, ENDS,  GOES)),
     "command":   (Rollout,         (WAITS, WAITS, WAITS, WAITS, WAITS, WAITS, WAITS, WAITS, GOES)),
+    "drain-first":
+                 (Rollout,         (WAITS, WAITS, WAITS, WAITS, WAITS, WAITS, WAITS, WAITS, GOES)),
     "upgrade":   (Rollout,         (WAITS, WAITS, WAITS, WAITS, WAITS, WAITS, WAITS, WAITS, GOES)),
     "spec":      (Rollout,         (WAITS, WAITS, WAITS, WAITS, WAITS, GOES,  WAITS, WAITS, GOES)),
     "follow":    (Rollout,         (WAITS, WAITS, WAITS, WAITS, WAITS, GOES,  WAITS, WAITS, GOES)),
@@ -90,13 +93,14 @@ TABLE = {
                  (PlannedBackup,   (GOES,  GOES,  GOES,  GOES,  WAITS, WAITS, GOES,  WAITS, GOES)),
     "move":      (Move,            (ENDS,  ENDS,  GOES,  GOES,  GOES,  ENDS,  WAITS, ENDS,  ENDS)),
     "move-onto": (MoveOnto,        (ENDS,  ENDS,  GOES,  GOES,  GOES,  ENDS,  WAITS, ENDS,  ENDS)),
+    "live-move": (LiveMove,        (ENDS,  ENDS,  GOES,  GOES,  GOES,  GOES,  WAITS, ENDS,  ENDS)),
     "drain":     (Drain,           (ENDS,  ENDS,  ENDS,  ENDS,  WAITS, WAITS, WAITS, ENDS,  ENDS)),
 }
 # The modules of `controllers` that drive no work of their own in a caller's name. Webhooks have their own tests.
 WITHOUT_WORK = {
     "attestation", "backup_deletions", "bmcs", "expiry", "exported_metrics", "fleet_metrics", "follower_sweep",
     "instances", "inventory_labels", "ledger", "liveness", "loop", "node_spec", "outbox", "retention",
-    "rollout_clocks", "rollout_watch", "store_files", "subjects", "webhooks", "worker",
+    "rollout_clocks", "rollout_drains", "rollout_watch", "store_files", "subjects", "webhooks", "worker",
 }
 # fmt: on
 

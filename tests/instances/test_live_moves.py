@@ -127,3 +127,27 @@ async def test_older_daemons_and_customers_are_refused_before_the_guest_is_touch
     plan = await shop.ask("POST", "capacity/drain", {"node_id": "h1", "live": True, "dry_run": True})
     assert [(one["node_id"], "h1 has no link" in one["reason"]) for one in plan["instances"]] == [(None, True)]
     assert await hosts.entries("h1") == before
+
+
+async def test_a_move_is_live_where_it_can_be_and_says_why_not(shop, hosts):
+    async def plan(**fields):
+        found = await shop.ask("POST", "instances/web/move/preview", fields)
+        return found["node_id"], found["live"], found["why_not_live"]
+
+    assert (await plan(), await plan(live=False)) == (("h2", True, ""), ("h2", False, ""))
+    await hosts.sign("h1", layout=0)
+    why = "an older bcd has booted it: restart it once"
+    assert (await plan(), await plan(live=True)) == (("h2", False, why), (None, True, ""))
+    begun = (await shop.ask("POST", "instances/web/move", skip_store_check=True))["workflow"]
+    assert (begun["step"], begun["live"], begun["why_not_live"]) == ("stopping", False, why)
+
+
+async def test_a_move_that_need_not_be_live_goes_on_with_a_restart(shop, hosts):
+    begun = (await shop.ask("POST", "instances/web/move", skip_store_check=True))["workflow"]
+    await hosts.sign("h2", DROPPED, reason="poorer-cpu", message="avx512f")
+    assert [one.state for one in await hosts.entries("h1")] == [messages.INSTANCE_STATE_RUNNING]
+    for node_id in ("h1", "h2"):
+        await hosts.sign(node_id)
+    shown = (await shop.ask("GET", "instances/web"))["workflow"]
+    assert (begun["live"], shown["workflow_id"], shown["state"]) == (True, begun["workflow_id"], "running")
+    assert (shown["live"], shown["step"], shown["why_not_live"]) == (False, "stopping", "on h2: avx512f")

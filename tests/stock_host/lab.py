@@ -5,6 +5,7 @@ import json
 import shlex
 import subprocess
 import urllib.request
+import uuid
 
 from bettercompute.cli import better_compute
 from tests.e2e import conftest as e2e
@@ -12,7 +13,7 @@ from tests.hosts.image_server import serve_images
 from tests.hosts.namespaces import Namespace
 from tests.hosts.sector import SECTOR
 from tests.stock_host import builds, small_linux
-from tests.stock_host.system import ADDRESS, NAME, ROUTER
+from tests.stock_host.system import ADDRESS, NAME, ROUTER, SECOND_ADDRESS, SECOND_NAME
 
 WAIT_S = 600
 WAIT = ("--wait", f"{WAIT_S}s")
@@ -31,10 +32,34 @@ def until(found, *, what):
 
 
 class Lab:
-    """The operator's view. The thread that uses it must be in the router's namespace."""
+    """The operator's view of one host. The thread that uses it must be in the router's namespace."""
 
-    def __init__(self, folder, *, web):
+    def __init__(self, folder, *, web, router, name=NAME, address=ADDRESS):
         self.folder, self.web, self.pages = folder, web.url, web.answers
+        self.name, self.address, self._server, self._router = name, address, web, router
+
+    @contextlib.contextmanager
+    def powered(self):
+        """Start the host's machine, and yield a function that waits for its boot."""
+        self._router.ip(f"tuntap add {self.name} mode tap", f"link set {self.name} master segment up")
+
+        def await_boot():
+            until(lambda: qemu.poll() is not None or self.boot_id(), what=self.name)
+            assert qemu.poll() is None, (self.folder / f"{self.name}.log").read_text()
+
+        with _started(self.folder / f"{self.name}.log", *_qemu_command(self)) as qemu:
+            yield await_boot
+
+    @contextlib.contextmanager
+    def second_host(self):
+        """Yield the view of another host, with the bcd of this checkout, and remove it afterwards."""
+        second = Lab(self.folder, web=self._server, router=self._router, name=SECOND_NAME, address=SECOND_ADDRESS)
+        with second.powered() as await_boot:
+            await_boot()
+            second.paste_line()
+            second.enable()
+            yield second
+            self.run("capacity", "disable", second.name)
 
     def run(self, *arguments, check=True):
         """Run `better-compute`."""
@@ -47,12 +72,21 @@ class Lab:
         return [json.loads(line) for line in self.run(*arguments, "--json").stdout.splitlines()]
 
     def node(self):
-        return self.read("nodes", "show", NAME)[0]
+        return self.read("nodes", "show", self.name)[0]
 
     def ssh(self, script, *, stdin=b"", check=True):
         """Return what a script prints that runs as root on the host."""
-        options = [f"-o{option}" for option in (*SSH_OPTIONS, f"ControlPath={self.folder}/ssh")]
-        command = ["ssh", "-F", "none", "-i", self.folder / "key", *options, f"root@{ADDRESS}", f"set -e; {script}"]
+        options = [f"-o{option}" for option in (*SSH_OPTIONS, f"ControlPath={self.folder}/{self.name}.ssh")]
+        command = [
+            "ssh",
+            "-F",
+            "none",
+            "-i",
+            self.folder / "key",
+            *options,
+            f"root@{self.address}",
+            f"set -e; {script}",
+        ]
         done = subprocess.run(command, input=stdin, capture_output=True, check=False)
         printed = done.stdout.decode(errors="replace").strip()
         assert not check or done.returncode == 0, f"{script}: {printed} {done.stderr.decode(errors='replace')}"
@@ -81,17 +115,17 @@ class Lab:
 
     def paste_line(self):
         """Add the host as docs/install/adding-a-machine.md says, and return what the line prints."""
-        line = self.run("token", "create", "--install", "--allow-root", "--node-id", NAME).stdout
+        line = self.run("token", "create", "--install", "--allow-root", "--node-id", self.name).stdout
         return self.ssh("sh 2>&1", stdin=line.encode())
 
     def enable(self):
         """Let the host take instances, whose images come by plain HTTP."""
         self.ssh(r"sed -i '/^\[logs\]$/a allow_http = true' /etc/bcd/config.toml; systemctl reload bcd")
-        self.run("capacity", "enable", NAME, "--keep-memory", "1GiB", "--keep-disk", "5GiB", *WAIT)
+        self.run("capacity", "enable", self.name, "--keep-memory", "1GiB", "--keep-disk", "5GiB", *WAIT)
 
     def remove_bcd(self):
         self.ssh("sh -s -- --uninstall --purge", stdin=self.run("daemon", "install-script").stdout.encode())
-        self.run("nodes", "revoke", NAME)
+        self.run("nodes", "revoke", self.name)
 
     def guests(self):
         return [Guest(self, row["name"]) for row in self.read("instances", "list")]
@@ -181,25 +215,21 @@ class Guest:
 def running_lab(folder):
     """Boot the host, which has no bcd yet. Each program has a log in `folder`."""
     with Namespace() as router, router.entered(), contextlib.ExitStack() as stack:
-
-        def start(name, *command):
-            with (folder / f"{name}.log").open("ab") as log:
-                process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-            stack.enter_context(process)
-            stack.callback(process.terminate)
-            return process
-
-        router.ip("tuntap add host mode tap", f"address add {ROUTER}/24 dev host", "link set host up")
-        qemu = start("qemu", *_qemu_command(folder))
+        router.ip(
+            "link add segment address 52:54:00:00:00:01 type bridge",
+            f"address add {ROUTER}/24 dev segment",
+            "link set segment up",
+        )
         web = stack.enter_context(serve_images(router.socket(), ROUTER))
         web.answers |= {"/hello": b"hello", "/linux": builds.guest_image(), "/sector": SECTOR.ljust(1 << 20, b"\0")}
+        lab = Lab(folder, web=web, router=router)
+        await_boot = stack.enter_context(lab.powered())
 
         config = folder / "server.toml"
         config.write_text(f'state_dir = "{folder}/state"\n[install]\narchives = "{builds.packages()}"\n')
         _better_compute("pki", "init", "--config", config)
         _better_compute("pki", "issue-gateway", "--san", ROUTER, "--config", config)
-        start("server", *e2e.BETTER_COMPUTE, "serve", "--config", config)
-        lab = Lab(folder, web=web)
+        stack.enter_context(_started(folder / "server.log", *e2e.BETTER_COMPUTE, "serve", "--config", config))
         until((folder / "state/operator-token").exists, what="a token")
         until(lambda: lab.run("nodes", "list", check=False).returncode == 0, what="the API")
         for image in ("linux", "sector"):
@@ -207,23 +237,37 @@ def running_lab(folder):
         lab.run("networks", "add", PUBLIC, "--range", "192.0.2.200-192.0.2.219")
 
         (folder / "key").symlink_to(builds.host_system() / "key")
-        until(lambda: qemu.poll() is not None or lab.boot_id(), what="the host")
-        assert qemu.poll() is None, (folder / "qemu.log").read_text()
+        await_boot()
         yield lab
+
+
+@contextlib.contextmanager
+def _started(log_file, *command):
+    with (
+        log_file.open("ab") as log,
+        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log) as process,
+    ):
+        try:
+            yield process
+        finally:
+            process.terminate()
 
 
 def _better_compute(*arguments, **options):
     return e2e.run_here(better_compute.main, "better-compute", *map(str, arguments), **options)
 
 
-def _qemu_command(folder):
-    system = builds.host_system()
+def _qemu_command(host):
+    system, folder, name = builds.host_system(), host.folder, host.name
+    machine_id = uuid.uuid5(uuid.NAMESPACE_DNS, name)
+    options = f"{KERNEL_OPTIONS} address={host.address} systemd.hostname={name} systemd.machine_id={machine_id.hex}"
     # Guests with two vCPUs need two processors. `snapshot` leaves the built disk as it is.
     return (
         *("env", f"TMPDIR={folder}", "qemu-system-x86_64", "-nodefaults", "-display", "none"),
         *("-accel", "tcg", "-machine", "q35", "-cpu", "EPYC,+svm,+npt,check=off", "-smp", "2", "-m", "6G"),
         *("-drive", f"file={system}/disk.raw,format=raw,if=virtio,snapshot=on", "-device", "virtio-rng-pci"),
-        *("-netdev", "tap,id=net,ifname=host,script=no,downscript=no", "-device", "virtio-net-pci,netdev=net,romfile="),
-        *("-kernel", system / "kernel", "-initrd", system / "initrd", "-append", KERNEL_OPTIONS),
-        *("-serial", f"file:{folder}/console.log"),
+        *("-netdev", f"tap,id=net,ifname={name},script=no,downscript=no"),
+        *("-device", f"virtio-net-pci,netdev=net,romfile=,mac=52:54:00:00:00:{host.address[-2:]}"),
+        *("-kernel", system / "kernel", "-initrd", system / "initrd", "-append", options),
+        *("-serial", f"file:{folder}/{name}-console.log"),
     )

@@ -18,10 +18,18 @@ OF_THE_MANUAL = (
     "age",
     "zstd",
     "libnbd-bin",
+    "wireguard-tools",
 )
 FIREWALLS = ("firewalld", "ufw")
 PACK_AGENT = "tar -chf /agent.tar /usr/sbin/qemu-ga $(ldd /usr/sbin/qemu-ga | grep -o '/[^ ]*')"
 NAME, ADDRESS, ROUTER = "host-1", "192.0.2.11", "192.0.2.1"
+SECOND_NAME, SECOND_ADDRESS = "host-2", "192.0.2.12"
+# Both hosts boot from one disk, so each has its name and address from the kernel's command line.
+UPLINK = f"""auto eth0
+iface eth0 inet manual
+ up ip address add $(grep -o 'address=[0-9.]*' /proc/cmdline | cut -d= -f2)/24 dev eth0
+ up ip route add default via {ROUTER}
+"""
 
 # They are written before the packages are installed, because the initial RAM disk is made then.
 EARLY_FILES = {
@@ -30,10 +38,9 @@ EARLY_FILES = {
 }
 FILES = {
     "etc/fstab": "LABEL=root / ext4 defaults 0 0\n",
-    "etc/hostname": f"{NAME}\n",
-    "etc/hosts": f"127.0.0.1 localhost\n{ADDRESS} {NAME}\n",
+    "etc/hosts": f"127.0.0.1 localhost\n{ADDRESS} {NAME}\n{SECOND_ADDRESS} {SECOND_NAME}\n",
     "etc/resolv.conf": f"nameserver {ROUTER}\n",
-    "etc/network/interfaces.d/eth0": f"auto eth0\niface eth0 inet static\n address {ADDRESS}/24\n gateway {ROUTER}\n",
+    "etc/network/interfaces.d/eth0": UPLINK,
     "etc/apt/sources.list": "",
     # An emulated processor on a busy machine needs longer than systemd allows.
     "etc/systemd/system.conf.d/slow.conf": "[Manager]\nDefaultTimeoutStartSec=15min\nDefaultDeviceTimeoutSec=15min\n",
@@ -56,6 +63,7 @@ def build(folder):
     )
     debian._run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "tests", "-f", built / "key")
     debian._write(root, FILES | {"root/.ssh/authorized_keys": (built / "key.pub").read_text()})
+    (root / "etc/hostname").unlink(missing_ok=True)
     # Without an id, the first boot would enable every unit.
     debian._write(root, {"etc/machine-id": "5f0c1d7e9a3b4c6d8e2f1a0b3c4d5e6f\n"})
     # The tests turn firewalld on, and no timer shall take the processor from them.

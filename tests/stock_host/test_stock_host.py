@@ -4,8 +4,10 @@ A boot takes minutes, so the tests share one host, and each leaves its guests an
 meets all of them. Each part also runs alone.
 """
 
+import contextlib
 import json
 import re
+import socket
 
 import pyrage
 import pytest
@@ -14,7 +16,7 @@ from bettercompute import __version__
 from bettercompute.daemon.instances.runtime import cpu_weight
 from tests import minio_store
 from tests.stock_host import builds, gpus, small_linux
-from tests.stock_host.lab import WAIT, until
+from tests.stock_host.lab import PUBLIC, WAIT, until
 from tests.stock_host.system import NAME, ROUTER
 
 UUID = "cat /sys/class/dmi/id/product_uuid"
@@ -51,8 +53,45 @@ def test_check_passes_and_leaves_nothing(lab):
     before = lab.ssh(state)
     [result] = lab.read("capacity", "check", NAME)
     outcomes = {check["name"]: check["outcome"] for check in result["checks"]}
-    assert [outcomes[name] for name in ("kvm", "guest", "forwarding")] == ["ok"] * 3, result
+    assert [outcomes[name] for name in ("kvm", "guest", "forwarding", "link")] == ["ok"] * 4, result
     assert lab.ssh(state) == before
+
+
+def test_move_and_reboots_of_both_hosts_leave_a_guest_its_boot_writes_and_connections(lab):
+    guest = lab.order("mover", "--network", PUBLIC, "--volume", "64MiB", "--allow", "tcp/7", "--allow", "tcp/80")
+    with lab.second_host() as second, contextlib.ExitStack() as stack:
+        guest.await_boot()
+        boot_id, host_boot_ids = guest.boot_id(), {lab.boot_id(), second.boot_id()}
+        # Each number goes past the guest's cache to a sector of its own, and is counted when it is written.
+        write = "echo $i | dd of=/dev/vdb bs=512 seek=$i conv=sync,fsync && echo $i >>/written"
+        server = stack.enter_context(socket.create_server((ROUTER, 9)))
+        for script in (
+            f"i=0; while [ ! -e /stop ]; do i=$((i+1)); {write}; sleep 2; done",
+            "nc -ll -p 7 -e cat",
+            f"nc {ROUTER} 9 -e cat",
+        ):
+            guest.run(f"({script}) >/dev/null 2>&1 </dev/null &")
+        connections = [
+            stack.enter_context(one) for one in (server.accept()[0], socket.create_connection((guest.address, 7)))
+        ]
+
+        lab.run("run", "node.reboot", "--all", "--drain", "--yes")
+
+        assert host_boot_ids.isdisjoint({lab.boot_id(), second.boot_id()})
+        moved = guest.show()
+        assert (moved["node_id"], moved["workflow"]["live"], guest.boot_id()) == (NAME, True, boot_id)
+        assert "anon_inode:kvm-vcpu:0" in lab.ssh(f"readlink /proc/{guest.qemu()}/fd/*")
+        assert re.fullmatch(r"libvirt-\S+ \(enforce\)", lab.ssh(f"cat /proc/{guest.qemu()}/attr/current"))
+        assert "wireguard" in lab.ssh("lsmod")
+        for connection in connections:
+            connection.settimeout(60)
+            connection.sendall(b"x")
+            assert connection.recv(1) == b"x"
+        read = "touch /stop; sleep 9; echo 3 >/proc/sys/vm/drop_caches; head -c 1000000 /dev/vdb | tr -d '\\0'"
+        assert guest.run(read).split() == guest.run("cat /written").split() != []
+        assert second.denials() == []
+        print(f"it was paused for {moved['workflow']['pause_ms']} ms")  # noqa: T201 - `-s` shows it
+        lab.run("instances", "delete", guest.name, *WAIT)
 
 
 def test_upgrade_under_running_guests(bare_lab):

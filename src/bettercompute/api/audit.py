@@ -34,6 +34,7 @@ _PAST_TENSES = {
 _PHRASES = {
     "booking.extend": "extended booking {}",
     "booking.repair": "repaired booking {}",
+    "capacity.cpu-model": "chose the processor model of the guests of {}",
     "capacity.disable": "disabled {} for new instances",
     "capacity.drain": "began to empty {}",
     "capacity.enable": "enabled {} for instances",

@@ -28,6 +28,7 @@ from bettercompute.models.capacity import (
     CapacityShape,
     ChangedGpus,
     ChangedHosts,
+    CpuModels,
     GpuShape,
     LackShape,
     PlacementPreview,
@@ -41,7 +42,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_BIGINT, MAX_DEVICES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import selector_keys
-from bettercompute.services.capacity import hosts, off_sale, room
+from bettercompute.services.capacity import cpu_models, hosts, off_sale, room
 from bettercompute.services.capacity.calendar import preview_booking
 from bettercompute.services.commands.targets import Targets
 from bettercompute.services.instances import losses, networks
@@ -87,6 +88,13 @@ class EnableRequest(HostsRequest):
     """What the host keeps for itself; the default is 4 GiB."""
     keep_disk_bytes: _Size | None = None
     """The disk space that the host keeps for itself; the default is 20 GiB."""
+
+
+class CpuModelRequest(HostsRequest):
+    """Hosts, and the processor that their guests get from their next boot."""
+
+    model: Text | None = None
+    """As libvirt names it, such as `EPYC-Rome`. Empty: each host's own. Null: change nothing."""
 
 
 class LostRequest(Body):
@@ -256,6 +264,28 @@ async def disable_hosts(
     return await once(ChangedHosts, work)
 
 
+@router.post("/cpu-model")
+async def set_cpu_model(
+    request: CpuModelRequest,
+    context: Context,
+    caller: Annotated[Principal, Depends(require(Role.ADMIN, LabelScope.FILTERED))],
+    once: Once,
+) -> CpuModels:
+    """Give the guests of hosts one processor model, so that they can move live between all of them."""
+
+    async def work(transaction: Transaction) -> CpuModels:
+        node_ids = await _chosen(transaction, caller, request)
+        if request.model is not None:
+            await cpu_models.choose(context, transaction, node_ids, request.model, asked_by=caller.name)
+        offered = await cpu_models.offered(transaction, node_ids)
+        return CpuModels(
+            chosen={host.node_id: host.cpu_model for host in await hosts.read(transaction, list(offered))},
+            common=sorted(set.intersection(*map(set, offered.values()))),
+        )
+
+    return await once(CpuModels, work)
+
+
 @router.post("/preview")
 async def preview_placement(
     request: PreviewRequest,
@@ -419,6 +449,7 @@ def _shape(host: Host) -> CapacityShape:
         reason=booking_reason if has_only_gpus else placement.why_closed(host),
         booking_reason=booking_reason,
         draining=host.is_draining,
+        cpu_model=host.cpu_model,
         lost=host.is_lost,
         away_since=rfc3339(host.away_since_ms),
         rack=host.labels.get(hosts.RACK_LABEL),

@@ -401,6 +401,7 @@ def workflow_shape(workflow: Workflow, caller: Principal) -> WorkflowShape:
         live=workflow.data.get("live", False),
         percent=workflow.data.get("percent", 0) if workflow.data.get("live") else None,
         pause_ms=workflow.data.get("pause_ms"),
+        why_not_live=workflow.data.get("why_not_live", "") if caller.owner is None else "",
         started_at=rfc3339(workflow.started_at_ms),
         ended_at=rfc3339(workflow.ended_at_ms),
     )

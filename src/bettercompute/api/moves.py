@@ -31,10 +31,11 @@ from bettercompute.models.moves import (
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import selector_keys
-from bettercompute.services.instances import drains, live_moves, lookup, moves, repairs
+from bettercompute.services.instances import drains, live_moves, lookup, moves, repairs, workflows
+from bettercompute.services.instances.drains import Leaving
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.services.instances.store_checks import check_store
-from bettercompute.store import bookings
+from bettercompute.store import bookings, instance_workflows
 from bettercompute.store import drains as stored_drains
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
@@ -58,24 +59,34 @@ async def move_instance(
     request: MoveRequest | None = None,
     skip_store_check: _SkipStoreCheck = False,
 ) -> InstanceShape:
-    """Bring an instance to another host, with a restart or `live`. Its `workflow` shows how far that is."""
-    asked = request or MoveRequest()
-    if asked.drop_snapshots if asked.live else asked.bandwidth_bits_per_second:
-        raise refuse(Reason.BAD_REQUEST, "--bandwidth is only for --live, and --drop-snapshots only without it")
+    """Bring an instance to another host, live or with a restart. Its `workflow` shows how far that is."""
+    asked = _checked(request)
     destination = await _destination(context, caller, asked)
     store_fault = "" if skip_store_check or asked.live or not instance.entry.made else await _store_fault(context)
+    is_live = asked.live or (store_fault and (await _foresee(context, instance, destination, asked)).is_live)
 
     async def work(transaction: Transaction) -> InstanceShape:
-        if store_fault:  # only here, so that a repeated request gets its first answer
-            raise refuse(Reason.CONFLICT, store_fault)
-        if asked.live:
+        if is_live:
             begin = partial(live_moves.begin, bits_per_second=asked.bandwidth_bits_per_second)
+        elif store_fault:  # only here, so that a repeated request gets its first answer
+            raise refuse(Reason.CONFLICT, store_fault)
+        elif asked.live is None:
+            begin = partial(live_moves.begin_either, drop_snapshots=asked.drop_snapshots)
         else:
             begin = partial(moves.begin, drop_snapshots=asked.drop_snapshots)
         await begin(context, transaction, instance, destination, asked_by=caller.name)
         return await _shape(transaction, instance, caller)
 
     return await once(InstanceShape, work)
+
+
+@router.post("/instances/{instance_id}/move/preview")
+async def preview_instance_move(
+    context: Context, caller: _Operator, instance: VisibleInstance, request: MoveRequest | None = None
+) -> LeavingShape:
+    """Say where an instance would go, and whether live. Nothing is changed or held."""
+    asked = _checked(request)
+    return _leaving_shape(await _foresee(context, instance, await _destination(context, caller, asked), asked))
 
 
 @router.post("/instances/{instance_id}/move/cancel", status_code=202)
@@ -134,9 +145,12 @@ async def drain_host(
     await label_scopes.check_nodes(context.database, caller, [node_id])
     await selector_keys.parse_for_nodes(context.database, request.selector or None)
     # Before the host is locked: among many hosts this takes a while.
-    shape = await _drain_shape(context, caller, node_id, selector=selector, since_ms=None, live=request.live)
-    needs_store = not all(one.live for one in shape.instances)
+    shape = await _drain_shape(context, caller, request, since_ms=None)
+    live, is_all_live = request.live, all(one.live for one in shape.instances)
+    needs_store = shape.instances and not (live and is_all_live)
     store_fault = await _store_fault(context) if needs_store and not skip_store_check else ""
+    if store_fault and is_all_live:
+        live, store_fault = True, ""  # no restart could follow a live move that fails
     if store_fault:
         shape = _with_all_staying(shape, store_fault)
     if request.dry_run:
@@ -146,7 +160,14 @@ async def drain_host(
         if store_fault:
             raise refuse(Reason.CONFLICT, store_fault)
         await drains.begin(
-            context, transaction, node_id, asked_by=caller.name, selector=selector, scope=scope, live=request.live
+            context,
+            transaction,
+            node_id,
+            asked_by=caller.name,
+            selector=selector,
+            scope=scope,
+            live=live,
+            leaves_stopped=request.leave_stopped,
         )
         return shape.model_copy(update={"draining": True})
 
@@ -160,33 +181,32 @@ async def get_drain(
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
 ) -> DrainShape:
     """Return what is left on a host that is drained, and why."""
-    drain = await stored_drains.get(context.database, node_id)
-    selector, since_ms, live = ("", None, False) if drain is None else (drain.selector, drain.since_ms, drain.live)
-    return await _drain_shape(context, caller, node_id, selector=selector, since_ms=since_ms, live=live)
+    if (drain := await stored_drains.get(context.database, node_id)) is None:
+        return await _drain_shape(context, caller, DrainRequest(node_id=node_id), since_ms=None)
+    # Not validated: with the scope of its token, the selector may be longer than a request's.
+    request = DrainRequest.model_construct(
+        node_id=node_id, selector=drain.selector, live=drain.live, leave_stopped=drain.leaves_stopped
+    )
+    return await _drain_shape(context, caller, request, since_ms=drain.since_ms)
 
 
 async def _drain_shape(
-    context: ApiContext, caller: Principal, node_id: str, *, selector: str, since_ms: int | None, live: bool
+    context: ApiContext, caller: Principal, request: DrainRequest, *, since_ms: int | None
 ) -> DrainShape:
-    database, scope = context.database, label_scopes.requirements(caller)
+    database, node_id = context.database, request.node_id
     await drains.check_host(database, node_id)
     # Read on both sides, so that a move which ends meanwhile does not make the host look empty.
     was_moving = await stored_drains.count_moves(database, node_id) > 0
-    found = await drains.forecast(context, node_id, selector=selector, scope=scope, since_ms=since_ms, live=live)
-    leaving = [
-        LeavingShape(
-            instance_id=one.instance.instance_id,
-            name=one.instance.entry.name,
-            owner=one.instance.entry.owner,
-            state=one.instance.state,
-            disk_bytes=demand_of(one.instance.entry).disk_bytes,
-            moving=one.is_moving,
-            node_id=one.node_id,
-            reason=one.reason,
-            live=one.is_live,
-        )
-        for one in found
-    ]
+    found = await drains.forecast(
+        context,
+        node_id,
+        selector=request.selector or "",
+        scope=label_scopes.requirements(caller),
+        since_ms=since_ms,
+        live=request.live,
+        leaves_stopped=request.leave_stopped,
+    )
+    leaving = list(map(_leaving_shape, found))
     booked = await bookings.search(database, bookings.Filter(node_id=node_id), page_size=_BOOKINGS_MAX)
     drain = await stored_drains.get(database, node_id)
     verdict = await drains.ask(database, node_id, None if since_ms is None else drain)
@@ -208,6 +228,41 @@ async def _drain_shape(
             for one in sorted(booked, key=lambda one: one.starts_at_ms)
             if node_id in one.node_ids
         ],
+    )
+
+
+def _checked(request: MoveRequest | None) -> MoveRequest:
+    asked = request or MoveRequest()
+    if asked.drop_snapshots if asked.live else asked.bandwidth_bits_per_second:
+        raise refuse(Reason.BAD_REQUEST, "--bandwidth is only for --live, and --drop-snapshots only without it")
+    return asked
+
+
+async def _foresee(context: ApiContext, instance: Instance, destination: Destination, asked: MoveRequest) -> Leaving:
+    reason = ""
+    if asked.live and (why := await live_moves.obstacle(context.database, instance)):
+        reason = f"it cannot move live, because {why}"
+    if (other := await instance_workflows.running(context.database, instance.instance_id)) is not None:
+        reason = workflows.busy(instance, other).message
+    leaving = [Leaving(instance=instance, reason=reason)]
+    [found] = await drains.foresee(
+        context, context.database, leaving, destination, live=asked.live, drop_snapshots=asked.drop_snapshots
+    )
+    return found
+
+
+def _leaving_shape(one: Leaving) -> LeavingShape:
+    return LeavingShape(
+        instance_id=one.instance.instance_id,
+        name=one.instance.entry.name,
+        owner=one.instance.entry.owner,
+        state=one.instance.state,
+        disk_bytes=demand_of(one.instance.entry).disk_bytes,
+        moving=one.is_moving,
+        node_id=one.node_id,
+        reason=one.reason,
+        live=one.is_live,
+        why_not_live=one.why_not_live,
     )
 
 

@@ -34,12 +34,14 @@ from bettercompute.services import rollouts as services
 from bettercompute.services import selector_keys
 from bettercompute.services.approvals import pace as approved_pace
 from bettercompute.services.commands.targets import Targets
+from bettercompute.services.instances import drains
 from bettercompute.services.specs import with_sections
 from bettercompute.services.workflow_types.work import RolloutRequest
 from bettercompute.store import approvers, channels, followers, machine_workflows, rollout_watch, rollouts, run_groups
 from bettercompute.store.rollouts import NEWEST, NodeOfRollout, StoredRollout
 
 _ABOUT_SESSIONS = frozenset({NodeWaitsFor.AWAY, NodeWaitsFor.LOCKED, NodeWaitsFor.UPGRADE_ONLY})
+_SHOWN_AS: dict[str, str] = {WorkflowType.FOLLOW: WorkflowType.SPEC, WorkflowType.DRAIN: WorkflowType.COMMAND}
 
 router = APIRouter(prefix="/v1/rollouts", tags=["rollouts"])
 
@@ -63,6 +65,8 @@ async def begin(
         )
     if request.skip_occupied and request.kind is None:
         raise refuse(Reason.BAD_REQUEST, "`skip_occupied` is for a command by `kind`: leave it out")
+    if request.drain and (request.kind is None or request.skip_occupied):
+        raise refuse(Reason.BAD_REQUEST, "--drain is for a command by `kind`, without --skip-occupied: leave one out")
     await label_scopes.check_nodes(context.database, caller, request.nodes or ())
     requirements = await selector_keys.parse_for_nodes(context.database, request.selector)
     rollout_id = await services.begin(
@@ -95,10 +99,12 @@ async def begin(
             idempotency_key=idempotency_key,
             follow=request.follow,
             skip_occupied=request.skip_occupied,
+            drain=request.drain,
+            drain_selector=drains.selector_within("", label_scopes.requirements(caller)) if request.drain else "",
         ),
     )
     shape = await read(context, rollout_id)
-    if shape.kind in KINDS and KINDS[shape.kind].disturbs and not shape.skip_occupied:
+    if shape.kind in KINDS and KINDS[shape.kind].disturbs and not (shape.skip_occupied or shape.drain):
         node_ids = await rollouts.subjects(context.database, rollout_id=rollout_id)
         shape.affects = summarize(await visible_occupancy(context.database, caller, node_ids))
     return shape
@@ -277,7 +283,7 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         counts = counts | {"waiting": 0, "cancelled": counts.get("cancelled", 0) + counts["waiting"]}
     return RolloutShape(
         rollout_id=rollout.rollout_id,
-        type=rollout.type if rollout.follows is None else WorkflowType.SPEC,
+        type=_SHOWN_AS.get(rollout.type, rollout.type),
         follows=rollout.follows,
         kind=rollout.kind,
         sections=list(rollout.sections),
@@ -310,6 +316,7 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         ended_at=rfc3339(rollout.ended_at_ms),
         revision=rollout.revision,
         skip_occupied=rollout.skip_occupied,
+        drain=rollout.type == WorkflowType.DRAIN,
     )
 
 

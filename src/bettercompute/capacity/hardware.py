@@ -8,10 +8,11 @@ from typing import Final
 
 from bettercompute.protocol import messages
 
-__all__ = ["first_uuid", "is_machine_type", "machine_uuid"]
+__all__ = ["first_uuid", "is_cpu_name", "is_machine_type", "machine_uuid"]
 
 _UUID_NAMESPACE: Final = bytes.fromhex("6f1d0c0e5b7a4c529d438e2f6a3b71c4")
 _MACHINE_TYPE: Final = re.compile(r"pc-q35-[a-z0-9][a-z0-9.-]{0,31}")
+_CPU_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 def first_uuid(allocation_id: str) -> str:
@@ -30,3 +31,8 @@ def machine_uuid(entry: messages.InstanceSpec) -> str:
 def is_machine_type(text: str) -> bool:
     """Return whether a text names a version of QEMU's machine `q35`, such as `pc-q35-7.2` or `pc-q35-rhel9.6.0`."""
     return _MACHINE_TYPE.fullmatch(text) is not None
+
+
+def is_cpu_name(text: str) -> bool:
+    """Return whether a text can be libvirt's name of a processor or of a feature, such as `EPYC-Rome` or `sse4.2`."""
+    return _CPU_NAME.fullmatch(text) is not None

@@ -150,6 +150,8 @@ class Host:
     """Those that somebody has taken off sale. `devices` has that as their fault."""
     booked_whole_by: frozenset[str] = frozenset()
     """The bookings with the binding `node`."""
+    cpu_model: str = ""
+    """The processor that its guests get at their next boot. Empty: its own."""
 
     # These are read only where GPUs matter.
     has_gpus: bool = False

@@ -59,6 +59,9 @@ Unbatched = Annotated[
 SkipOccupied = Annotated[
     bool, typer.Option("--skip-occupied", help="Leave out nodes with instances, bookings or a tenant. Makes a rollout.")
 ]
+Drain = Annotated[
+    bool, typer.Option("--drain", help="Move each host's guests away live first, and enable it afterwards.")
+]
 Why = Annotated[str | None, typer.Option("--why", help="The reason, for the audit log.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="List the nodes and run nothing.")]
 AllowedKinds = Annotated[

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -79,13 +80,14 @@ class RunOptions:
     yes: bool = False
     json: bool = False
     skip_occupied: bool = False
+    drain: bool = False
 
     @property
     def is_rollout(self) -> bool:
         """Return whether the run needs a rollout, rather than starting all nodes at once."""
         limits = (self.max_concurrency, self.canary, self.soak, self.pause, self.watch, self.window)
         # Only a rollout looks at a node again when its turn comes, which may be a day later.
-        return self.skip_occupied or any(option is not None for option in limits)
+        return self.skip_occupied or self.drain or any(option is not None for option in limits)
 
     @property
     def deadline(self) -> str:
@@ -144,6 +146,7 @@ def run(
     pause: options.Pause = None,
     watch: options.Watch = None,
     skip_occupied: options.SkipOccupied = False,
+    drain: options.Drain = False,
 ) -> None:
     """Run a command on nodes and wait for all results. Exit code 0 only if all succeeded."""
     run_options = RunOptions(
@@ -162,6 +165,7 @@ def run(
         window=window,
         unbatched=unbatched,
         skip_occupied=skip_occupied,
+        drain=drain,
         dry_run=dry_run,
         detach=detach and not no_detach,
         yes=yes,
@@ -214,7 +218,11 @@ def begin(
     """
     client = output.run(lambda: ApiClient.from_environment(api))
     if run_options.dry_run:
-        _print_preview(_preview(client, body, run_options), run_options)
+        preview = _preview(client, body, run_options)
+        if run_options.drain:
+            _print_drains(client, preview, run_options)
+        else:
+            _print_preview(preview, run_options)
         return None
     is_one_node = len(body.get("nodes", ())) == 1
     # Most scripts disturb nobody, and their standard error belongs to their program.
@@ -259,14 +267,14 @@ def _confirm(preview: dict[str, Any], run_options: RunOptions, *, is_one_node: b
     """Ask before a run that interrupts many nodes, or a customer. Return the nodes that were confirmed, if it asked."""
     skipped = _skipped(preview, run_options)
     nodes = [item["node_id"] for item in preview["nodes"] if item["node_id"] not in skipped]
-    hits_customers = preview.get("affects") and not run_options.skip_occupied
+    hits_customers = preview.get("affects") and not (run_options.skip_occupied or run_options.drain)
     hits_many = nodes and preview.get("destructive") and not is_one_node
     # A run that needs approval needs no prompt: approvers review it before anything is sent.
     if not (hits_customers or hits_many) or preview["approvals_required"]:
         return []
     if skipped:
         output.note(f"skipped, in use: {_name_list(sorted(skipped))}")
-    else:
+    elif not run_options.drain:
         _note_affected(preview)
     confirmation.confirm_nodes(
         f"{preview['kind']} interrupts {output.pluralize(len(nodes), 'node')}: {_name_list(nodes)}", len(nodes)
@@ -286,7 +294,7 @@ def _note_affected(answer: dict[str, Any]) -> None:
 
 def _preview(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> dict[str, Any]:
     """Return the nodes that the request chooses. The API previews as many as a rollout takes, and a run takes fewer."""
-    path = "/v1/commands/preview" + ("?with_occupancy=true" if run_options.skip_occupied else "")
+    path = "/v1/commands/preview" + ("?with_occupancy=true" if run_options.skip_occupied or run_options.drain else "")
     preview: dict[str, Any] = output.run(lambda: selector_hints.post(client, path, body))
     if len(preview["nodes"]) > BATCH_NODES_MAX and not run_options.is_rollout:
         output.fail(describe_too_many(BATCH_NODES_MAX, is_command=True), code=output.EXIT_USAGE)
@@ -295,10 +303,13 @@ def _preview(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -
 
 def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptions) -> dict[str, Any]:
     """Start a rollout with these options. Retrying after a lost response does not create a second one."""
+    one_by_one = run_options.drain or run_options.pause is not None
     request = body | {
         "max_failures": run_options.max_failures or "0",
-        "max_concurrency": run_options.max_concurrency or ("100%" if run_options.pause is None else "1"),
+        "max_concurrency": run_options.max_concurrency or ("1" if one_by_one else "100%"),
     }
+    if run_options.drain:
+        request["drain"] = True
     if run_options.skip_occupied:
         request["skip_occupied"] = True
     if run_options.not_after is None:
@@ -354,13 +365,14 @@ def _begin_client_driven(client: ApiClient, body: dict[str, Any], run_options: R
     if (
         run_options.detach
         or run_options.skip_occupied
+        or run_options.drain
         or run_options.max_concurrency is None
         or (run_options.canary, run_options.soak, run_options.window) != (None,) * 3
         or (run_options.pause, run_options.watch) != (None,) * 2
     ):
         output.fail(
             "the control plane runs an older release, which has no rollouts: upgrade it, or use --max-concurrency "
-            "without --canary, --soak, --pause, --watch, --window, --skip-occupied and --detach",
+            "without --canary, --soak, --pause, --watch, --window, --skip-occupied, --drain and --detach",
             code=output.EXIT_USAGE,
         )
     preview = output.run(lambda: selector_hints.post(client, "/v1/commands/preview", body))
@@ -595,6 +607,28 @@ def _print_preview(preview: dict[str, Any], run_options: RunOptions) -> None:
     approvals = f"; {output.pluralize(signers, 'approver')} would have to sign" if signers else ""
     nodes = output.pluralize(len(preview["nodes"]) - len(skipped), "node")
     output.note(f"{preview['kind']} would run on {nodes}; nothing was sent{approvals}")
+
+
+def _print_drains(client: ApiClient, preview: dict[str, Any], run_options: RunOptions) -> None:
+    """Print how each host would be emptied if its turn were now. Exits with 1 if a guest cannot move."""
+    from bettercompute.cli.instances.moves import print_forecast
+
+    found, is_stuck = preview.get("occupancy", {}), False
+    if not run_options.json:
+        _print_preview(_without(preview, "affects"), run_options)
+    for node in preview["nodes"]:
+        drain = None
+        if (one := found.get(node["node_id"])) and (one["instances"] or one["bookings"]):
+            request = {"node_id": node["node_id"], "live": True, "leave_stopped": True, "dry_run": True}
+            drain = output.run(partial(client.post, "/v1/capacity/drain", request))
+            is_stuck |= any(guest["node_id"] is None for guest in drain["instances"])
+        if run_options.json:
+            output.print_json(node | {"drain": drain})
+        elif drain is not None:
+            output.console.print(f"\n{node['node_id']}:")
+            print_forecast(drain)
+    if is_stuck:
+        raise typer.Exit(output.EXIT_FAILED)
 
 
 def _print_batch(batch: dict[str, Any], *, json: bool) -> None:

@@ -117,6 +117,7 @@ def script(
     user: Annotated[str | None, typer.Option("--user", "-u", metavar="NAME", help=USER_HELP)] = None,
     out: Out = None,
     skip_occupied: options.SkipOccupied = False,
+    drain: options.Drain = False,
 ) -> None:
     """Run a program or a script on nodes, and print what it wrote; identical outputs are printed once.
 
@@ -150,6 +151,7 @@ def script(
         window=window,
         unbatched=unbatched,
         skip_occupied=skip_occupied,
+        drain=drain,
         dry_run=dry_run,
         detach=detach,
         yes=yes,

@@ -7,7 +7,7 @@ from typing import Any
 
 from bettercompute.client.area import Area, call, listing
 from bettercompute.client.session import Transport, given, parse, path_of, target_of
-from bettercompute.models.capacity import CapacityShape, ChangedGpus, ChangedHosts, PlacementPreview
+from bettercompute.models.capacity import CapacityShape, ChangedGpus, ChangedHosts, CpuModels, PlacementPreview
 from bettercompute.models.moves import DrainShape
 
 __all__ = ["Capacity"]
@@ -46,6 +46,14 @@ class Capacity(Area[Transport]):
         """Place nothing new on nodes."""
         body = given(node_ids=node_ids, selector=selector)
         return await self._session.once(ChangedHosts, "/v1/capacity/disable", body, key=idempotency_key)
+
+    @call
+    async def cpu_model(
+        self, /, model: str | None = None, *, idempotency_key: str | None = None, **fields: Any
+    ) -> CpuModels:
+        """Give the guests of hosts one processor model, or list the models. `fields` are `node_ids` or `selector`."""
+        body = given(model=model, **fields)
+        return await self._session.once(CpuModels, "/v1/capacity/cpu-model", body, key=idempotency_key)
 
     @call
     async def enable_gpus(

@@ -12,7 +12,7 @@ from bettercompute.client.area import Area, call, listing
 from bettercompute.client.session import Transport, given, parse, path_of, target_of
 from bettercompute.client.units import Duration, Size, in_bytes, in_ms
 from bettercompute.models.instances import InstanceShape, MetricsShape, PasswordShape, WorkflowShape
-from bettercompute.models.moves import RepairShape
+from bettercompute.models.moves import LeavingShape, RepairShape
 from bettercompute.models.timeline import TimelineEntry
 
 __all__ = ["Instances"]
@@ -257,6 +257,12 @@ class Instances(Area[Transport]):
         target = target_of(path_of("instances", instance, "move"), {"skip_store_check": skip_store_check or None})
         moving = await self._session.once(InstanceShape, target, fields, key=idempotency_key)
         return await self._wait_for_move(moving, "succeeded", wait_ms)
+
+    @call
+    async def preview_move(self, /, instance: str, **fields: Any) -> LeavingShape:
+        """Say where an instance would go, and whether live. `fields` are those of `MoveRequest`."""
+        path = path_of("instances", instance, "move", "preview")
+        return parse(LeavingShape, await self._session.send("POST", path, fields, safe=True))
 
     @call
     async def cancel_move(

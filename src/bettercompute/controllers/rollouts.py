@@ -15,6 +15,7 @@ from typing import Final
 import structlog
 
 from bettercompute import telemetry
+from bettercompute.controllers import rollout_drains
 from bettercompute.controllers.follower_sweep import FollowerSweep
 from bettercompute.controllers.rollout_clocks import Clocks, keep_clocks
 from bettercompute.controllers.rollout_watch import remember_faults, watched_progress
@@ -136,6 +137,8 @@ class RolloutController:
         if rollout.type in ON_MACHINES:
             async with machine_failures.announced(self._context, transaction, rollout):
                 return await self._step_machines(transaction, rollout, clocks), ""
+        if rollout.type == WorkflowType.DRAIN:
+            return await self._step_drains(transaction, rollout, clocks), ""
         # No node starts before all results are read: the next page may hold one failure too many.
         for _ in range(_STEP_RESULT_PAGES_MAX):
             if not (after := await self._record_results(transaction, rollout, clocks, after=after)):
@@ -150,6 +153,16 @@ class RolloutController:
             self._expect_reports()
         # No machine starts while others have a step to take: it may be one failure too many.
         return taken.changed or await self._act(transaction, rollout, clocks)
+
+    async def _step_drains(self, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
+        try:
+            has_changed = await rollout_drains.take_steps(self._context, transaction, rollout, clocks)
+        except Refused as refused:  # as in `_start_nodes`
+            await self._halt(transaction, rollout, reason="refused", message=refused.message)
+            return False
+        if has_changed:
+            self._expect_reports()
+        return has_changed or await self._act(transaction, rollout, clocks)
 
     def _expect_reports(self) -> None:
         self._reports_due_until_ms = self._context.world.clock.monotonic_ms() + INTERVAL_MS
@@ -346,9 +359,10 @@ class RolloutController:
             self._published_at_ms = self._context.world.clock.monotonic_ms()
         if started:
             await rollouts.start(transaction, rollout, started)
-        await self._set_state(transaction, rollout, RolloutState.RUNNING, begun=bool(started))
+        drains_first = rollout.type == WorkflowType.DRAIN
+        await self._set_state(transaction, rollout, RolloutState.RUNNING, begun=bool(started) and not drains_first)
         more_ready = len(started) < len(nodes) or len(nodes) == _starts_max(rollout)
-        return more_ready or all(node.data.get("unchanged") for node in started)
+        return drains_first or more_ready or all(node.data.get("unchanged") for node in started)
 
     async def _halt(self, transaction: Transaction, rollout: StoredRollout, *, reason: str, message: str) -> None:
         await self._set_state(transaction, rollout, RolloutState.HALTED, reason=reason, message=message)

@@ -13,6 +13,7 @@ __all__ = [
     "CapacityShape",
     "ChangedGpus",
     "ChangedHosts",
+    "CpuModels",
     "GpuShape",
     "LackShape",
     "PlacementPreview",
@@ -118,6 +119,17 @@ class CapacityShape(Model):
     """Its GPUs and MIG parts, with their holders."""
     lacks: list[LackShape] = Field(default_factory=list)
     """What it lacked for guests at its last report. An older `bcd` states nothing."""
+    cpu_model: str = ""
+    """The processor that its guests get when they boot. Empty: its own."""
+
+
+class CpuModels(Model):
+    """The processors of the guests of some hosts."""
+
+    chosen: dict[str, str]
+    """By host: the model that its guests get when they boot. Empty: the host's own."""
+    common: list[str]
+    """The models that all these hosts can run."""
 
 
 class ChangedGpus(CapacityShape):

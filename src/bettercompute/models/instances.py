@@ -287,6 +287,8 @@ class WorkflowShape(Model):
     """How much a live move has copied."""
     pause_ms: int | None = None
     """For how long a live move has paused the guest. Null: that is not known, or not yet."""
+    why_not_live: str = ""
+    """Why a move goes through the store, if that was not asked for. It is empty for a customer's token."""
     started_at: Time | None
     """When it was asked for."""
     ended_at: Time | None

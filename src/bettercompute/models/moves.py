@@ -39,8 +39,8 @@ class MoveRequest(Whereabouts):
 
     drop_snapshots: bool = False
     """Remove its snapshots, which cannot move with it. They are gone also if the move turns back."""
-    live: bool = False
-    """Move the running guest without a restart, or not at all."""
+    live: bool | None = None
+    """True: without a restart, or not at all. False: with a restart. Null: live where that works."""
     bandwidth_bits_per_second: Annotated[int, Field(ge=0, le=1 << 50, strict=True)] = 0
     """With `live`: the most that the copy may take of the network. 0: no limit."""
 
@@ -95,12 +95,14 @@ class DrainRequest(Body):
     """Only say what would be done."""
     selector: Selector | None = None
     """The labels of the hosts that its instances may go to. Null: any."""
-    live: bool = False
-    """Restart no guest: those that run move live, or stay."""
+    live: bool | None = None
+    """True: guests that run move live, or stay. False: they are restarted. Null: each moves live where that works."""
+    leave_stopped: bool = False
+    """Move only the guests that run, as before a reboot of the host."""
 
 
 class LeavingShape(Model):
-    """An instance on a host that is drained."""
+    """An instance that is to leave its host."""
 
     instance_id: str
     """It stays the same on the new host."""
@@ -120,6 +122,8 @@ class LeavingShape(Model):
     """Why it cannot move. Empty: it can."""
     live: bool = False
     """It moves while it runs, and not through the store."""
+    why_not_live: str = ""
+    """Why it goes through the store, if that was not asked for."""
 
 
 class StayingBookingShape(Model):

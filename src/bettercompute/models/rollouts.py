@@ -83,6 +83,8 @@ class NewRollout(Body):
     """Refuse the request if `selector` or `all` selects more nodes than this."""
     skip_occupied: bool = False
     """With `kind`: skip each node that a customer depends on, now or when its turn comes."""
+    drain: bool = False
+    """With `kind`: move each host's running guests away live before its command, and enable it again afterwards."""
 
 
 class ResumeRollout(Body):
@@ -205,6 +207,8 @@ class RolloutShape(Model):
     """The selector that it follows, which is empty for all nodes. Null: its nodes were chosen once."""
     skip_occupied: bool = False
     """It skips the nodes that customers depend on."""
+    drain: bool = False
+    """It moves each host's running guests away before its command."""
     affects: str = ""
     """The instances, bookings and tenants that its command disturbs. Only the answer to its start has this line."""
 

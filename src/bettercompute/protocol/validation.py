@@ -58,6 +58,7 @@ COUNTS: Mapping[str, int] = {
     "Hello.drivers": limits.MAX_DRIVERS,
     "Hello.inventory_hashes": limits.MAX_INVENTORY_SECTIONS,
     "Hello.running_command_ids": limits.MAX_RUNNING_COMMANDS,
+    "AttestedReportBody.cpu_models": limits.MAX_CPU_MODELS,
     "HostRoom.devices": limits.MAX_DEVICES,
     "HostRoom.huge_pages": limits.MAX_LABELS,
     "HostRoom.lacks": limits.MAX_LABELS,

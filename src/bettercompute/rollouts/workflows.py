@@ -45,6 +45,8 @@ class WorkflowType(StrEnum):
     """What is done on each node, or with each machine."""
 
     COMMAND = "command"
+    DRAIN = "drain"
+    """A command, before which a host's guests are moved away. An older worker, which would not, leaves it alone."""
     SPEC = "spec"
     FOLLOW = "follow"
     """A spec, also for the nodes that match later."""
@@ -261,6 +263,7 @@ def _after_section(status: WorkflowSnapshot) -> Step:
 RULES: Final[Mapping[str, Rules]] = MappingProxyType(
     {
         WorkflowType.COMMAND: Rules(next_step=_after_command),
+        WorkflowType.DRAIN: Rules(next_step=_after_command),
         WorkflowType.SPEC: Rules(next_step=_after_section, reads_report=True),
         WorkflowType.FOLLOW: Rules(next_step=_after_section, reads_report=True),
         WorkflowType.UPGRADE: Rules(next_step=_after_upgrade, installs_release=True),

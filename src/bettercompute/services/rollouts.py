@@ -339,6 +339,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
         watch_ms=_watch_ms(request, plan),
         pause_ms=request.pause_ms,
         skip_occupied=request.skip_occupied,
+        drain_selector=request.drain_selector,
         hours=str(parse_window(request.window)) if request.window else "",
         timeout_ms=plan.timeout_ms,
         not_before_ms=now_ms + request.not_before_in_ms if request.not_before_in_ms else None,
@@ -637,5 +638,6 @@ def _request_sha256(request: RolloutRequest) -> bytes:
         *([repr(request.machines), request.machines.user_data.hex()] if request.machines is not None else []),
         *(["follow"] if request.follow else []),
         *(["skip_occupied"] if request.skip_occupied else []),
+        *(["drain"] if request.drain else []),
     ]
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).digest()

@@ -20,6 +20,8 @@ __all__ = [
     "allocation",
     "begin_attempt",
     "configure",
+    "disable_for_rollout",
+    "enable_after_rollout",
     "end_attempt",
     "hosts",
     "insert",
@@ -30,6 +32,7 @@ __all__ = [
     "node_ids",
     "put_allocation",
     "roomiest",
+    "set_cpu_model",
     "set_hints",
     "set_lost",
     "set_room",
@@ -76,7 +79,9 @@ async def begin_attempt(transaction: Transaction) -> None:
 
 async def end_attempt(transaction: Transaction, *, keep: bool) -> None:
     """Keep what was done since `begin_attempt`, or undo it and release its locks."""
-    await transaction.script(("" if keep else "ROLLBACK TO SAVEPOINT attempt; ") + "RELEASE SAVEPOINT attempt")
+    if not keep:
+        await transaction.script("ROLLBACK TO SAVEPOINT attempt")
+    await transaction.script("RELEASE SAVEPOINT attempt")
 
 
 async def mark(transaction: Transaction, *, node_ids: Sequence[str]) -> None:
@@ -101,6 +106,21 @@ async def configure(
     """Enable or disable nodes that have a row. `terms` has the fields of `Terms` that change."""
     changes = {name: terms.get(name) for name in Terms._fields}
     await transaction.execute("capacity.configure", node_ids=list(node_ids), enabled=enabled, **changes)
+
+
+async def disable_for_rollout(transaction: Transaction, *, node_id: str) -> bool:
+    """Disable a host until `enable_after_rollout`. Return whether it was enabled."""
+    return bool(await transaction.fetch("capacity.disable_for_rollout", node_id=node_id))
+
+
+async def enable_after_rollout(transaction: Transaction, *, node_id: str) -> bool:
+    """Enable a host, and return True, if a rollout was the last to disable it."""
+    return bool(await transaction.fetch("capacity.enable_after_rollout", node_id=node_id))
+
+
+async def set_cpu_model(transaction: Transaction, *, node_ids: Sequence[str], cpu_model: str) -> None:
+    """Store the processor that the guests of locked hosts get."""
+    await transaction.execute("capacity.set_cpu_model", node_ids=list(node_ids), cpu_model=cpu_model)
 
 
 async def set_room(
@@ -246,6 +266,7 @@ def _host(row: Row) -> Host:
         allocations=row["allocations"],
         sold=Amounts(row["vcpus"], row["memory_bytes"], row["disk_bytes"]),
         is_draining=row["is_draining"],
+        cpu_model=row["cpu_model"] or "",
         is_lost=row["is_lost"],
         bookings=row["bookings"],
         lacking_devices=tuple(row["lacking_devices"] or ()),

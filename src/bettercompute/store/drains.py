@@ -21,13 +21,25 @@ class Drain:
     """The hosts that its instances may go to, with the label scope of the caller's token."""
     restored: bool = False
     """It was open in a restored backup, and nobody has resumed it since."""
-    live: bool = False
-    """Running guests move live, or stay."""
+    live: bool | None = False
+    """Running guests move live, or stay. None: those that cannot are restarted."""
+    leaves_stopped: bool = False
+    """Guests that do not run stay."""
 
 
-async def begin(transaction: Transaction, node_id: str, *, asked_by: str, selector: str, live: bool = False) -> None:
+async def begin(
+    transaction: Transaction,
+    node_id: str,
+    *,
+    asked_by: str,
+    selector: str,
+    live: bool | None = False,
+    leaves_stopped: bool = False,
+) -> None:
     """Begin a drain, and wake the controller after the commit. The caller holds the host's lock."""
-    await transaction.execute("drains.begin", node_id=node_id, asked_by=asked_by, selector=selector, live=live)
+    await transaction.execute(
+        "drains.begin", node_id=node_id, asked_by=asked_by, selector=selector, live=live, leaves_stopped=leaves_stopped
+    )
     notify_after_commit(transaction, {channels.OUTBOX: [""]})
 
 

@@ -103,6 +103,7 @@ class Host:
     problem: str
     """Reason and message of the condition that was asked for. Empty: it does not hold."""
     now_ms: int
+    cpu_model: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -290,6 +291,7 @@ async def host(queries: Queries, node_id: str, *, condition: str) -> Host | None
         enabled=row["enabled"],
         statement=None if body is None else messages.AttestedReportBody.FromString(body),
         problem=row["problem"] or "",
+        cpu_model=row["cpu_model"],
         now_ms=row["now_ms"],
     )
 

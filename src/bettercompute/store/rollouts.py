@@ -68,6 +68,8 @@ class RolloutTerms:
     """A node keeps its place for this long after its change."""
     skip_occupied: bool = False
     """A node that a customer depends on is skipped."""
+    drain_selector: str = ""
+    """The hosts that a rollout of the type `drain` may move guests to."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,6 +162,7 @@ class RunningNode:
     """The node's last StatusReport. Set only in a spec rollout."""
     superseded_by: str = ""
     superseded_parts: Sequence[str] = ()
+    message: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -380,6 +383,7 @@ async def running(
             report=row["report"],
             superseded_by=row["superseded_by"],
             superseded_parts=row["superseded_parts"],
+            message=row["message"],
         )
         for row in rows
     ]
@@ -402,6 +406,27 @@ async def start(transaction: Transaction, rollout: StoredRollout, started: Seque
         if failure.constraint != ONE_AT_A_TIME:
             raise
         raise Conflict("another rollout is running on one of these nodes", reason=Reason.DATABASE) from failure
+
+
+async def note(
+    transaction: Transaction,
+    rollout: StoredRollout,
+    workflow_id: str,
+    *,
+    message: str,
+    data: Mapping[str, Any],
+    sent_command_id: str | None,
+) -> None:
+    """Record how far the work on a running node is. `data` is added to what it has."""
+    await transaction.execute(
+        "rollouts.note",
+        rollout_id=rollout.rollout_id,
+        workflow_id=workflow_id,
+        message=message,
+        data=json_columns.encode(data),
+        sent_command_id=sent_command_id,
+        revision=rollout.revision + 1,
+    )
 
 
 async def put_back(transaction: Transaction, rollout: StoredRollout, nodes: Sequence[RunningNode]) -> int:

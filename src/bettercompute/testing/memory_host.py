@@ -24,6 +24,7 @@ from bettercompute.daemon.instances.downloads import wrong_hash
 from bettercompute.daemon.instances.files import pretended_room
 from bettercompute.daemon.instances.folders import disk_full
 from bettercompute.daemon.instances.hosting import CAPABILITIES
+from bettercompute.daemon.instances.moving_ports import Moving
 from bettercompute.daemon.instances.ports import Copy, Destination, Ports, Progress, Secret, Seed, Traffic
 from bettercompute.daemon.instances.rules import Record
 from bettercompute.daemon.instances.runtime import (
@@ -38,8 +39,9 @@ from bettercompute.daemon.instances.runtime import (
     no_such_disk,
 )
 from bettercompute.daemon.instances.store import password_refused, store_full
-from bettercompute.protocol import messages
+from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.references import BACKUP_PREFIX
+from bettercompute.testing.memory_moves import MemoryLink, MemoryMigration, MemoryMovingNetwork
 from bettercompute.world import Clock
 
 __all__ = ["MemoryDisk", "MemoryGuest", "MemoryHost", "MemoryStore"]
@@ -58,6 +60,10 @@ class MemoryGuest:
     stalled: bool = False
     """It waits for space on the host's disk."""
     machine_type: str = ""
+    paused: bool = False
+    """For a live move."""
+    instance_id: str = ""
+    """The instance that it was booted as, perhaps on another host. Empty: it has not arrived yet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,11 +96,15 @@ class MemoryStore:
 class MemoryHost:
     """A `Hosting`, and all of its ports."""
 
-    def __init__(self, clock: Clock, store: MemoryStore | None = None) -> None:
+    def __init__(self, clock: Clock, store: MemoryStore | None = None, link: MemoryLink | None = None) -> None:
+        """Its guests move live to the hosts that have the same `link`."""
+        self.link = link
         self.store = store or MemoryStore()
         self.runtime_name = LIBVIRT_KVM
         self.room, self._storage = pretended_room()
-        self.claims = list(CAPABILITIES)
+        self.claims = [name for name in CAPABILITIES if link or name != capabilities.INSTANCE_LIVE_MOVE]
+        if link is None:
+            self.room.ClearField("link")
         self.machine_type = ""
         """What a guest gets whose plan names none."""
         # What the host has, by allocation id.
@@ -162,7 +172,21 @@ class MemoryHost:
 
     def running(self) -> set[str]:
         """Return the allocations whose guests run."""
-        return {key for key, guest in self.guests.items() if guest.state is GuestState.RUNNING}
+        return {key for key, guest in self.guests.items() if guest.state is GuestState.RUNNING and not guest.paused}
+
+    def make_empty(self, entry: messages.InstanceSpec) -> None:
+        """Make the disks of a guest that arrives."""
+        key = entry.allocation_id
+        self.disks[key] = MemoryDisk(allocation_id=key, rebuilds=entry.rebuilds, image_sha256=entry.image.sha256)
+        self.made.append(self.disks[key])
+        self.contents[key] = {"": b""}
+
+    def await_guest(self, plan: Plan) -> None:
+        """Make the process of a guest that arrives."""
+        self.guests[plan.entry.allocation_id] = MemoryGuest(
+            plan=plan, started_ms=self._clock.monotonic_ms(), paused=True
+        )
+        self._changed()
 
     # Hosting.
 
@@ -184,7 +208,12 @@ class MemoryHost:
 
     def open(self) -> Ports:
         """Return itself as each port."""
+        moving = None
+        if self.link is not None:
+            migration = MemoryMigration(self, self.link)
+            moving = Moving(link=self.link, migration=migration, disks=migration, network=MemoryMovingNetwork(self))
         return Ports(
+            moving=moving,
             runtime=self,
             disks=self,
             network=self,
@@ -200,10 +229,11 @@ class MemoryHost:
     async def start(self, plan: Plan) -> None:
         """Start the guest, unless it runs."""
         allocation_id = plan.entry.allocation_id
-        await self._runtime_call("start", allocation_id)
-        if allocation_id not in self.running():
+        await self.runtime_call("start", allocation_id)
+        if allocation_id not in self.guests or self.guests[allocation_id].state is not GuestState.RUNNING:
             self.guests[allocation_id] = MemoryGuest(
                 plan=plan,
+                instance_id=plan.entry.instance_id,
                 started_ms=self._clock.monotonic_ms(),
                 machine_type=plan.entry.machine_type or self.machine_type,
             )
@@ -214,7 +244,7 @@ class MemoryHost:
 
     async def stop(self, allocation_id: str, *, force: bool) -> None:
         """End the guest at once, unless it is deaf to the power button."""
-        await self._runtime_call("stop", allocation_id)
+        await self.runtime_call("stop", allocation_id)
         if force:
             self.guests.pop(allocation_id, None)
         elif allocation_id not in self.deaf:
@@ -222,7 +252,7 @@ class MemoryHost:
 
     async def limit(self, plan: Plan) -> None:
         """Replace the guest's plan."""
-        await self._runtime_call("limit", plan.entry.allocation_id)
+        await self.runtime_call("limit", plan.entry.allocation_id)
         if (guest := self.guests.get(plan.entry.allocation_id)) is not None:
             guest.plan = plan
 
@@ -237,13 +267,13 @@ class MemoryHost:
         if not self.copies_running:
             raise copies_only_stopped()
         starts = self.starts[allocation_id]
-        await self._runtime_call("copy_running", allocation_id)
+        await self.runtime_call("copy_running", allocation_id)
         if allocation_id not in self.running() or self.starts[allocation_id] != starts:
             raise InstanceFailed("interrupted", "the guest has stopped while its disk was copied: try again")
 
     async def end_copy(self, allocation_id: str) -> None:
         """Do nothing, which may still fail or take time."""
-        await self._runtime_call("end_copy", allocation_id)
+        await self.runtime_call("end_copy", allocation_id)
 
     async def look(self) -> Mapping[str, Guest]:
         """Return the guests as they were when the call began."""
@@ -257,7 +287,7 @@ class MemoryHost:
             )
             for key, guest in self.guests.items()
         }
-        await self._runtime_call("look")
+        await self.runtime_call("look")
         return guests
 
     async def watch(self, changed: Callable[[], None] | None = None) -> None:
@@ -550,7 +580,8 @@ class MemoryHost:
         if (disk := self.disks.pop(allocation_id, None)) is not None:
             self.discarded.append(disk)
 
-    async def _runtime_call(self, method: str, allocation_id: str = "") -> None:
+    async def runtime_call(self, method: str, allocation_id: str = "") -> None:
+        """Wait and fail as a method of the runtime is told to."""
         await self._call(method, allocation_id)
         if self.runtime_down:
             raise RuntimeDown("the runtime is down")

@@ -14,7 +14,7 @@ from bettercompute.protocol import messages
 from bettercompute.workflows import move
 from bettercompute.workflows.move import CANCELLED, Abandon, Clean, Facts, Phase, Switch
 
-__all__ = ["Step", "Undecided", "Withdraw", "Words", "next_step"]
+__all__ = ["GiveUp", "StartOver", "Step", "Undecided", "Withdraw", "Words", "next_step"]
 
 _GONE: Final = (None, State.DELETING, State.DELETED)
 _TARGET_AWAY_MS_MAX: Final = 60_000
@@ -33,6 +33,11 @@ class Words:
     """The old host has that entry."""
     received_ms: int = 0
     """For how long the new host has been known to wait for the decision."""
+    may_restart: bool = False
+    """The move was not asked to be live, so it goes through the store if it fails."""
+    has_given_up: bool = False
+    is_named: bool = True
+    """The old host's entry names the move. If not, a restored database has forgotten how the move ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +53,19 @@ class Undecided:
     """Call a person: the guest is paused on the new host, and the old one says nothing."""
 
 
-Step: TypeAlias = Withdraw | Undecided | Switch | Clean | move.Finish | Abandon | None
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """The guest has stayed. Free the room on the new host, for a move with a restart."""
+
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class StartOver:
+    """Go on as a move with a restart."""
+
+
+Step: TypeAlias = Withdraw | Undecided | GiveUp | StartOver | Switch | Clean | move.Finish | Abandon | None
 """None: wait."""
 
 
@@ -56,12 +73,17 @@ def next_step(facts: Facts, words: Words) -> Step:
     """Return what follows."""
     if facts.phase is Phase.CLEANING:
         return move.Finish() if isinstance(move.next_step(facts), move.Finish) else None
-    if facts.is_overtaken:
+    if facts.is_overtaken or not (words.is_named or words.has_given_up or facts.phase is Phase.STARTING):
         return Abandon("overtaken", "the database was restored, and the hosts know how the move went on", keep=True)
     if (facts.target if facts.phase is Phase.STARTING else facts.source).state in _GONE:
         return Abandon(CANCELLED, "the instance was deleted", keep=False)
     if isinstance(facts.verdict, Wait) and facts.verdict.reason == RESTORED:
         return None
+    # Until a host has reported, the rows may be those of a restored database. A new entry would overrule both hosts.
+    if not (facts.cancelled_by or any(side.is_present or side.is_lost for side in (facts.source, facts.target))):
+        return None
+    if words.has_given_up:
+        return _given_up(facts)
     return _starting(facts) if facts.phase is Phase.STARTING else _copying(facts, words)
 
 
@@ -70,10 +92,12 @@ def _copying(facts: Facts, words: Words) -> Step:
     has_received = words.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED
     if words.source.stage == messages.LIVE_MOVE_STAGE_RELEASED or words.target.stage == messages.LIVE_MOVE_STAGE_TAKEN:
         return Switch()
-    if words.source.stage == messages.LIVE_MOVE_STAGE_KEPT:
-        return Abandon(words.source.reason, f"on {source.node_id}: {words.source.message}", keep=False)
-    if words.target.stage == messages.LIVE_MOVE_STAGE_DROPPED:
-        return Abandon(words.target.reason, f"on {target.node_id}: {words.target.message}", keep=False)
+    for side, said in ((source, words.source), (target, words.target)):
+        if said.stage in (messages.LIVE_MOVE_STAGE_KEPT, messages.LIVE_MOVE_STAGE_DROPPED):
+            message = f"on {side.node_id}: {said.message}"
+            if words.may_restart and not words.is_withdrawn and said.reason != CANCELLED:
+                return GiveUp(message)
+            return Abandon(said.reason, message, keep=False)
     if source.is_lost or source.state is State.LOST:
         if has_received:
             return Switch()
@@ -85,6 +109,15 @@ def _copying(facts: Facts, words: Words) -> Step:
     if not words.is_withdrawn and (trouble := _trouble(facts)):
         return trouble
     return Undecided() if has_received and words.received_ms > _UNDECIDED_MS else None
+
+
+def _given_up(facts: Facts) -> Step:
+    if facts.source.is_lost:
+        return Abandon("lost", f"the old host {facts.source.node_id} is lost", keep=False)
+    if trouble := _trouble(facts):
+        return Abandon(trouble.reason, trouble.message, keep=False)
+    is_clear = facts.target.state in (None, State.DELETED) and facts.source.state is not State.STARTING
+    return StartOver() if is_clear else None
 
 
 def _trouble(facts: Facts) -> Withdraw | None:

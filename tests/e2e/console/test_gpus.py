@@ -347,6 +347,7 @@ def test_an_instance_with_a_gpu_is_backed_up_restored_cloned_moved_and_drained(s
     submit(page, "Restore", {"Type web to confirm": "web"})
     settled("web", image="monday")
     more(page, "Move…")
+    expect(dialog).to_contain_text("It does not move live: it has GPUs")
     run_as_command(stack, dialog)
     expect(link(page, "node-2")).to_be_visible()
     settled("web", node_id="node-2")
@@ -393,6 +394,28 @@ def test_a_repair_first_shows_what_is_lost(page):
         failed = before["workflow"] | {"state": "failed", "reason": "store-full", "message": MARKUP}
         page.route("**/v1/instances/db", lambda route: route.fulfill(json=before | {"workflow": failed}))
         expect(page.get_by_role("listitem").filter(has_text="The backup failed")).to_contain_text(f"store-full{MARKUP}")
+        page.close()
+
+
+@pytest.mark.long
+def test_a_guest_moves_live_from_its_page_and_in_a_drain(page):
+    with dev_stack("--nodes", "2", "--runtime", "files") as stack:
+        stack.run("instances", "create", "db", "--image", "demo", "--node", "node-1", "--wait", "60s")
+        sign_in(page, stack, view="instances/db")
+        dialog = page.get_by_role("dialog")
+        more(page, "Move…")
+        expect(dialog).to_contain_text("is paused only for a moment on its way to node-2")
+        submit(page, "Move")
+        expect(page.get_by_role("main")).to_contain_text("It moved live")
+
+        show(page, "nodes/node-2")
+        more(page, "Drain…")
+        dialog.get_by_label("Restart no guest").check()
+        expect(dialog).to_contain_text("1 guest will move live.")
+        assert_accessible(page)
+        submit(page, "Drain", {"Type node-2 to confirm": "node-2"})
+        until(lambda: stack.client.get("/v1/instances/db")["node_id"] == "node-1", what="the drain")
+        assert stack.client.get("/v1/instances/db")["workflow"]["live"]
         page.close()
 
 

@@ -51,6 +51,7 @@ SECTIONS_LEFT_OUT = {
     ("high-availability.md", "The second server"): "changes the host",
     ("moves.md", "Repair an instance"): _NEEDS_AN_OUTAGE,
     ("moves.md", "Declare a host lost"): _NEEDS_AN_OUTAGE,
+    ("patching-hosts.md", "Patching hosts without stopping a guest"): "reboots hosts; `make test-host` does",
     ("operations.md", "A restore drill"): "starts a server on a fixed port",
     ("operations.md", "Every night"): "changes the host",
     ("operations.md", "Replace a lost server"): "changes the host",

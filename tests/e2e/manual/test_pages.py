@@ -110,7 +110,7 @@ def test_billing(page):
     page.start_stack()
 
 
-@plays("live-moves.md", commands=4)
+@plays("live-moves.md", commands=7)
 def test_live_moves(page):
     page.start_stack("--runtime", "files", "--nodes", "2")
 

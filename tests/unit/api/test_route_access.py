@@ -36,6 +36,7 @@ PLACING = {
     "/v1/bookings": (BOOKING | {"node_ids": ["n2"]}, BOOKING),
     "/v1/capacity/drain": ({"node_id": "n2"}, {"node_id": "n1", "dry_run": True}),
     "/v1/capacity/preview": ({"node_id": "n2"}, {}),
+    "/v1/capacity/cpu-model": ({"node_ids": ["n1", "n2"]}, {"selector": "site=default"}),
     "/v1/capacity/disable": ({"node_ids": ["n1", "n2"]}, {"selector": "site=default"}),
 }
 

@@ -14,7 +14,7 @@ from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import booking_options, moves, options
 from bettercompute.cli.instances.changes import polls, post
 from bettercompute.cli.instances.options import NoWait, expand, given
-from bettercompute.cli.options import Api, Json, Selector, Wide
+from bettercompute.cli.options import Api, Json, Node, Selector, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated
 from bettercompute.errors import Unavailable
@@ -262,6 +262,38 @@ def disable(
 app.command()(moves.drain)
 
 
+@app.command("cpu-model")
+def cpu_model(
+    model: Annotated[str | None, typer.Argument(help="Such as EPYC-Rome, or `host` for each host's own.")] = None,
+    node: Node = None,
+    selector: Selector = None,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Give the guests of mixed hosts one processor model, so that they move live between all of them.
+
+    A guest gets it at its next boot. Without a model, this lists those that all the hosts can run.
+
+    \b
+    Examples:
+      better-compute capacity cpu-model --selector rack=7
+      better-compute capacity cpu-model --selector rack=7 Skylake-Server
+    """
+    if bool(node) == (selector is not None):
+        raise typer.BadParameter("name the hosts by --node or by --selector; `better-compute capacity list` shows them")
+    request = _targets(node, selector) | given({"model": "" if model and model.lower() == "host" else model})
+    answer = post(ApiClient.from_environment(api), "/v1/capacity/cpu-model", request)
+    if json:
+        output.print_json(answer)
+        return
+    output.print_table(("node", "model"), ((name, one or "host") for name, one in answer["chosen"].items()), empty="")
+    if model is None:
+        output.console.print(f"All of them can run: {', '.join(answer['common']) or 'no model'}.")
+    else:
+        output.note("a guest gets it at its next start or `instances restart`; a reboot from within does not count")
+
+
 @app.command()
 def lost(
     node: Annotated[str, typer.Argument(help="A node that is offline and will not come back.")],
@@ -343,6 +375,7 @@ def show(
             **(_booking_facts(host) if host.get("gpus") or host.get("bookings") else {}),
             **{f"free {title}": _free(host, name) for name, title in _ROOM.items()},
             "free huge pages": _free(host, "huge_bytes") if host["total"]["huge_bytes"] else None,
+            "processor model": host.get("cpu_model"),
             "vcpu factor": host["vcpu_factor"],
             "kept memory": format_size(host["keep_memory_bytes"]),
             "kept disk": format_size(host["keep_disk_bytes"]),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any
 
 import typer
@@ -21,11 +21,17 @@ from bettercompute.cli.times import dated
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.text.quantities import format_duration, format_size
 
-__all__ = ["drain", "move", "repair"]
+__all__ = ["drain", "move", "print_forecast", "repair"]
 
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what would happen.")]
 _SkipStoreCheck = Annotated[
     bool, typer.Option("--skip-store-check", help="Go on although the control plane cannot use the store.")
+]
+_Live = Annotated[
+    bool | None,
+    typer.Option(
+        "--live/--no-live", help="Never restart a guest, or always. Default: live where possible.", show_default=False
+    ),
 ]
 _Answer = dict[str, Any]
 
@@ -45,15 +51,16 @@ def move(
     drop_snapshots: Annotated[
         bool, typer.Option("--drop-snapshots", help="Remove its snapshots, which cannot move with it.")
     ] = False,
-    live: Annotated[bool, typer.Option("--live", help="Move the running guest without a restart.")] = False,
+    live: _Live = None,
     bandwidth: Annotated[
         int | None, typer.Option(metavar="RATE", parser=options.bit_rate, help="With --live: a limit, such as 2Gbit.")
     ] = None,
+    dry_run: _DryRun = False,
 ) -> None:
     """Move instances to other hosts, with their disks and addresses.
 
-    With --live, the guest runs on and is paused only for a moment. Otherwise it is off while its disks are copied
-    through the store. If anything fails, it goes on where it was.
+    A guest that moves live runs on, and is paused only for a moment. Any other is off while its disks are copied
+    through the store. --dry-run says which it would be. If the move fails, the guest goes on where it was.
 
     \b
     Examples:
@@ -61,20 +68,25 @@ def move(
       better-compute instances move web-1 --node host-2 --wait 1h
       better-compute instances move web-1 --cancel
     """
-    if cancel and (node is not None or selector is not None):
-        raise typer.BadParameter("--cancel turns the running move back: leave --node and --selector out")
+    if cancel and (node is not None or selector is not None or dry_run):
+        raise typer.BadParameter("--cancel turns the running move back: leave --node, --selector and --dry-run out")
     if host_is_off and not cancel:
         raise typer.BadParameter("--host-is-off goes with --cancel; for a host that is dead, see `instances repair`")
     client = ApiClient.from_environment(api)
     action = ("move", "cancel") if cancel else ("move",)
     wishes = given({"node_id": node, "selector": selector, "drop_snapshots": drop_snapshots or None})
-    wishes |= given({"live": live or None, "bandwidth_bits_per_second": bandwidth})
+    wishes |= given({"live": live, "bandwidth_bits_per_second": bandwidth})
+    if dry_run:
+        _preview_moves(client, expand(instance), wishes, json=json)
+        return
     request = {"host_is_off": host_is_off} if cancel else wishes
     query = _query(skip_store_check and not cancel)
     sent, exit_code = send_each(
         expand(instance), lambda one: post(client, path_of("instances", one, *action) + query, request)
     )
     until_s = time.monotonic() + (wait or 0) / 1000
+    for answer in () if json or cancel else sent:
+        _note_manner(answer, live=live)
     for answer in sent:
         found = answer if wait is None else _wait_for_move(client, answer, until_s=until_s)
         workflow = found["workflow"]
@@ -97,6 +109,31 @@ def move(
         raise typer.Exit(exit_code)
 
 
+def _preview_moves(client: ApiClient, names: Sequence[str], wishes: _Answer, *, json: bool) -> None:
+    plans, exit_code = send_each(
+        names, lambda name: post(client, path_of("instances", name, "move", "preview"), wishes)
+    )
+    for one in plans:
+        if json:
+            output.print_json(one)
+        elif one["node_id"] is None:
+            output.console.print(f"{one['name']} cannot move: {output.one_line(one['reason'])}")
+        else:
+            how = "live" if one["live"] else "through the store"
+            why = f": {output.one_line(one['why_not_live'])}" if one["why_not_live"] else ""
+            output.console.print(f"{one['name']} would move to {one['node_id']} {how}{why}")
+    if exit_code or any(one["node_id"] is None for one in plans):
+        raise typer.Exit(exit_code or output.EXIT_FAILED)
+
+
+def _note_manner(instance: Mapping[str, Any], *, live: bool | None) -> None:
+    name, workflow = instance["name"], instance["workflow"]
+    if live is None and workflow.get("live"):
+        output.note(f"{name} moves live, and is restarted only if that fails")
+    elif workflow.get("why_not_live"):
+        output.note(f"{name} moves through the store, not live: {output.one_line(workflow['why_not_live'])}")
+
+
 def _note_remark(instance: Mapping[str, Any]) -> None:
     """Print what a move that has succeeded has to say, as that the guest's power was cut."""
     workflow = instance["workflow"]
@@ -113,16 +150,18 @@ def _query(skip_store_check: bool) -> str:
 def _wait_for_move(client: ApiClient, instance: _Answer, *, until_s: float) -> _Answer:
     """Return the instance with this move when it has ended, and a guest that turned back has started again."""
     path, workflow_id = path_of("instances", instance["instance_id"]), instance["workflow"]["workflow_id"]
-    told = 0
+    told, is_live = 0, instance["workflow"].get("live")
 
     def look() -> _Answer:
-        nonlocal told
+        nonlocal told, is_live
         found: _Answer = client.get(path)
         if (percent := (found["workflow"] or {}).get("percent") or 0) >= told + 10 and percent < 100:
             output.note(f"{found['name']}: {(told := percent)} % copied")
         # A drain may have begun the next move already.
         if found["workflow"] is None or found["workflow"]["workflow_id"] != workflow_id:
             found["workflow"] = client.get(f"{path}/workflows/{workflow_id}")
+        if is_live and not (is_live := found["workflow"]["live"]):
+            _note_manner(found, live=False)
         return found
 
     def has_ended(found: _Answer) -> bool:
@@ -215,13 +254,14 @@ def drain(
     api: Api = None,
     json: Json = False,
     skip_store_check: _SkipStoreCheck = False,
-    live: Annotated[bool, typer.Option("--live", help="Restart no guest: move it live, or leave it.")] = False,
+    live: _Live = None,
+    leave_stopped: Annotated[bool, typer.Option("--leave-stopped", help="Move only the guests that run.")] = False,
 ) -> None:
     """Disable a host, and move its instances away one after another.
 
-    Without --live, each guest is off while its disks are copied. --selector limits the hosts that they may go to. The
-    drain goes on without this command, until the host is empty or `capacity enable` ends it. Exits with 1 if --dry-run
-    or --wait finds an instance that cannot move.
+    A guest that does not move live is off while its disks are copied. --selector limits the hosts that they may go to.
+    The drain goes on without this command, until the host is empty or `capacity enable` ends it. Exits with 1 if
+    --dry-run or --wait finds an instance that cannot move.
 
     \b
     Examples:
@@ -230,20 +270,20 @@ def drain(
     """
     client, request = (
         ApiClient.from_environment(api),
-        given({"node_id": node, "selector": selector, "live": live or None}),
+        given({"node_id": node, "selector": selector, "live": live, "leave_stopped": leave_stopped or None}),
     )
     path = "/v1/capacity/drain" + _query(skip_store_check)
     asks = not dry_run and should_prompt(yes=yes)
     if asks:
         forecast = post(client, path, request | {"dry_run": True})
-        _print_forecast(forecast)
+        print_forecast(forecast)
         if forecast["instances"]:
-            does = "moves its guests away" if live else "shuts its guests down"
+            does = "shuts its guests down" if live is False else "moves its guests away"
             confirm(f"This disables {forecast['node_id']}, and {does} one after another.")
     answer = post(client, path, request | {"dry_run": dry_run})
     node = answer["node_id"]
     if not (json or asks):
-        _print_forecast(answer)
+        print_forecast(answer)
     if wait is not None and not dry_run:
         leaving = {one["instance_id"] for one in answer["instances"]}
         answer = _watch(
@@ -262,7 +302,8 @@ def drain(
     if wait is not None and (answer["instances"] or answer["moving"]):
         output.fail(_why_not_empty(answer, waited_ms=wait))
     if not json:
-        output.console.print(f"{node}: {'draining' if answer['instances'] else 'disabled, and has no instances'}")
+        empty = "disabled, and runs no guest" if leave_stopped else "disabled, and has no instances"
+        output.console.print(f"{node}: {'draining' if answer['instances'] else empty}")
         output.note(f"`better-compute capacity enable {node}` ends the drain, and lets it take instances again")
 
 
@@ -282,7 +323,8 @@ def _why_not_empty(answer: Mapping[str, Any], *, waited_ms: int) -> str:
     return "\n".join([f"{node} still has {left} that cannot move:", *lines])
 
 
-def _print_forecast(answer: Mapping[str, Any]) -> None:
+def print_forecast(answer: Mapping[str, Any]) -> None:
+    """Print what a drain would do."""
     node, leaving = answer["node_id"], answer["instances"]
     if leaving:
         output.print_table(
@@ -305,7 +347,10 @@ def _print_forecast(answer: Mapping[str, Any]) -> None:
             "are copied."
         )
     elif not leaving:
-        output.console.print(f"{node} has no instances.")
+        output.console.print(f"{node} has no instances to move.")
+    for one in movable:
+        if one.get("why_not_live") and one["state"] not in ("stopped", "off"):
+            output.console.print(f"{one['name']} does not move live: {output.one_line(one['why_not_live'])}")
     for one in leaving:
         if one["node_id"] is None:
             output.console.print(f"{one['name']} cannot move: {output.one_line(one['reason'])}")

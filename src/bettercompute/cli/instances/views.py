@@ -90,7 +90,8 @@ def _workflow_fact(workflow: Mapping[str, Any]) -> tuple[str, str]:
         title, text = f"last {workflow['type']}", f"{workflow['state']} {dated(workflow['ended_at'])}"
     if workflow.get("pause_ms"):
         text += f", live, with a pause of {workflow['pause_ms']} ms"
-    return title, "\n".join(filter(None, (text, workflow["image"], cause(workflow))))
+    not_live = workflow.get("why_not_live") and f"not live: {output.one_line(workflow['why_not_live'])}"
+    return title, "\n".join(filter(None, (text, workflow["image"], cause(workflow), not_live)))
 
 
 def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, Any]] = ()) -> None:

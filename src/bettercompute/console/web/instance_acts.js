@@ -10,9 +10,9 @@ import { PROVIDER } from "./instance_create.js";
 import { whole } from "./inputs.js";
 import { imageChoice, keysField, limitFields, ruleFields, sizeFields, userDataField } from "./instance_fields.js";
 import { changeBody, instanceCommand, seedOf, typedOf } from "./instance_request.js";
-import { facts, query, quiet } from "./lists.js";
+import { facts, query, quiet, withCode } from "./lists.js";
 import { BUYER, planChoice, readSalesPlans } from "./orders.js";
-import { dryRun, losses } from "./preview.js";
+import { dryRun, losses, Preview } from "./preview.js";
 import { shellLine } from "./run_request.js";
 import { clock, counted, exactDuration, size } from "./words.js";
 
@@ -414,28 +414,38 @@ export function restoreDialog(instance, backup) {
 
 /** @param {Detail} instance */
 function moveDialog(instance) {
-  const values = { node_id: "", selector: "", drop_snapshots: false, live: false },
-    isStopped = instance.state === "stopped";
-  actDialog(instance, "move", {
-    button: "Move",
-    content: () => [
-      instance.state === "running" && checkbox("Live, without a restart", values, "live"),
-      h(
-        "p",
-        null,
-        values.live ? "The guest runs on, and is paused only for a moment." : [
-          !isStopped && h("b", null, "The guest is off until it has arrived. "),
+  const values = { node_id: "", selector: "", drop_snapshots: false, live: true }, runs = instance.state === "running";
+  const asked = () => ({ ...filled(values), live: runs && !values.live ? false : undefined });
+  const plan = new Preview(asked, (body) => ask(`${pathOf(instance)}/move/preview`, { method: "POST", body }));
+  /** @param {any} one */
+  const manner = ({ node_id, reason, live, why_not_live }) => [
+    h(
+      "p",
+      null,
+      !node_id ? ["It cannot move: ", withCode(reason)] : [
+        live ? `The guest runs on, and is paused only for a moment on its way to ${node_id}.` : [
+          instance.state !== "stopped" && h("b", null, "The guest is off until it has arrived. "),
           `Its ${disksOf(instance)} from ${instance.node_id} through the store.`,
         ],
         " It keeps its name and addresses. If the move fails, it stays where it is.",
-      ),
+      ],
+    ),
+    runs && node_id && why_not_live && h("p", null, "It does not move live: ", withCode(why_not_live)),
+  ];
+  actDialog(instance, "move", {
+    button: "Move",
+    content: () => [
+      runs && checkbox("Live, without a restart, if possible", values, "live"),
+      plan.view(manner),
       fields(
         field("To the host", values, "node_id", { placeholder: "any that has room" }),
         field("Only hosts with", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
       ),
       instance.snapshots.length > 0 && checkbox("Remove its snapshots, which cannot move", values, "drop_snapshots"),
     ],
-    body: () => filled(values),
+    // What was shown as live is never done with a restart.
+    body: () => JSON.parse(JSON.stringify({ ...asked(), ...plan.current?.live && { live: true } })),
+    isReady: () => plan.current !== null,
     needsHost: false,
   });
 }

@@ -177,7 +177,7 @@ export function instanceCommand(route, instance, body = {}) {
     ...each("--ssh-key", body.ssh_keys ?? []),
     ...[...SWITCHES, "off", "host_is_off", "force", "whole", "erase_first", "drop_snapshots", "restart", "start"]
       .flatMap((name) => name in body ? option(name, !body[name]) : []),
-    ...body.live ? ["--live"] : [],
+    ..."live" in body ? [option("live", !body.live)] : [],
     ...verb === "rebuild" && body.volumes ? ["--volumes"] : [],
     ...verb === "backup"
       ? ["name", "keep"].flatMap((name) => body[name] === undefined ? [] : [option(name), String(body[name])])

@@ -3,7 +3,7 @@
 import { ask, read } from "./api.js";
 import { bookingAddress, worry } from "./bookings.js";
 import { notClean, offSale } from "./calendar.js";
-import { field, formDialog } from "./dialog.js";
+import { checkbox, field, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { go, offer } from "./frame.js";
@@ -102,7 +102,8 @@ const stuck = (guests) => guests.filter((one) => !one.node_id && !one.moving);
 
 /** @param {string} node_id */
 export function drainDialog(node_id) {
-  const values = { selector: "", typed: "" }, body = () => ({ node_id, selector: values.selector.trim() || undefined });
+  const values = { selector: "", typed: "", live: false };
+  const body = () => ({ node_id, selector: values.selector.trim() || undefined, live: values.live || undefined });
   const plan = dryRun("/v1/capacity/drain", body);
   formDialog(`Drain ${node_id}`, {
     button: "Drain",
@@ -110,16 +111,17 @@ export function drainDialog(node_id) {
       h(
         "p",
         null,
-        "The host takes nothing new, and its instances move away one after another. Each is off while it moves.",
+        "The host takes nothing new, and its instances move away one after another. One that cannot move live is off meanwhile.",
       ),
+      checkbox("Restart no guest: leave those that cannot move live", values, "live"),
       field("Only to hosts with", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
       plan.view(cost),
       field(`Type ${node_id} to confirm`, values, "typed", { key: "confirm" }),
     ],
     isReady: () => plan.current !== null && values.typed.trim().toLowerCase() === node_id,
     command: () => {
-      const { selector } = body();
-      return shellLine(["better-compute", "capacity", "drain", node_id, ...selector ? ["--selector", selector] : []]);
+      const { selector, live } = body(), only = selector ? ["--selector", selector] : [];
+      return shellLine(["better-compute", "capacity", "drain", node_id, ...only, ...live ? ["--live"] : []]);
     },
     submit: (key) => ask("/v1/capacity/drain", { method: "POST", body: body(), key }),
   });
@@ -128,7 +130,8 @@ export function drainDialog(node_id) {
 /** @param {{instances: any[], bookings: any[]}} drain */
 function cost({ instances: guests, bookings }) {
   const staying = stuck(guests), going = guests.filter((one) => !staying.includes(one));
-  const hit = going.filter(({ state }) => state === "running" || state === "starting");
+  const hit = going.filter(({ state, live }) => !live && (state === "running" || state === "starting"));
+  const live = going.filter((one) => one.live).length;
   const owners = new Set(hit.map(({ owner }) => owner).filter(Boolean)).size;
   const copied = size(going.reduce((sum, one) => sum + one.disk_bytes, 0));
   return [
@@ -144,6 +147,7 @@ function cost({ instances: guests, bookings }) {
           } and copies up to ${copied}.`
           : "No instance moves.",
       ),
+      live > 0 && ` ${counted(live, "guest")} will move live.`,
       staying.length > 0 && ` ${counted(staying.length, "instance")} cannot move.`,
       bookings.length > 0 &&
         ` ${counted(bookings.length, "booking")} will stay; a booking moves only by its own Repair.`,

@@ -105,6 +105,11 @@ class RunForm {
     return what.startsWith("script.") && !(not_after || not_before || window || this.#approversNeeded);
   }
 
+  get #drains() {
+    const { what, drain, skip_occupied } = this.values;
+    return Boolean(this.#affected[what] && drain && !skip_occupied);
+  }
+
   get isReady() {
     return !this.#isPreviewing && (!this.#needsCount || isCounted(this.ids, this.values));
   }
@@ -127,6 +132,7 @@ class RunForm {
       payload: this.#payload(kind),
       unbatched: this.#approvers[kind.kind] > 0 && values.unbatched,
       ...(this.#affected[kind.kind] && values.skip_occupied && { skip_occupied: true }),
+      ...(this.#drains && { drain: true }),
       ...(this.#leavesOutAway && { not_after_ms: SCRIPT_WAITS_MS }),
     };
   }
@@ -148,6 +154,8 @@ class RunForm {
       h("details", null, h("summary", null, "Schedule and reason"), this.#schedule()),
       this.#notes(),
       Boolean(this.#affected[values.what]) && checkbox("Skip the nodes that customers use", values, "skip_occupied"),
+      Boolean(this.#affected[values.what]) && !values.skip_occupied &&
+      checkbox("Move each host's guests away live first", values, "drain"),
       this.#approvers[values.what] > 0 &&
       checkbox("Skip approval, if the hourly allowance covers it", values, "unbatched"),
       this.#needsCount && countField(ids, values),
@@ -223,7 +231,8 @@ class RunForm {
       locked && `${are(locked)} locked and ${fate}.`,
       away && `${are(away)} away and ${fate}.`,
       this.#approversNeeded && `${counted(this.#approversNeeded, "approver")} must agree.`,
-      affected && `This ${this.values.skip_occupied ? "leaves alone" : "affects"} ${affected}.`,
+      affected &&
+      `This ${this.values.skip_occupied ? "leaves alone" : this.#drains ? "first moves away" : "affects"} ${affected}.`,
     ].filter(Boolean).join(" ");
     return text && h("p", null, h("b", null, text));
   }

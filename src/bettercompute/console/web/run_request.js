@@ -69,6 +69,7 @@ export function commandLine(body) {
   for (const name of DURATIONS) if (body[`${name}_ms`]) words.push(option(name), lasting(body[`${name}_ms`]));
   if (body.unbatched) words.push("--unbatched");
   if (body.skip_occupied) words.push("--skip-occupied");
+  if (body.drain) words.push("--drain");
   words.push(...nodeOptions(nodes));
   return (isScript ? `${shellLine(["printf", "%s", payload.script])} | ` : "") + shellLine(words);
 }

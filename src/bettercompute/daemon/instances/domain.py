@@ -35,6 +35,8 @@ LAYOUT = 1
 _OUR_NAMESPACE = "urn:better-compute:instance:1"
 # The size of OVMF's 64-bit PCI window by default. The emulated devices keep that much.
 _WINDOW_BYTES = 32 << 30
+# Named models are older than Spectre and MDS. Without these, a guest cannot protect itself from them.
+_MITIGATIONS = ("spec-ctrl", "ibpb", "ssbd", "md-clear")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,7 +98,7 @@ def domain_xml(
     _add(_add(domain, "metadata"), "bc:allocation", entry.allocation_id, layout=LAYOUT).set("xmlns:bc", _OUR_NAMESPACE)
     _add(domain, "title", "".join(filter(str.isprintable, entry.name)) or entry.allocation_id)
     _add_memory(domain, entry)
-    _add_processors(domain, entry, emulated=emulated, nested=nested)
+    _add_processors(domain, plan, emulated=emulated, nested=nested)
     # Otherwise one thread serves the disks and all else, and a guest that writes much stalls its own screen and card.
     _add(domain, "iothreads", 1)
     _add_firmware(domain, plan, cards)
@@ -155,7 +157,8 @@ def _add_memory(domain: Element, entry: messages.InstanceSpec) -> None:
         _add(_add(domain, "numatune"), "memory", mode="strict", nodeset=entry.placement.numa_node)
 
 
-def _add_processors(domain: Element, entry: messages.InstanceSpec, *, emulated: bool, nested: bool) -> None:
+def _add_processors(domain: Element, plan: Plan, *, emulated: bool, nested: bool) -> None:
+    entry = plan.entry
     vcpu = _add(domain, "vcpu", entry.vcpus)
     tuning = _add(domain, "cputune")
     _add(tuning, "shares", cpu_weight(entry.vcpus))
@@ -171,6 +174,11 @@ def _add_processors(domain: Element, entry: messages.InstanceSpec, *, emulated: 
         # QEMU's 40 address bits are too few for large GPUs, and libvirt 9 passes the host's on only in this mode.
         cpu.set("mode", "host-passthrough")
         _add(cpu, "maxphysaddr", mode="passthrough")
+    elif plan.cpu_model:
+        cpu.set("mode", "custom")
+        _add(cpu, "model", plan.cpu_model, fallback="forbid")
+        for feature in _MITIGATIONS:
+            _add(cpu, "feature", policy="optional", name=feature)
     _add(cpu, "topology", sockets=1, cores=entry.vcpus, threads=1)
     for feature in () if nested else ("vmx", "svm"):
         _add(cpu, "feature", policy="disable", name=feature)

@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import re
 import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from bettercompute.capacity import lacks
+from bettercompute.capacity.hardware import is_cpu_name
 from bettercompute.daemon.instance_settings import CLOUD_HYPERVISOR, LIBVIRT_KVM, InstancesSettings
 from bettercompute.daemon.instances import hugetlbfs
 from bettercompute.daemon.instances.passthrough import why_no_passthrough
@@ -23,7 +25,7 @@ from bettercompute.daemon.instances.virsh import plain, virsh
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.inventory.room import host_room
 from bettercompute.protocol import messages
-from bettercompute.protocol.limits import MAX_SENTENCE_CHARS
+from bettercompute.protocol.limits import MAX_CPU_MODELS, MAX_SENTENCE_CHARS
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import printable
 
@@ -55,6 +57,7 @@ class Verdict:
     message: str = ""
     closes: str = ""
     skipped: bool = False
+    cpu_models: tuple[str, ...] = ()
 
     @property
     def lack(self) -> messages.HostLack:
@@ -202,7 +205,8 @@ async def _ask_libvirt(*, emulated: bool) -> list[Verdict]:
         return [_verdict("libvirt", problem, reason=reason, runtime=runtime)]
     no_uefi = "the host has no UEFI firmware, which guests with GPUs need too: install ovmf or edk2-ovmf"
     has_uefi = "<value>efi</value>" in offered
+    models = sorted(filter(is_cpu_name, re.findall(r"<model usable='yes'[^>]*>([^<]+)<", offered)))
     return [
-        Verdict(name="libvirt", runtime=runtime),
+        Verdict(name="libvirt", runtime=runtime, cpu_models=tuple(models[:MAX_CPU_MODELS])),
         _verdict("firmware", "" if has_uefi else no_uefi, reason="no-uefi", closes=lacks.UEFI, runtime=runtime),
     ]

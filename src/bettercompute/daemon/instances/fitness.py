@@ -22,6 +22,7 @@ _log = structlog.get_logger("bcd.instances")
 _EXAMINE_S: Final = 60.0
 # Somebody is mending the host, or libvirt is still starting after a boot.
 _UNFIT_S: Final = 10.0
+_PRETENDED_CPU_MODELS: Final = ("Nehalem", "Skylake-Server")
 _NOT_EXAMINED: Final = Verdict(
     name="host", reason=lacks.NOT_EXAMINED, message="bcd is still looking at the host", closes=lacks.INSTANCES
 )
@@ -78,14 +79,22 @@ class Fitness:
         return [verdict.lack for verdict in (*self._examined, self._space) if verdict.reason]
 
     @property
+    def cpu_models(self) -> Sequence[str]:
+        """The processors that it can give to guests."""
+        found = [model for verdict in self._examined for model in verdict.cpu_models]
+        return _PRETENDED_CPU_MODELS if self._host is None else found
+
+    @property
     def is_full(self) -> bool:
         """Whether the file system of the disks is."""
         return self._space.reason == lacks.DISK_FULL
 
-    def follow(self, hosting: object) -> None:
-        """Forget what was found, and examine this host. Until then it takes nothing."""
+    def follow(self, hosting: object, *, is_same: bool = False) -> None:
+        """Examine this host. Until then it takes nothing, unless it `is_same` as the last one, as after a reload."""
+        is_known = is_same and self._host is not None
         self._host = hosting if isinstance(hosting, Examinable) and hosting.is_real else None
-        self._take(() if self._host is None else (_NOT_EXAMINED,), Verdict(name="space"))
+        if self._host is None or not is_known:
+            self._take(() if self._host is None else (_NOT_EXAMINED,), Verdict(name="space"))
         self._due.set()
 
     def standing_changed(self) -> None:
@@ -137,9 +146,9 @@ class Fitness:
                 _log.warning("the guest of an interrupted check could not be removed yet", why=str(error))
 
     def _take(self, examined: Sequence[Verdict], space: Verdict) -> None:
-        before = self.lacks
+        before = (self.lacks, self.cpu_models)
         self._examined, self._space = examined, space
-        if self.lacks != before:
+        if (self.lacks, self.cpu_models) != before:
             self._set_conditions()
             self._changed()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from bettercompute.protocol import capabilities, messages
 if TYPE_CHECKING:
     from bettercompute.daemon.config import DaemonConfig
     from bettercompute.daemon.drivers.link import DriverLink
+    from bettercompute.daemon.instances.moving_ports import Link
     from bettercompute.daemon.instances.ports import Ports
     from bettercompute.daemon.instances.runtime import Runtime
     from bettercompute.daemon.instances.trial import Trial
@@ -148,7 +150,6 @@ class LocalHosting:
         from bettercompute.daemon.instances.disks import FileDisks
         from bettercompute.daemon.instances.file_chains import FileChains
         from bettercompute.daemon.instances.internal_snapshots import InternalSnapshots
-        from bettercompute.daemon.instances.moving.wireguard import WireGuardLink
         from bettercompute.daemon.instances.moving_ports import Moving
         from bettercompute.daemon.instances.network import HostNetwork, tap_name
         from bettercompute.daemon.instances.ports import Ports
@@ -160,10 +161,10 @@ class LocalHosting:
             settings, downloads=lambda: means.config().logs, keeps_trash=means.keeps_trash, clock=means.world.clock
         )
         network = HostNetwork(settings, metadata_listen=self._config.metadata_listen)
-        migration, link = migration_of(runtime), WireGuardLink(self._config.state_dir / link_identity.KEY_FILE)
+        migration = migration_of(runtime)
         return Ports(
             runtime=runtime,
-            moving=Moving(link=link, migration=migration, disks=disks, network=network) if migration else None,
+            moving=Moving(link=self._link, migration=migration, disks=disks, network=network) if migration else None,
             disks=disks,
             chains=FileChains(disks, settings=lambda: means.config().logs, with_libvirt=self._has_libvirt),
             snapshots=InternalSnapshots(disks) if self._has_libvirt else None,
@@ -185,7 +186,8 @@ class LocalHosting:
 
     async def try_out(self, examined: Sequence[Verdict], *, sold_page_bytes: Collection[int]) -> list[Verdict]:
         """Boot a guest, and send packets."""
-        return await self._trial().run(examined, sold_page_bytes=sold_page_bytes)
+        verdicts = await self._trial().run(examined, sold_page_bytes=sold_page_bytes)
+        return [*verdicts, await self._try_link()] if self._has_libvirt else verdicts
 
     async def clear_trial(self) -> None:
         """Remove what an interrupted `try_out` has left."""
@@ -199,6 +201,22 @@ class LocalHosting:
     @property
     def _has_link(self) -> bool:
         return self._has_libvirt and link_identity.has_programs()
+
+    @functools.cached_property
+    def _link(self) -> Link:
+        """A check shares it with the moves that run meanwhile."""
+        from bettercompute.daemon.instances.moving.wireguard import WireGuardLink
+
+        return WireGuardLink(self._config.state_dir / link_identity.KEY_FILE)
+
+    async def _try_link(self) -> Verdict:
+        from bettercompute.daemon.instances.moving.link_trial import try_link
+
+        if not self._has_link:
+            why = "for live moves, install wireguard-tools and restart bcd"
+            return Verdict(name="link", reason="no-link", message=why, skipped=True)
+        own = await asyncio.to_thread(link_identity.own_link, self._config.instances, self._config.state_dir)
+        return await try_link(self._link, own)
 
     def _trial(self) -> Trial:
         from bettercompute.daemon.instances.trial import Trial

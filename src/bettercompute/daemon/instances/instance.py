@@ -352,7 +352,8 @@ class Instance:
             entry = rules.changed(
                 self._record.entry, machine_type=self._machine_type or self._record.entry.machine_type
             )
-            await self._ports.runtime.start(Plan(entry=entry, disks=self._disks, tap=tap))
+            plan = Plan(entry=entry, disks=self._disks, tap=tap, cpu_model=self._around.cpu_model())
+            await self._ports.runtime.start(plan)
             self._count(running=True, traffic=None)
             await self.store(phase=Phase.UP, done_ms=self._record.entry.changed_at_ms)
         _log.info("a guest was started", allocation_id=self._id, name=self._record.entry.name)

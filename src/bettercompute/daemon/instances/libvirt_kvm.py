@@ -37,7 +37,7 @@ from bettercompute.daemon.instances.runtime import (
     cpu_weight,
     shutdown_s,
 )
-from bettercompute.daemon.instances.virsh import NOT_RUNNING, down, follow, plain, virsh
+from bettercompute.daemon.instances.virsh import NOT_RUNNING, POORER_CPU, down, follow, plain, virsh
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.tasks import run_all
 from bettercompute.pki.durable_files import LocalFiles
@@ -90,6 +90,10 @@ class LibvirtKvm:
         try:
             await self._start_with_pages(plan)
         except ProgramFailed as failure:
+            if plan.cpu_model and re.search(POORER_CPU, failure.problem):
+                # New microcode can take a feature away. A guest that moves less far is better than none.
+                await self.start(replace(plan, cpu_model=""))
+                return
             if not (plan.entry.machine_type and re.search(_NO_MACHINE, failure.problem)):
                 raise _start_failure(plain(failure.problem), self._settings.folder) from None
             # It is from another distribution, or QEMU has dropped it. Other hardware is better than no guest.

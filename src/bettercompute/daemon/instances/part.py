@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import structlog
 
+from bettercompute.capacity.hardware import is_cpu_name
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.instances.checks import is_obeyed
@@ -101,7 +102,7 @@ class InstancesPart:
         if before is None or self._worker is None or before.instances != config.instances:
             await self._end_worker()
             self._hosting, self._room = self._hosting_of(config), None
-            self._fitness.follow(self._hosting)
+            self._fitness.follow(self._hosting, is_same=before is not None and before.instances == config.instances)
             self._report_due.set()
             with contextlib.suppress(TimeoutError):  # a disk that hangs must not keep operators from the node
                 async with asyncio.timeout(_FIRST_MEASURE_S):
@@ -158,6 +159,7 @@ class InstancesPart:
             body.instances.extend(statuses)
             body.room.CopyFrom(self._room)
             body.room.lacks.extend(self._fitness.lacks)
+            body.cpu_models.extend(self._fitness.cpu_models)
 
     def guests(self) -> set[str] | None:
         """Return the allocations of the instances that are not deleted. None: they are not known."""
@@ -260,6 +262,7 @@ class InstancesPart:
             fetch_secret=self._secret,
             changed=self._report_due.set,
             lend_devices=self._lend_devices,
+            cpu_model=lambda: model if is_cpu_name(model := self._entries().cpu_model) else "",
         )
         self._working = asyncio.create_task(self._worker.run(), name="instances")
 

@@ -90,6 +90,8 @@ class Plan:
     disks: tuple[Disk, ...]
     """The guest boots from the first."""
     tap: Tap | None
+    cpu_model: str = ""
+    """Empty: the host's own."""
 
 
 class GuestState(StrEnum):

@@ -32,3 +32,5 @@ class Surroundings:
     """Returns whether a guest that is about to end stands in the way of this one."""
     lend_devices: Callable[[messages.InstanceSpec], Awaitable[None]] | None = None
     """Raises `InstanceFailed` unless the guest may have its GPUs."""
+    cpu_model: Callable[[], str] = str
+    """Returns the processor that a guest gets when it boots."""

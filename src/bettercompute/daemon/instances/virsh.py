@@ -12,9 +12,10 @@ from typing import Final
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import RuntimeDown
 
-__all__ = ["NOT_RUNNING", "VIRSH", "down", "follow", "plain", "virsh"]
+__all__ = ["NOT_RUNNING", "POORER_CPU", "VIRSH", "down", "follow", "plain", "virsh"]
 
 NOT_RUNNING: Final = "failed to get domain|Domain not found|domain is not running"
+POORER_CPU = "guest CPU doesn't match|does not provide required features|[Uu]nknown CPU|CPU model"
 
 # The URI reaches libvirtd and the modular virtqemud alike, and starts them where systemd holds their sockets.
 VIRSH: Final = ("virsh", "--quiet", "--connect", "qemu:///system")

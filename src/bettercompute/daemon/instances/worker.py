@@ -59,6 +59,7 @@ class Worker:
         fetch_secret: Callable[[str, str], Awaitable[bytes]],
         changed: Callable[[], None],
         lend_devices: Callable[[messages.InstanceSpec], Awaitable[None]] | None = None,
+        cpu_model: Callable[[], str] = str,
     ) -> None:
         """`fetch_secret` takes a reference and an allocation id, and raises `InstanceFailed`."""
         self.ports = ports
@@ -77,6 +78,7 @@ class Worker:
             look_soon=self._look_due.set,
             report_soon=changed,
             lend_devices=lend_devices,
+            cpu_model=cpu_model,
             is_blocked=lambda entry: any(rules.stands_in_way(one.situation, entry) for one in self._instances.values()),
         )
         self._snapshots = Snapshots(ports, self._around.places)

@@ -18,7 +18,16 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.store import audit, capacity
 from bettercompute.store.database import Queries, Transaction
 
-__all__ = ["RACK_LABEL", "check_empty", "choose", "disable", "enable", "read"]
+__all__ = [
+    "RACK_LABEL",
+    "check_empty",
+    "choose",
+    "disable",
+    "disable_for_rollout",
+    "enable",
+    "enable_after_rollout",
+    "read",
+]
 
 RACK_LABEL: Final = "rack"
 
@@ -76,10 +85,31 @@ async def enable(
 
 async def disable(context: ServiceContext, transaction: Transaction, node_ids: Sequence[str], *, asked_by: str) -> None:
     """Place nothing new on these nodes. Their instances run on, and can be changed and deleted."""
-    enabled = [row.node_id for row in await capacity.lock(transaction, node_ids=node_ids) if row.enabled]
-    await capacity.configure(transaction, node_ids=enabled, enabled=False, terms={})
-    changed: dict[str, dict[str, Any]] = {node_id: {} for node_id in enabled}
+    locked = await capacity.lock(transaction, node_ids=node_ids)
+    # Also those that a rollout has disabled, so that it does not enable them again.
+    await capacity.configure(transaction, node_ids=[row.node_id for row in locked], enabled=False, terms={})
+    changed: dict[str, dict[str, Any]] = {row.node_id: {} for row in locked if row.enabled}
     await _record(context, transaction, changed, actor=asked_by, action="capacity.disable")
+
+
+async def disable_for_rollout(
+    context: ServiceContext, transaction: Transaction, node_id: str, *, rollout_id: str, asked_by: str
+) -> None:
+    """Disable a locked host for its turn in a rollout."""
+    if await capacity.disable_for_rollout(transaction, node_id=node_id):
+        changed = {node_id: {"rollout_id": rollout_id}}
+        await _record(context, transaction, changed, actor=asked_by, action="capacity.disable")
+
+
+async def enable_after_rollout(
+    context: ServiceContext, transaction: Transaction, node_id: str, *, rollout_id: str, asked_by: str
+) -> None:
+    """Undo `disable_for_rollout`. It takes no admin, so it never undoes what anybody else has decided."""
+    if await capacity.enable_after_rollout(transaction, node_id=node_id):
+        await room.settle(transaction, [node_id])
+        await room.mark(transaction, [node_id])
+        changed = {node_id: {"rollout_id": rollout_id}}
+        await _record(context, transaction, changed, actor=asked_by, action="capacity.enable")
 
 
 async def check_empty(transaction: Transaction, node_id: str, *, wiped: bool = False) -> None:

@@ -20,6 +20,7 @@ from bettercompute.delivery.interruptions import PAUSED, Cancel, Verdict
 from bettercompute.delivery.pauses import ALL_KINDS
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
+from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
@@ -35,7 +36,7 @@ from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.store.interruptions import may_continue
 
-__all__ = ["Leaving", "ask", "begin", "check_host", "forecast", "take_step"]
+__all__ = ["Leaving", "ask", "begin", "check_host", "forecast", "foresee", "selector_within", "take_step"]
 
 # What holds the rest back, such as a lack of room, ends without an event.
 _LOOK_AGAIN_MS: Final = 15_000
@@ -43,6 +44,7 @@ _LOOK_AGAIN_MS: Final = 15_000
 _STORE_FAULTS: Final = ("store-", "upload-", "download-", "secret-", "no-store")
 # Any other failure may be the instance's own, but hardly that of two instances.
 _FAILURES_MAX: Final = 2
+_NOT_RUNNING: Final = (State.STOPPED, State.OFF)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +60,7 @@ class Leaving:
     is_restarting: bool = False
     """Its move has turned back, and its guest does not run again yet."""
     is_live: bool = False
+    why_not_live: str = ""
 
 
 async def check_host(queries: Queries, node_id: str) -> None:
@@ -79,17 +82,17 @@ async def begin(
     asked_by: str,
     selector: str = "",
     scope: Sequence[Requirement] = (),
-    live: bool = False,
+    live: bool | None = False,
+    leaves_stopped: bool = False,
 ) -> None:
-    """Disable a host and let the controller empty it. Each requirement of `scope` has a single value."""
+    """Disable a host and let the controller empty it. See `Drain` for the last two."""
     await check_host(transaction, node_id)
-    text = ",".join(filter(None, (selector, *(f"{item.key}={''.join(item.values or ())}" for item in scope))))
-    _requirements(text)
+    text = selector_within(selector, scope)
     await hosts.disable(context, transaction, [node_id], asked_by=asked_by)
-    staying = await _residents(transaction, node_id)
-    if not all(_goes_live(one, live=live) for one in staying):
+    staying = await _residents(transaction, node_id, leaves_stopped=leaves_stopped)
+    if live is not None and not all(_goes_live(one, live=live) for one in staying):
         await chains.store_named(context, transaction, None)
-    await drains.begin(transaction, node_id, asked_by=asked_by, selector=text, live=live)
+    await drains.begin(transaction, node_id, asked_by=asked_by, selector=text, live=live, leaves_stopped=leaves_stopped)
     await context.record(
         transaction,
         actor=asked_by,
@@ -99,6 +102,13 @@ async def begin(
     )
 
 
+def selector_within(selector: str, scope: Sequence[Requirement]) -> str:
+    """Return a selector with a token's scope added, each of whose requirements has a single value."""
+    text = ",".join(filter(None, (selector, *(f"{item.key}={''.join(item.values or ())}" for item in scope))))
+    _requirements(text)
+    return text
+
+
 async def forecast(
     context: ServiceContext,
     node_id: str,
@@ -106,37 +116,56 @@ async def forecast(
     selector: str = "",
     scope: Sequence[Requirement] = (),
     since_ms: int | None = None,
-    live: bool = False,
+    live: bool | None = False,
+    leaves_stopped: bool = False,
+    queries: Queries | None = None,
 ) -> list[Leaving]:
     """Return a host's instances in the order in which they move, each with where it would go.
 
     One whose move has failed or was cancelled since `since_ms` is not tried again. None is, after a failure that would
     repeat itself.
     """
-    queries, destination = context.database, Destination(selector=_requirements(selector), scope=tuple(scope))
-    residents = await _residents(queries, node_id)
+    queries = queries or context.database
+    residents = await _residents(queries, node_id, leaves_stopped=leaves_stopped)
     latest = await instance_workflows.latest(queries, [one.instance_id for one in residents], workflow_type=moves.TYPE)
     halt = _why_halted(node_id, latest.values(), since_ms=since_ms)
-    found: list[Leaving] = []
-    demands: dict[str, Demand] = {}
-    for one in residents:
-        leaving = _by_last_move(one, latest.get(one.instance_id), since_ms=since_ms)
-        leaving = replace(leaving, is_live=_goes_live(one, live=live))
-        if halt and not (leaving.is_moving or leaving.reason):
-            leaving = replace(leaving, reason=halt)
-        if not (leaving.is_moving or leaving.reason):
+    found = [_by_last_move(one, latest.get(one.instance_id), since_ms=since_ms) for one in residents]
+    found = [one if one.is_moving else replace(one, reason=one.reason or halt) for one in found]
+    destination = Destination(selector=_requirements(selector), scope=tuple(scope))
+    return await foresee(context, queries, found, destination, live=live)
+
+
+async def foresee(
+    context: ServiceContext,
+    queries: Queries,
+    leaving: Sequence[Leaving],
+    destination: Destination,
+    *,
+    live: bool | None,
+    drop_snapshots: bool = False,
+) -> list[Leaving]:
+    """Say where and how instances would go, one after another. Those that move or have a reason are passed over."""
+    found = [await _with_manner(queries, one, live=live) for one in leaving]
+    # By position and by whether it is live.
+    demands: dict[tuple[int, bool], Demand | Refused] = {}
+    for position, one in enumerate(found):
+        manners = (True, False) if live is None and one.is_live else (one.is_live,)
+        for is_live in () if one.is_moving or one.reason else manners:
             try:
-                demands[one.instance_id] = await _demand(context, leaving, destination)
+                demands[position, is_live] = await (
+                    live_moves.demand(queries, one.instance, destination)
+                    if is_live
+                    else _cold_demand(context, queries, one.instance, destination, drop_snapshots=drop_snapshots)
+                )
             except Refused as refused:
-                leaving = replace(leaving, reason=refused.message)
-        found.append(leaving)
-    rehearsal = await _rehearsal(queries, list(demands.values()), scope=scope)
-    for position, leaving in enumerate(found):
-        if (demand := demands.get(leaving.instance.instance_id)) is not None:
-            try:
-                found[position] = replace(leaving, node_id=rehearsal.place(demand))
-            except Refused as refused:
-                found[position] = replace(leaving, reason=refused.message)
+                demands[position, is_live] = refused
+    rehearsal = await _rehearsal(
+        queries, [one for one in demands.values() if isinstance(one, Demand)], scope=destination.scope
+    )
+    for (position, is_live), demand in demands.items():
+        if (one := found[position]).node_id is None:
+            one = replace(one, is_live=is_live, why_not_live=one.why_not_live or one.reason)
+            found[position] = _placed(one, demand, rehearsal)
             await asyncio.sleep(0)  # one placement among thousands of hosts takes tens of milliseconds
     return found
 
@@ -170,7 +199,14 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
         return False
     if not all(host.is_reported for host in await capacity.hosts(database, node_ids=[node_id])):
         return False  # as after a restore. A move would stop its guest, and then wait for that report
-    left = await forecast(context, node_id, selector=drain.selector, since_ms=drain.since_ms, live=drain.live)
+    left = await forecast(
+        context,
+        node_id,
+        selector=drain.selector,
+        since_ms=drain.since_ms,
+        live=drain.live,
+        leaves_stopped=drain.leaves_stopped,
+    )
     if any(leaving.is_restarting for leaving in left):
         return False
     for leaving in left:
@@ -179,14 +215,18 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
             with contextlib.suppress(Refused):
                 await database.retrying(partial(_move, context, instance=leaving.instance, drain=drain))
                 return True
-    await drains.postpone(database, node_id, drain, after_ms=_LOOK_AGAIN_MS if left else None)
+    # A guest that was left may be started.
+    await drains.postpone(database, node_id, drain, after_ms=_LOOK_AGAIN_MS if left or drain.leaves_stopped else None)
     return False
 
 
 async def _move(context: ServiceContext, transaction: Transaction, *, instance: Instance, drain: Drain) -> None:
     destination = Destination(selector=_requirements(drain.selector))
-    begin_move = live_moves.begin if _goes_live(instance, live=drain.live) else moves.begin
-    await begin_move(context, transaction, instance, destination, asked_by=drain.asked_by)
+    if drain.live is None:
+        await live_moves.begin_either(context, transaction, instance, destination, asked_by=drain.asked_by)
+    else:
+        begin_move = live_moves.begin if _goes_live(instance, live=drain.live) else moves.begin
+        await begin_move(context, transaction, instance, destination, asked_by=drain.asked_by)
     # Only now is the host locked.
     node_id = instance.node_id
     has_changed = await drains.get(transaction, node_id) != drain or await drains.count_moves(transaction, node_id) > 1
@@ -196,22 +236,42 @@ async def _move(context: ServiceContext, transaction: Transaction, *, instance: 
 
 def _goes_live(instance: Instance, *, live: bool) -> bool:
     """A guest that does not run goes through the store in any drain, because that restarts nothing."""
-    return live and instance.state not in (State.STOPPED, State.OFF)
+    return live and instance.state not in _NOT_RUNNING
 
 
-async def _demand(context: ServiceContext, leaving: Leaving, destination: Destination) -> Demand:
-    queries, instance = context.database, leaving.instance
-    if leaving.is_live:
-        return await live_moves.demand(queries, instance, destination)
+async def _with_manner(queries: Queries, leaving: Leaving, *, live: bool | None) -> Leaving:
+    if leaving.is_moving:
+        return leaving
+    if live is not None:
+        return replace(leaving, is_live=_goes_live(leaving.instance, live=live))
+    why = await live_moves.obstacle(queries, leaving.instance)
+    return replace(leaving, is_live=not why, why_not_live=why)
+
+
+async def _cold_demand(
+    context: ServiceContext, queries: Queries, instance: Instance, destination: Destination, *, drop_snapshots: bool
+) -> Demand:
     await chains.choose_store(context, queries, [instance.node_id])
-    await moves.check_movable(queries, instance)
-    return await relocation.demand(queries, instance.entry, destination, avoid=[instance.node_id])
+    await moves.check_movable(queries, instance, drop_snapshots=drop_snapshots)
+    entry = messages.InstanceSpec.FromString(instance.entry.SerializeToString())
+    entry.ClearField("snapshots")
+    return await relocation.demand(queries, entry, destination, avoid=[instance.node_id])
 
 
-async def _residents(queries: Queries, node_id: str) -> list[Instance]:
+def _placed(leaving: Leaving, demand: Demand | Refused, rehearsal: Rehearsal) -> Leaving:
+    if isinstance(demand, Refused):
+        return replace(leaving, reason=demand.message)
+    try:
+        return replace(leaving, node_id=rehearsal.place(demand), reason="")
+    except Refused as refused:
+        return replace(leaving, reason=refused.message)
+
+
+async def _residents(queries: Queries, node_id: str, *, leaves_stopped: bool) -> list[Instance]:
     """Return a host's instances, the largest first: those find room least easily."""
     found = await instances.of_host(queries, node_id, statuses=())
-    staying = [one for one in found if one.part_of is None and one.state is not State.DELETING]
+    passed_over = (State.DELETING, State.LOST, *_NOT_RUNNING) if leaves_stopped else (State.DELETING,)
+    staying = [one for one in found if one.part_of is None and one.state not in passed_over]
     return sorted(staying, key=lambda one: (-len(one.entry.device_ids), -one.entry.memory_bytes, one.instance_id))
 
 
@@ -221,7 +281,7 @@ def _by_last_move(instance: Instance, last: Workflow | None, *, since_ms: int | 
     if last.state is WorkflowState.RUNNING:
         if last.node_ids[0] != instance.node_id:
             return Leaving(instance=instance)  # it is arriving, and leaves afterwards
-        return Leaving(instance=instance, node_id=last.node_ids[1], is_moving=True)
+        return Leaving(instance=instance, node_id=last.node_ids[1], is_moving=True, is_live="live" in last.data)
     if since_ms is None or (last.ended_at_ms or 0) < since_ms:
         return Leaving(instance=instance)
     returned = Leaving(instance=instance, is_restarting=instance.state is State.STARTING)

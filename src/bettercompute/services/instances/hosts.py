@@ -190,6 +190,7 @@ async def _publish(
     if host.enabled or section.instances or any(entry.changed_at_ms for entry in current.instances.instances):
         spec.instances.CopyFrom(section)
         spec.instances.SetInParent()
+        spec.instances.cpu_model = host.cpu_model
         # A daemon from before instances is enabled for plain bookings, and would never converge on the section.
         signed = host.statement
         if not (section.instances or signed is None or signed.knows_assignments or signed.HasField("room")):

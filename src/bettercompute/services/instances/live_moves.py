@@ -17,7 +17,7 @@ from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import moves, relocation, rows, workflows
 from bettercompute.services.instances.relocation import Destination
-from bettercompute.store import controller_runs, instance_workflows, instances
+from bettercompute.store import capacity, controller_runs, instance_workflows, instances
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
@@ -26,7 +26,7 @@ from bettercompute.workflows import live_move, move
 from bettercompute.workflows.live_move import Words
 from bettercompute.workflows.move import Phase
 
-__all__ = ["begin", "demand", "end_forgotten", "take_step"]
+__all__ = ["begin", "begin_either", "demand", "end_forgotten", "obstacle", "take_step"]
 
 _LIBVIRT: Final = "libvirt-kvm"
 _UNDECIDED: Final = "move-undecided"
@@ -34,8 +34,8 @@ _UNDECIDED: Final = "move-undecided"
 _BITS_PER_SECOND_MIN: Final = 8 << 20
 
 
-async def demand(queries: Queries, instance: Instance, destination: Destination) -> Demand:
-    """Return what a running guest needs of its next host, or refuse one that cannot move live."""
+async def obstacle(queries: Queries, instance: Instance) -> str:
+    """Return why a guest cannot leave its host live, as a clause. Empty: it can."""
     entry, node_id = instance.entry, instance.node_id
     signed = await _statement(queries, node_id)
     status = _status_in(signed, entry.allocation_id)
@@ -48,8 +48,14 @@ async def demand(queries: Queries, instance: Instance, destination: Destination)
         (not signed.room.HasField("link"), f"{node_id} has no link: upgrade its bcd, and install wireguard-tools"),
         (status.HasField("layout") and not status.layout, "an older bcd has booted it: restart it once"),
     )
-    if why := next((text for applies, text in obstacles if applies), ""):
-        raise refuse(Reason.CONFLICT, f"{entry.name} cannot move live, because {why}; or move it without --live")
+    return next((text for applies, text in obstacles if applies), "")
+
+
+async def demand(queries: Queries, instance: Instance, destination: Destination) -> Demand:
+    """Return what a running guest needs of its next host, or refuse one that cannot move live."""
+    entry, node_id = instance.entry, instance.node_id
+    if why := await obstacle(queries, instance):
+        raise refuse(Reason.CONFLICT, f"{entry.name} cannot move live, because {why}; or move it with --no-live")
     await moves.check_movable(queries, instance)
     needed = await relocation.demand(queries, entry, destination, avoid=[node_id])
     return replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_LIVE_MOVE))
@@ -63,6 +69,7 @@ async def begin(
     *,
     asked_by: str,
     bits_per_second: int = 0,
+    may_restart: bool = False,
 ) -> Workflow:
     """Take room on another host, and tell both hosts of each other. The transaction must hold no host's lock yet."""
     entry = instance.entry
@@ -70,14 +77,9 @@ async def begin(
         raise refuse(Reason.BAD_REQUEST, "the bandwidth of a move is too low: give 10Mbit or more")
     if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
         raise workflows.busy(instance, other)
-    if destination.node_id == instance.node_id:
-        raise refuse(Reason.CONFLICT, f"instance {entry.name} is on {instance.node_id} already: choose another host")
-    needed = await demand(transaction, instance, destination)
-    target = await relocation.choose(transaction, entry, needed)
+    needed, target = await _choose(transaction, instance, destination)
     held = await relocation.hold(transaction, instance, target)
     links = [(await _statement(transaction, node_id)).room.link for node_id in (held.node_id, target)]
-    if not links[1].endpoint:
-        raise _no_address(target)
     ids, now_ms = context.world.ids, await controller_runs.now_ms(transaction)
     there = await relocation.take_room(transaction, entry, needed, node_id=target, allocation_id=ids.uuid7())
     arriving = handover.aside(there, instance_id=ids.uuid7(), name=handover.suffixed(entry.name, "new"), now_ms=now_ms)
@@ -89,6 +91,7 @@ async def begin(
         "second_id": arriving.instance_id,
         "machine_uuid": arriving.machine_uuid,
         "runs": True,
+        "may_restart": may_restart,
     }
     workflow = await workflows.begin(
         context,
@@ -124,6 +127,28 @@ async def begin(
     return workflow
 
 
+async def begin_either(
+    context: ServiceContext,
+    transaction: Transaction,
+    instance: Instance,
+    destination: Destination,
+    *,
+    asked_by: str,
+    drop_snapshots: bool = False,
+) -> Workflow:
+    """Begin a live move if it can be one, and else one with a restart. That also follows if the live one fails."""
+    if not (why := await obstacle(transaction, instance)):
+        try:
+            await _choose(transaction, instance, destination)
+        except Refused as refused:
+            why = refused.message
+        else:
+            return await begin(context, transaction, instance, destination, asked_by=asked_by, may_restart=True)
+    return await moves.begin(
+        context, transaction, instance, destination, asked_by=asked_by, drop_snapshots=drop_snapshots, why_not_live=why
+    )
+
+
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
     """Take a step of a running live move. See `workflows.TakeStep`."""
     workflow, verdict = await workflows.ask(transaction, workflow, node_ids=workflow.node_ids, uploads=False)
@@ -139,6 +164,12 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
             cure = f"start its bcd, or, if the machine is off for good, run `better-compute capacity lost {old}`"
             message = f"the guest is paused on {new} until {old} says whether it has kept it: {cure}"
             await workflows.call_person(context, transaction, under_way.workflow, _UNDECIDED, message)
+        case live_move.GiveUp(message):
+            await _rewrite(transaction, under_way, withdraw=False)
+            await under_way.discard_second(transaction)
+            await under_way.enter(transaction, Phase.RETURNING, why_not_live=printable(message))
+        case live_move.StartOver():
+            await _start_over(transaction, under_way)
         case move.Switch():
             await _switch(transaction, under_way)
         case move.Clean():
@@ -184,6 +215,40 @@ async def end_forgotten(
     return kept
 
 
+async def _choose(queries: Queries, instance: Instance, destination: Destination) -> tuple[Demand, str]:
+    entry = instance.entry
+    if destination.node_id == instance.node_id:
+        raise refuse(Reason.CONFLICT, f"instance {entry.name} is on {instance.node_id} already: choose another host")
+    needed = await demand(queries, instance, destination)
+    target = await relocation.choose(queries, entry, needed)
+    if not (await _statement(queries, target)).room.link.endpoint:
+        cure = "give it a default route, or set `link_endpoint` under [instances]"
+        raise refuse(Reason.CONFLICT, f"{target} has no address at which another host can reach it: {cure}")
+    return needed, target
+
+
+async def _start_over(transaction: Transaction, under_way: moves.Move) -> None:
+    context, workflow, why = under_way.context, under_way.workflow, under_way.workflow.data["why_not_live"]
+    assert under_way.instance is not None, "without it, the move is overtaken"
+    await capacity.begin_attempt(transaction)
+    try:
+        await moves.begin(
+            context,
+            transaction,
+            under_way.instance,
+            Destination(node_id=workflow.node_ids[1]),
+            asked_by=workflow.asked_by,
+            why_not_live=why,
+            instead_of=workflow,
+        )
+    except Refused as refused:
+        await capacity.end_attempt(transaction, keep=False)
+        message = f"it has not moved live ({why}), and cannot move with a restart: {refused.message}"
+        await under_way.abandon(transaction, "not-moved", message, keep=False)
+    else:
+        await capacity.end_attempt(transaction, keep=True)
+
+
 async def _switch(transaction: Transaction, under_way: moves.Move) -> None:
     """Give the instance its new allocation. The entry also tells the new host of the decision."""
     instance, second, workflow = under_way.instance, under_way.second, under_way.workflow
@@ -227,6 +292,9 @@ async def _words(queries: Queries, under_way: moves.Move) -> Words:
         is_withdrawn=entry.move.cancelled,
         source_knows=source.changed_at_ms >= entry.changed_at_ms,
         received_ms=under_way.now_ms - workflow.data.get("received_at_ms", under_way.now_ms),
+        may_restart=workflow.data.get("may_restart", False),
+        is_named=entry.move.move_id == workflow.workflow_id,
+        has_given_up="why_not_live" in workflow.data,
     )
 
 
@@ -247,8 +315,3 @@ async def _statement(queries: Queries, node_id: str) -> messages.AttestedReportB
 
 def _status_in(statement: messages.AttestedReportBody, allocation_id: str) -> messages.InstanceStatus:
     return next((one for one in statement.instances if one.allocation_id == allocation_id), messages.InstanceStatus())
-
-
-def _no_address(node_id: str) -> Refused:
-    cure = "give it a default route, or set `link_endpoint` under [instances]"
-    return refuse(Reason.CONFLICT, f"{node_id} has no address at which another host can reach it: {cure}")

@@ -43,10 +43,15 @@ async def begin(
     *,
     asked_by: str,
     drop_snapshots: bool = False,
+    why_not_live: str = "",
+    instead_of: Workflow | None = None,
 ) -> Workflow:
-    """Take room on another host, and stop the guest. The transaction must hold no host's lock yet."""
+    """Take room on another host, and stop the guest.
+
+    The transaction must hold no host's lock yet, or those of `instead_of`, a live move that has failed.
+    """
     await chains.store_named(context, transaction, None)
-    if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
+    if instead_of is None and (other := await instance_workflows.running(transaction, instance.instance_id)):
         raise workflows.busy(instance, other)
     await check_movable(transaction, instance, drop_snapshots=drop_snapshots)
     entry = messages.InstanceSpec.FromString(instance.entry.SerializeToString())
@@ -72,6 +77,7 @@ async def begin(
         "runs": entry.state == _RUNNING and held.state is not State.OFF,
         "changed_at_ms": stopped.changed_at_ms,
         "machine_uuid": hardware.machine_uuid(entry),
+        "why_not_live": why_not_live,
     }
     workflow = await workflows.begin(
         context,
@@ -83,6 +89,7 @@ async def begin(
         data=data,
         other_node_ids=[target],
         store=store,
+        instead_of=instead_of,
     )
     if not entry.made:  # the new host makes the disks from the instance's own image
         await chains.admit_like(transaction, entry.image, node_id=target, like=held.node_id)

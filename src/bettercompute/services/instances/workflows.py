@@ -57,10 +57,12 @@ async def begin(
     other_node_ids: Sequence[str] = (),
     store: Store | None = None,
     copies_through_store: bool = True,
+    instead_of: Workflow | None = None,
 ) -> Workflow:
     """Store a running workflow, under the host's lock. Refuses if the instance has one.
 
-    It streams into `store`. Without one, it makes plain copies in the configured store.
+    It streams into `store`. Without one, it makes plain copies in the configured store. `instead_of` is a running
+    workflow between the same hosts, which goes on as this one.
     """
     node_ids = [instance.node_id, *other_node_ids]
     if store is not None:
@@ -70,6 +72,8 @@ async def begin(
     if store is not None and not store.is_signed and (secret := store.authorization):
         # The broker would refuse too, but only after a move has stopped its guest.
         await check_node_access(transaction, [secret], node_ids=node_ids, allowed=[secret])
+    if instead_of is not None:
+        return await instance_workflows.update(transaction, replace(instead_of, step=step, data=data))
     if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
         raise busy(instance, other)
     workflow = Workflow(

@@ -12,6 +12,7 @@ from typing import Final
 
 from bettercompute.rollouts.workflows import WorkflowType
 from bettercompute.services.workflow_types.command import CommandWork
+from bettercompute.services.workflow_types.drain import DrainWork
 from bettercompute.services.workflow_types.follow import FollowWork
 from bettercompute.services.workflow_types.machine import MachineWork
 from bettercompute.services.workflow_types.spec import SpecWork
@@ -23,6 +24,7 @@ __all__ = ["WORK"]
 WORK: Final[Mapping[str, Work]] = MappingProxyType(
     {
         WorkflowType.COMMAND: CommandWork(),
+        WorkflowType.DRAIN: DrainWork(),
         WorkflowType.SPEC: SpecWork(),
         WorkflowType.FOLLOW: FollowWork(),
         WorkflowType.UPGRADE: UpgradeWork(),

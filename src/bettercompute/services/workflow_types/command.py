@@ -35,7 +35,7 @@ from bettercompute.store.rollouts import (
     StoredRollout,
 )
 
-__all__ = ["CommandWork"]
+__all__ = ["CommandWork", "fail_incapable", "send"]
 
 
 class CommandWork(Work):
@@ -89,14 +89,21 @@ class CommandWork(Work):
         """Queue the commands, or release those that approvers have signed."""
         if rollout.skip_occupied and await _skip_occupied(context, transaction, rollout, nodes):
             return []  # the next step fills their places
-        if await _fail_incapable(context, transaction, rollout, nodes):
+        if await fail_incapable(context, transaction, rollout, nodes):
             return []  # the next step decides whether these failures halt the rollout
-        if rollout.held:  # the commands exist already: they were created up front for approval
-            held_command_ids = [node.command_id for node in nodes if node.command_id is not None]
-            await approvers.release_step(transaction, batch_id=rollout.rollout_id, command_ids=held_command_ids)
-            return [StartedNode(workflow_id=node.workflow_id, command_id=node.command_id) for node in nodes]
-        payload, _ = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
-        return await _enqueue(context, transaction, rollout, nodes, payload)
+        return await send(context, transaction, rollout, nodes)
+
+
+async def send(
+    context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+) -> list[StartedNode]:
+    """Give these nodes the rollout's command."""
+    if rollout.held:  # the commands exist already: they were created up front for approval
+        held_command_ids = [node.command_id for node in nodes if node.command_id is not None]
+        await approvers.release_step(transaction, batch_id=rollout.rollout_id, command_ids=held_command_ids)
+        return [StartedNode(workflow_id=node.workflow_id, command_id=node.command_id) for node in nodes]
+    payload, _ = await rollouts.payload_and_spec(transaction, rollout_id=rollout.rollout_id)
+    return await _enqueue(context, transaction, rollout, nodes, payload)
 
 
 async def _occupied(transaction: Transaction, node_ids: Sequence[str]) -> dict[str, str]:
@@ -121,7 +128,7 @@ async def _skip_occupied(
     return bool(occupied)
 
 
-async def _fail_incapable(
+async def fail_incapable(
     context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
 ) -> bool:
     """Fail the nodes that lack the capability that the command needs. Return whether there were any."""

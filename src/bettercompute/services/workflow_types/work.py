@@ -93,6 +93,10 @@ class RolloutRequest:
     """Also give `spec` to the nodes that match `targets` later."""
     skip_occupied: bool = False
     """With `kind`: skip each node that a customer depends on, now or when its turn comes."""
+    drain: bool = False
+    """With `kind`: move a host's running guests away first."""
+    drain_selector: str = ""
+    """The hosts that they may go to."""
 
     @property
     def type(self) -> WorkflowType:
@@ -101,6 +105,8 @@ class RolloutRequest:
             return WorkflowType(self.machines.action)
         if self.follow:
             return WorkflowType.FOLLOW
+        if self.drain:
+            return WorkflowType.DRAIN
         if self.version:
             return WorkflowType.UPGRADE
         return WorkflowType.COMMAND if self.spec is None else WorkflowType.SPEC

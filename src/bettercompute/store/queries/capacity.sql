@@ -34,8 +34,22 @@ UPDATE capacity c
    SET enabled = :enabled, vcpu_factor = coalesce(:vcpu_factor, c.vcpu_factor),
        keep_memory_bytes = coalesce(:keep_memory_bytes, c.keep_memory_bytes),
        keep_disk_bytes = coalesce(:keep_disk_bytes, c.keep_disk_bytes),
-       drain_since = CASE WHEN :enabled THEN NULL ELSE c.drain_since END
+       drain_since = CASE WHEN :enabled THEN NULL ELSE c.drain_since END, disabled_by_rollout = false
   FROM held WHERE c.node_id = held.node_id;
+
+-- name: capacity.disable_for_rollout
+-- other: under the lock; returns the host if it was enabled
+UPDATE capacity SET enabled = false, disabled_by_rollout = true WHERE node_id = :node_id AND enabled RETURNING node_id;
+
+-- name: capacity.enable_after_rollout
+-- other: under the lock; returns the host if a rollout was the last to disable it
+UPDATE capacity SET enabled = true, disabled_by_rollout = false, drain_since = NULL
+ WHERE node_id = :node_id AND disabled_by_rollout
+RETURNING node_id;
+
+-- name: capacity.set_cpu_model
+-- other: an admin's request, under the locks
+UPDATE capacity SET cpu_model = :cpu_model WHERE node_id = ANY (:node_ids::text[]);
 
 -- name: capacity.set_room
 -- other: from a statement whose signature was verified
@@ -46,7 +60,7 @@ UPDATE capacity
 -- name: capacity.set_lost
 -- other: an admin's request, under the lock
 UPDATE capacity
-   SET enabled = false, reported_session_id = NULL,
+   SET enabled = false, disabled_by_rollout = false, reported_session_id = NULL,
        lost_after_ms = coalesce((SELECT to_ms(t.attested_at) FROM node_status t WHERE t.node_id = :node_id), 0)
  WHERE node_id = :node_id;
 
@@ -110,7 +124,7 @@ SELECT n.node_id, c.enabled, c.vcpu_factor, c.keep_memory_bytes, c.keep_disk_byt
             ELSE '' END AS barred,
        sold.allocations, sold.vcpus, sold.memory_bytes, sold.disk_bytes, c.lacking_devices,
        nullif(c.disabled_gpus, '{}')::text AS disabled_gpus,
-       c.drain_since IS NOT NULL AS is_draining,
+       c.drain_since IS NOT NULL AS is_draining, c.cpu_model,
        c.lost_after_ms IS NOT NULL
          AND c.lost_after_ms >= coalesce((SELECT to_ms(t.attested_at) FROM node_status t
                                            WHERE t.node_id = n.node_id COLLATE "default"), 0)

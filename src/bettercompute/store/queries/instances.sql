@@ -123,7 +123,7 @@ SELECT pg_advisory_xact_lock(hashtextextended('adoptions', 1)) AS locked;
 
 -- name: instances.host
 -- other: read under the host's lock
-SELECT c.enabled, t.attested_body, to_ms(compute_now()) AS now_ms,
+SELECT c.enabled, c.cpu_model, t.attested_body, to_ms(compute_now()) AS now_ms,
        (SELECT d.reason || ': ' || d.message FROM node_conditions d
          WHERE d.node_id = :node_id AND d.type = :condition AND d.status = 'true') AS problem
   FROM capacity c

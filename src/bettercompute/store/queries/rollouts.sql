@@ -4,10 +4,11 @@
 -- other: in the transaction that chooses the nodes
 INSERT INTO rollouts (rollout_id, type, kind, payload, spec, sections, at_once, failures_max, canaries, canaries_chosen,
                       soak_ms, hours, timeout_ms, not_before, not_after, held, begun, unbatched, why, created_by,
-                      version, canaries_named, watch_ms, pause_ms, skip_occupied)
+                      version, canaries_named, watch_ms, pause_ms, skip_occupied, drain_selector)
 VALUES (:rollout_id, :type, :kind, :payload::jsonb, :spec, :sections::text[], :at_once, :failures_max, :canaries,
         :canaries_chosen, :soak_ms, :hours, :timeout_ms, at_ms(:not_before_ms::bigint), at_ms(:not_after_ms::bigint),
-        :held, :held, :unbatched, :why, :created_by, :version, :canaries_named, :watch_ms, :pause_ms, :skip_occupied);
+        :held, :held, :unbatched, :why, :created_by, :version, :canaries_named, :watch_ms, :pause_ms, :skip_occupied,
+        :drain_selector);
 
 -- name: rollouts.insert_workflows
 -- other: in the same transaction
@@ -48,7 +49,7 @@ SELECT rollout_id FROM rollouts WHERE rollout_id = :rollout_id FOR NO KEY UPDATE
 
 -- name: rollouts.get
 -- other: read; `leader` is the operator who last started, paused or resumed it
-SELECT r.rollout_id, r.type, r.kind, r.sections, r.skip_occupied,
+SELECT r.rollout_id, r.type, r.kind, r.sections, r.skip_occupied, r.drain_selector,
        r.at_once, r.failures_max, r.canaries, r.canaries_chosen, r.soak_ms,
        r.hours, r.timeout_ms, to_ms(r.not_before) AS not_before_ms, to_ms(r.not_after) AS not_after_ms, r.held, r.begun,
        r.unbatched, r.state, r.waits_for, to_ms(r.waits_until) AS waits_until_ms, r.reason, r.message, r.why,
@@ -136,7 +137,7 @@ SELECT w.workflow_id, w.subject, w.canary, w.command_id, s.capabilities, w.super
 -- other: read under the rollout's lock; a page of the running nodes that may have a result, or that are overdue
 SELECT w.workflow_id, w.subject, w.command_id, w.tries, w.data::text AS data, to_ms(w.started_at) AS started_at_ms,
        c.state AS command_state, c.reason AS command_reason, c.message AS command_message, report.report,
-       w.superseded_by, w.superseded_parts
+       w.superseded_by, w.superseded_parts, w.message
   FROM workflows w
   LEFT JOIN commands c ON c.id = w.command_id
   LEFT JOIN node_status report ON report.node_id = w.subject COLLATE "default"
@@ -156,6 +157,15 @@ UPDATE workflows w
        data = w.data || begun.data::jsonb, reason = '', message = '', revision = :revision
   FROM unnest(:workflow_ids::text[], :command_ids::text[], :datas::text[]) AS begun (workflow_id, command_id, data)
  WHERE w.workflow_id = begun.workflow_id;
+
+-- name: rollouts.note
+-- other: under the rollout's lock; the time that a command has counts from when it is sent
+WITH begun AS (UPDATE rollouts SET begun = true WHERE rollout_id = :rollout_id AND :sent_command_id::text IS NOT NULL)
+UPDATE workflows
+   SET message = :message, data = data || :data::jsonb, revision = :revision,
+       command_id = coalesce(:sent_command_id, command_id),
+       started_at = CASE WHEN :sent_command_id::text IS NULL THEN started_at ELSE compute_now() END
+ WHERE workflow_id = :workflow_id;
 
 -- name: rollouts.put_back
 -- other: under the rollout's lock; a node keeps its held command

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from bettercompute.capacity.room import EMULATOR_BYTES, Host
+from bettercompute.daemon.instances.runtime import GuestState
 from bettercompute.testing.memory_host import MemoryHost
+from bettercompute.testing.memory_moves import MemoryLink
 from bettercompute.testing.sim.invariants import Violations
-from bettercompute.testing.sim.ledger import Ledger, RowChange
+from bettercompute.testing.sim.ledger import IS_LIVE, Ledger, RowChange
 
 __all__ = ["InstanceRules"]
 
@@ -31,6 +33,8 @@ class InstanceRules:
         """The instances that it has asked to repair. Their old guests run until their hosts hear of it."""
         self.workflows = Counter[str]()
         """How often backups and moves have reached each state."""
+        self.link = MemoryLink()
+        self.link.resumed = self.look
         self._moved: set[str] = set()
         """The allocations that were the second one of a move, which the move may delete."""
         self._lines: dict[bytes, set[str]] = {}
@@ -49,7 +53,8 @@ class InstanceRules:
                 if self._is_oversold(node_id := change.new["node_id"]):
                     self._violations.add("no host is oversold", f"{client} has sold more of {node_id} than it has")
             elif change.table == "workflows" and change.new["rollout_id"] is None and change.moved("state"):
-                self.workflows[f"{change.new['type']}-{change.new['state']}"] += 1
+                live = "live-" if change.new[IS_LIVE] else ""
+                self.workflows[f"{live}{change.new['type']}-{change.new['state']}"] += 1
             elif change.table == "instances" and change.new["reason"] == "bug":
                 self._violations.add("the worker meets no bug", str(change.new))
             elif change.table == "instances" and change.new["part_of"]:
@@ -61,14 +66,14 @@ class InstanceRules:
             for allocation_id in sorted(host.running()):
                 line = b"line %d" % next(self._numbers)
                 host.contents[allocation_id][""] += line + b"\n"
-                self._lines[line] = {host.guests[allocation_id].plan.entry.instance_id, allocation_id}
+                self._lines[line] = {host.records[allocation_id].entry.instance_id, allocation_id}
 
     def look(self) -> None:
         """Check what the hosts have done so far."""
         guests = Counter[str]()
         for node_id, host in self.hosts.items():
             entries = [host.guests[allocation_id].plan.entry for allocation_id in sorted(host.running())]
-            guests.update(entry.instance_id for entry in entries)
+            guests.update(host.guests[allocation_id].instance_id for allocation_id in host.running())
             if (used := sum(entry.memory_bytes + EMULATOR_BYTES for entry in entries)) > self._memory_of(node_id):
                 self._violations.add("no host is oversold", f"the guests of {node_id} take {used} bytes")
             for disk, count in Counter((disk.allocation_id, disk.rebuilds) for disk in host.made).items():
@@ -93,8 +98,11 @@ class InstanceRules:
             if (holders := self._lines.pop(line)).isdisjoint(self.given_up):
                 self._violations.add("no wanted disk is destroyed", f"{line!r} of {sorted(holders)} is on no host")
 
-    def unsettled(self) -> Iterator[tuple[str, str]]:
-        """Yield where rows and hosts still differ, each as a rule and a sentence."""
+    def unsettled(self, called_for: Container[str] = ()) -> Iterator[tuple[str, str]]:
+        """Yield where rows and hosts still differ, each as a rule and a sentence.
+
+        `called_for` are the instances about which an event has called a person.
+        """
         self.look()
         listed = set()
         for row in self._ledger.rows["instances"].values():
@@ -107,7 +115,9 @@ class InstanceRules:
             # It has forgotten the files from which a move or a repair was making a copy. The original is still there.
             is_copy = allocation_id in self._moved or row["instance_id"] in self.repaired
             stays_empty = is_copy and row["reason"] == "secret-not-bound" and found == (False, False, True)
-            if not (stays_deleted or stays_empty) and found not in _SETTLED.get(row["state"], ()):
+            # It has forgotten a live move. The guest runs on the other host, and a person must delete these disks.
+            stays_left = row["reason"] == "moved-away" and row["instance_id"] in called_for and not found[1]
+            if not (stays_deleted or stays_empty or stays_left) and found not in _SETTLED.get(row["state"], ()):
                 yield "rows and hosts agree", f"{row}: has a disk, runs, has room: {found}"
             if row["part_of"] and row["state"] != "deleted":
                 yield "every move ends", f"{row} is left of one"
@@ -121,6 +131,9 @@ class InstanceRules:
         for node_id, host in self.hosts.items():
             if self._is_oversold(node_id):
                 yield "no host is oversold", f"the allocations of {node_id} take more than it has"
+            for allocation_id, guest in host.guests.items():
+                if guest.paused and guest.state is GuestState.RUNNING:
+                    yield "no guest stays paused", f"{node_id} has {allocation_id}"
             for allocation_id in sorted(host.disks.keys() - listed):
                 # The database has forgotten a repair of which the old host never heard. A person must choose.
                 if host.records[allocation_id].entry.instance_id not in self.repaired:

@@ -43,9 +43,14 @@ def unsettled(context: SimulationContext) -> list[tuple[str, str]]:
         *_events(context),
         *_sessions(context),
         *context.rollouts.unsettled(),
-        *context.instances.unsettled(),
+        *context.instances.unsettled(_called_for(context)),
         *context.bookings.unsettled(),
     ]
+
+
+def _called_for(context: SimulationContext) -> set[str]:
+    failures = "SELECT payload ->> 'instanceId' AS id FROM outbox WHERE type = 'instance.failed'"
+    return {row["id"] for row in context.server.query(failures)} if context.scenario.work.live_moves else set()
 
 
 def _nodes(context: SimulationContext) -> Iterator[tuple[str, str]]:

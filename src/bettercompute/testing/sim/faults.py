@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from bettercompute.errors import BetterComputeError
 from bettercompute.services import gateways
-from bettercompute.testing.sim import clock_faults, database_faults, node_faults, operator_faults
+from bettercompute.testing.sim import clock_faults, database_faults, move_faults, node_faults, operator_faults
 from bettercompute.testing.sim.cluster import GatewayHost
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
 from bettercompute.testing.sim.network import Direction
@@ -163,6 +163,9 @@ FAULTS: Mapping[str, Fault] = {
     "clone": node_faults.clone,
     "revocation": node_faults.revocation,
     "services-away": node_faults.services_away,
+    "gateway-lies": move_faults.gateway_lies,
+    "link-cut": move_faults.link_cut,
+    "handover-hit": move_faults.handover_hit,
     "partition": partition,
     "connection-loss": connection_loss,
     "network-slow": network_slow,

@@ -20,6 +20,7 @@ _IMAGE = NewImage(name="sim", url="https://images.invalid/sim", sha256=bytes(32)
 _MEMORY_GIB = (1, 2, 4, 16, 24)
 _VERBS = ("start", "stop", "stop", "restart", "rebuild", "resize", "delete", "delete")
 _CREATE_SHARE = 0.4
+_FIRST_GUESTS = 3
 
 
 async def enable_hosts(context: SimulationContext) -> None:
@@ -41,11 +42,13 @@ async def change_for_ever(context: SimulationContext) -> None:
 async def _ask(context: SimulationContext) -> None:
     rng, asker = context.rng, lifecycle.Asker(context=context.services, name=OPERATOR)
     for number in itertools.count(1):
-        await asyncio.sleep(rng.expovariate(1 / context.scenario.work.instance_every_s))
+        # Live moves need running guests that fit elsewhere.
+        is_early = context.scenario.work.live_moves and len(context.ledger.rows["instances"]) < _FIRST_GUESTS
+        await asyncio.sleep(0.3 if is_early else rng.expovariate(1 / context.scenario.work.instance_every_s))
         rows = sorted(context.ledger.rows["instances"].items())
         living = [key for (key,), row in rows if row["state"] != "deleted" and not row["part_of"]]
-        size = Settings(memory_bytes=rng.choice(_MEMORY_GIB) << 30)
-        verb = "create" if not living or rng.random() < _CREATE_SHARE else rng.choice(_VERBS)
+        size = Settings(memory_bytes=(1 if is_early else rng.choice(_MEMORY_GIB)) << 30)
+        verb = "create" if is_early or not living or rng.random() < _CREATE_SHARE else rng.choice(_VERBS)
         subject = f"vm{number}" if verb == "create" else rng.choice(living)
         request = partial(_request, context, asker, verb=verb, subject=subject, size=size)
         await context.ask(f"instance-{verb}", subject, request)

@@ -15,6 +15,7 @@ from bettercompute.protocol.statuses import REASON_TRAILER, Reason
 from bettercompute.testing.sim.check_frames import DurabilityRules, End
 from bettercompute.testing.sim.invariants import PENDING, TERMINAL_FROM, Violations
 from bettercompute.testing.sim.ledger import Ledger
+from bettercompute.testing.sim.liar import Liar
 from bettercompute.testing.transport.memory import MemoryConnection
 from bettercompute.transport.calls import NO_METADATA, CallEnded, ClientCall, Signal
 from bettercompute.transport.client import unary_on
@@ -29,6 +30,7 @@ class FrameRules:
     def __init__(self, ledger: Ledger, violations: Violations, *, monotonic_ms: Callable[[], int]) -> None:
         self.frames = 0
         self.streams = 0
+        self.liar = Liar()
         self.durability = DurabilityRules(ledger, violations, monotonic_ms=monotonic_ms)
         self._monotonic_ms = monotonic_ms
         self._ledger = ledger
@@ -299,8 +301,8 @@ class TappedCall:
 
     def send(self, message: bytes) -> None:
         """Send a frame and check it."""
-        self._call.send(message)
         frame = messages.AgentFrame.FromString(message)
+        self._call.send(self._rules.liar.up(self._node_id, frame, message))
         self._rules.sent(self._node_id, frame, stream=self._stream, machine=self._machine)
 
     async def receive(self) -> bytes | None:
@@ -313,6 +315,7 @@ class TappedCall:
         else:
             frame = messages.ServerFrame.FromString(message)
             self._rules.received(self._node_id, frame, stream=self._stream, machine=self._machine)
+            message = self._rules.liar.down(self._node_id, frame, message)
         return message
 
     async def drained(self) -> None:

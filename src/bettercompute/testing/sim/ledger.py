@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 from bettercompute.testing.sim.postgres import Notification, SimulatedServer
 
 CHANNEL = "sim_changes"
+IS_LIVE = "data -> 'live'"
 Values: TypeAlias = Mapping[str, Any]
 
 
@@ -64,7 +65,9 @@ WATCHED = (
     WatchedTable("leases", ("name",), ("draining",), ("expires_at", "retired_at")),
     WatchedTable("node_certs", ("serial",), ("node_id",), ("revoked_at", "superseded_at", "not_after")),
     WatchedTable("rollouts", ("rollout_id",), ("type", "state", "at_once", "failures_max"), ("ended_at",)),
-    WatchedTable("workflows", ("rollout_id", "subject"), ("type", "state", "reason", "command_id", "forgiven")),
+    WatchedTable(
+        "workflows", ("rollout_id", "subject"), ("type", "state", "reason", "command_id", "forgiven", IS_LIVE)
+    ),
     WatchedTable("node_specs", ("node_id", "generation"), ("why",)),
     WatchedTable("allocations", ("allocation_id",), ("node_id", "state", "memory_bytes", "booking_id"), ("ends_at",)),
     WatchedTable("bookings", ("booking_id",), ("state",)),

@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 
 from bettercompute.services.capacity import hosts
-from bettercompute.services.instances import backups, drains, lookup, losses, moves, repairs
+from bettercompute.services.instances import backups, drains, live_moves, lookup, losses, moves, repairs
 from bettercompute.services.instances.hosts import OUT_OF_STEP
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.store import doctor
@@ -24,9 +24,10 @@ _PATIENCE_S = 300
 async def relocate_for_ever(context: SimulationContext) -> None:
     """Ask for one thing after another."""
     rng, every_s = context.rng, context.scenario.work.relocation_every_s
+    verbs = (*_VERBS, *["move"] * 30) if context.scenario.work.live_moves else _VERBS
     while every_s:
         await asyncio.sleep(rng.expovariate(1 / every_s))
-        verb, node_id = rng.choice(_VERBS), rng.choice(sorted(context.instances.hosts))
+        verb, node_id = rng.choice(verbs), rng.choice(sorted(context.instances.hosts))
         if verb in {"drain", "outage"}:
             # They end by themselves, also after the last fault.
             context.operator_process.spawn((_drain if verb == "drain" else _outage)(context, node_id))
@@ -67,6 +68,9 @@ async def _request(context: SimulationContext, transaction: Transaction, *, verb
     services, instance = context.services, await lookup.find(transaction, instance_id)
     if verb == "backup":
         await backups.begin(services, transaction, instance, asked_by=OPERATOR, keep=2)
+    elif verb == "move" and context.scenario.work.live_moves:
+        begin = context.rng.choice((live_moves.begin, live_moves.begin_either))
+        await begin(services, transaction, instance, Destination(), asked_by=OPERATOR)
     elif verb == "move":
         await moves.begin(services, transaction, instance, Destination(), asked_by=OPERATOR)
     elif verb == "cancel":
@@ -78,7 +82,9 @@ async def _request(context: SimulationContext, transaction: Transaction, *, verb
 
 
 async def _drain(context: SimulationContext, node_id: str) -> None:
-    await context.ask("drain", node_id, partial(drains.begin, context.services, node_id=node_id, asked_by=OPERATOR))
+    live = None if context.scenario.work.live_moves else False
+    request = partial(drains.begin, context.services, node_id=node_id, asked_by=OPERATOR, live=live)
+    await context.ask("drain", node_id, request)
     await asyncio.sleep(context.rng.uniform(2, 15))
     await _enable(context, node_id)
 

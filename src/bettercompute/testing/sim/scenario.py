@@ -71,6 +71,8 @@ class Work:
     """It gives each host of instances GPUs."""
     relocation_every_s: float = 0
     """Backups, moves, drains, and repairs after a host was cut off."""
+    live_moves: bool = False
+    """The hosts have a link, and running guests move over it."""
     gpu_fault_every_s: float = 0
     """GPUs fail, and the usage of bookings is checked in the end. The database must forget nothing."""
 

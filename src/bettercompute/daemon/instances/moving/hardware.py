@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 from pathlib import Path
 from typing import Final
 from xml.etree.ElementTree import Element, SubElement, fromstring, tostring
 
-from bettercompute.capacity.hardware import is_machine_type
+from bettercompute.capacity.hardware import is_cpu_name, is_machine_type
 from bettercompute.daemon.instances.domain import LAYOUT, layout_of
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.protocol import messages
@@ -17,7 +16,6 @@ from bettercompute.protocol import messages
 __all__ = ["describe", "with_hardware"]
 
 _DESCRIPTORS: Final = (Path("/etc/qemu/firmware"), Path("/usr/share/qemu/firmware"))
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _FEATURES_MAX: Final = 1_000
 
 
@@ -45,13 +43,13 @@ def with_hardware(xml: str, hardware: messages.GuestHardware) -> str:
     """Return this host's own definition of a guest with the values that the old host has stated, or refuse those."""
     domain = fromstring(xml)  # noqa: S314 - `domain_xml` has written it
     names = [*hardware.cpu_features, *hardware.cpu_features_off, hardware.cpu_model or "none"]
-    if len(names) > _FEATURES_MAX or not all(map(_NAME.fullmatch, names)) or not is_machine_type(hardware.machine_type):
+    if len(names) > _FEATURES_MAX or not all(map(is_cpu_name, names)) or not is_machine_type(hardware.machine_type):
         raise InstanceFailed("bad-offer", "the old host has stated hardware that cannot be: look at that host")
     if hardware.layout != LAYOUT:
-        cure = "give both hosts the same release of bcd, or move it without --live"
+        cure = "give both hosts the same release of bcd, or move it with --no-live"
         raise InstanceFailed("other-layout", f"this host's bcd gives guests other devices than the guest has: {cure}")
     if hardware.emulated != (domain.get("type") != "kvm") or not (hardware.emulated or hardware.cpu_model):
-        raise InstanceFailed("poorer-cpu", "only one of the hosts has KVM: choose another, or move it without --live")
+        raise InstanceFailed("poorer-cpu", "only one of the hosts has KVM: choose another, or move it with --no-live")
     [system], [cpu] = domain.findall("os"), domain.findall("cpu")
     for kind in system.iterfind("type"):
         kind.set("machine", hardware.machine_type)
@@ -95,7 +93,7 @@ def _firmware_like(hardware: messages.GuestHardware) -> tuple[str, str]:
             is_ours = any(target["architecture"] == "x86_64" for target in descriptor["targets"])
             if is_ours and found == (hardware.firmware_bytes, hardware.variables_bytes, hardware.smm):
                 return code, template
-    cure = "install the same package ovmf or edk2-ovmf on both hosts, or move it without --live"
+    cure = "install the same package ovmf or edk2-ovmf on both hosts, or move it with --no-live"
     raise InstanceFailed("no-firmware", f"this host has no UEFI firmware of the guest's size: {cure}")
 
 

@@ -20,7 +20,7 @@ from bettercompute.daemon.instances.moving.libvirt_rpc import Connection, Proced
 from bettercompute.daemon.instances.moving_ports import MEMORY_PORT, Ends
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import InstanceFailed, Plan
-from bettercompute.daemon.instances.virsh import NOT_RUNNING, virsh
+from bettercompute.daemon.instances.virsh import NOT_RUNNING, POORER_CPU, virsh
 from bettercompute.daemon.tasks import run_with_background
 from bettercompute.protocol import messages
 
@@ -38,7 +38,6 @@ _PROGRESS_S: Final = 2
 _CONVERGE_S: Final = 1_800
 _ABORT_S: Final = 3
 _CAPABILITY: Final = re.compile(r"[a-z][a-z0-9-]{0,63}")
-_POORER_CPU: Final = re.compile(r"guest CPU doesn't match|does not provide required features|[Uu]nknown CPU|CPU model")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +73,8 @@ class LibvirtMigration:
             asked = _cookie(plan, "<nbd/>", hardware.capabilities)
             prepared = (await job.connection.call(Procedure.PREPARE, parameters(values), asked, uint(_FLAGS))).text()
         except InstanceFailed as failure:
-            if _POORER_CPU.search(failure.message):
-                cure = "choose a host with the same processor or a newer one, or move it without --live"
+            if re.search(POORER_CPU, failure.message):
+                cure = "choose a host with a newer processor, give both one `capacity cpu-model`, or use --no-live"
                 raise InstanceFailed("poorer-cpu", f"{failure.message[:600]}: {cure}") from None
             raise
         port = re.search(r"<nbd port='([0-9]+)'", prepared)
@@ -170,7 +169,7 @@ async def _watch(domain: bytes, progress: Callable[[int], None]) -> None:
                     give_up_at = time.monotonic() + _CONVERGE_S
             if give_up_at is not None and time.monotonic() > give_up_at:
                 problem = f"for {_CONVERGE_S // 60} minutes, the guest has changed its memory faster than it was copied"
-                raise InstanceFailed("too-busy", f"{problem}: raise --bandwidth, or move it without --live")
+                raise InstanceFailed("too-busy", f"{problem}: raise --bandwidth, or move it with --no-live")
     finally:
         connection.close()
 

@@ -86,8 +86,10 @@ class Reply:
             name, kind = self.text(), self.number()
             if kind == _STRING:
                 self.text()
-            else:
+            elif kind in _VALUE_BYTES:
                 found[name] = self.number(_VALUE_BYTES[kind])
+            else:
+                break  # the size of its value is unknown, or the answer has ended
         return found
 
     def _take(self, size_bytes: int) -> bytes:

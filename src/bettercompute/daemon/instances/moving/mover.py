@@ -126,7 +126,7 @@ class Mover:
         entry, clock = self._record.entry, self._around.clock
         self._check_wanted()
         if self._situation.guest is not GuestState.RUNNING or self._situation.stalled or self._record.rests:
-            raise InstanceFailed("not-running", "the guest does not run: move it without --live")
+            raise InstanceFailed("not-running", "the guest does not run: move it with --no-live")
         line, plan = self._open_line, Plan(entry=entry, disks=self._ports.disks.attached(entry), tap=None)
         line.say(hardware=await self._moving.migration.offer(plan), seed=await self._moving.disks.seed_of(entry))
         target = (await line.until(lambda heard: heard.HasField("target"))).target
@@ -241,7 +241,7 @@ class Mover:
 
 
 def _unsupported() -> InstanceFailed:
-    return InstanceFailed("unsupported", "the host's runtime cannot move a running guest: move it without --live")
+    return InstanceFailed("unsupported", "the host's runtime cannot move a running guest: move it with --no-live")
 
 
 def _changed(move: messages.LiveMoveStatus, **values: Any) -> messages.LiveMoveStatus:

@@ -19,7 +19,7 @@ from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.protocol import messages
 
-__all__ = ["WireGuardLink"]
+__all__ = ["WireGuardLink", "add_interface", "configuration", "remove_interface"]
 
 _INTERFACE: Final = "bclink"
 _TABLE: Final = "inet better_compute_link"
@@ -71,48 +71,60 @@ class WireGuardLink:
             await self._remove()  # what a killed daemon has left
         await run_program("nft", "-f", "-", stdin=_ruleset(moves).encode())
         if not self._is_up:
-            await self._add_interface()
+            self._process = await add_interface(_INTERFACE)
             self._is_up = True
         await run_program("ip", "link", "set", _INTERFACE, "up")
-        configuration = _configuration(await asyncio.to_thread(private_key, self._key_file), moves)
-        await run_program("wg", "syncconf", _INTERFACE, "/dev/stdin", stdin=configuration.encode())
-
-    async def _add_interface(self) -> None:
-        with contextlib.suppress(ProgramFailed):
-            await run_program("ip", "link", "add", _INTERFACE, "type", "wireguard")
-            return
-        try:
-            self._process = await asyncio.create_subprocess_exec(
-                "wireguard-go", "-f", _INTERFACE, stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL
-            )
-            async with asyncio.timeout(_START_S):
-                while not await _answers():  # noqa: ASYNC110 - it gives no sign that it is ready
-                    await asyncio.sleep(0.05)
-        except OSError:
-            cure = "load the module wireguard, or install wireguard-go"
-            raise InstanceFailed("no-link", f"this host cannot make a WireGuard interface: {cure}") from None
+        text = configuration(await asyncio.to_thread(private_key, self._key_file), moves, port=LINK_PORT)
+        await run_program("wg", "syncconf", _INTERFACE, "/dev/stdin", stdin=text.encode())
 
     async def _remove(self) -> None:
-        self._is_up = False
-        with contextlib.suppress(ProgramFailed):
-            await run_program("ip", "link", "delete", _INTERFACE)
-        if (process := self._process) is not None:
-            self._process = None
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
+        self._is_up, process, self._process = False, self._process, None
+        await remove_interface(_INTERFACE, process)
         await run_program("nft", "-f", "-", stdin=_NO_TABLE.encode())
 
 
-async def _answers() -> bool:
+async def add_interface(name: str) -> Process | None:
+    """Make a WireGuard interface. Return the process that serves it, unless the kernel does."""
     with contextlib.suppress(ProgramFailed):
-        await run_program("wg", "show", _INTERFACE, "listen-port")
+        await run_program("ip", "link", "add", name, "type", "wireguard")
+        return None
+    process = None
+    try:
+        process = await asyncio.create_subprocess_exec(
+            "wireguard-go", "-f", name, stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL
+        )
+        async with asyncio.timeout(_START_S):
+            while not await _answers(name):  # noqa: ASYNC110 - it gives no sign that it is ready
+                await asyncio.sleep(0.05)
+    except BaseException as error:
+        await remove_interface(name, process)
+        if not isinstance(error, OSError):
+            raise
+        cure = "load the module wireguard, or install wireguard-go"
+        raise InstanceFailed("no-link", f"this host cannot make a WireGuard interface: {cure}") from None
+    return process
+
+
+async def remove_interface(name: str, process: Process | None) -> None:
+    """Undo `add_interface`, also that of an earlier daemon."""
+    with contextlib.suppress(ProgramFailed):
+        await run_program("ip", "link", "delete", name)
+    if process is not None:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+
+
+async def _answers(name: str) -> bool:
+    with contextlib.suppress(ProgramFailed):
+        await run_program("wg", "show", name, "listen-port")
         return True
     return False
 
 
-def _configuration(key: bytes, moves: Collection[messages.LiveMove]) -> str:
-    lines = ["[Interface]", f"PrivateKey = {base64.b64encode(key).decode()}", f"ListenPort = {LINK_PORT}"]
+def configuration(key: bytes, moves: Collection[messages.LiveMove], *, port: int) -> str:
+    """Return the file for `wg` that admits the other hosts of these moves."""
+    lines = ["[Interface]", f"PrivateKey = {base64.b64encode(key).decode()}", f"ListenPort = {port}"]
     for public_key, endpoint in {move.peer.public_key: move.peer.endpoint for move in moves}.items():
         addresses = (str(ends_of(move).peer) for move in moves if move.peer.public_key == public_key)
         lines += [

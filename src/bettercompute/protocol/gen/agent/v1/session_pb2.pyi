@@ -1870,6 +1870,9 @@ class InstancesSection(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INSTANCES_FIELD_NUMBER: _builtins.int
+    CPU_MODEL_FIELD_NUMBER: _builtins.int
+    cpu_model: _builtins.str
+    """The processor that guests get when they boot, as libvirt names it; empty: the host's own."""
     @_builtins.property
     def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceSpec]:
         """By instance id."""
@@ -1878,10 +1881,11 @@ class InstancesSection(_message.Message):
         self,
         *,
         instances: _abc.Iterable[Global___InstanceSpec] | None = ...,
+        cpu_model: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_model", b"cpu_model", "instances", b"instances"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3472,6 +3476,7 @@ class AttestedReportBody(_message.Message):
     ROOM_FIELD_NUMBER: _builtins.int
     SESSION_ID_FIELD_NUMBER: _builtins.int
     KNOWS_ASSIGNMENTS_FIELD_NUMBER: _builtins.int
+    CPU_MODELS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
     boot_id: _builtins.str
@@ -3506,6 +3511,10 @@ class AttestedReportBody(_message.Message):
         `runtimes` in it, `instances` says nothing.
         """
 
+    @_builtins.property
+    def cpu_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The processors that it can give to guests, as libvirt names them."""
+
     def __init__(
         self,
         *,
@@ -3521,10 +3530,11 @@ class AttestedReportBody(_message.Message):
         room: Global___HostRoom | None = ...,
         session_id: _builtins.str = ...,
         knows_assignments: _builtins.bool = ...,
+        cpu_models: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "assignments", b"assignments", "at_ms", b"at_ms", "boot_id", b"boot_id", "daemon_version", b"daemon_version", "instances", b"instances", "inventory", b"inventory", "knows_assignments", b"knows_assignments", "node_id", b"node_id", "room", b"room", "session_id", b"session_id", "spec_sha256", b"spec_sha256"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "assignments", b"assignments", "at_ms", b"at_ms", "boot_id", b"boot_id", "cpu_models", b"cpu_models", "daemon_version", b"daemon_version", "instances", b"instances", "inventory", b"inventory", "knows_assignments", b"knows_assignments", "node_id", b"node_id", "room", b"room", "session_id", b"session_id", "spec_sha256", b"spec_sha256"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,124 @@
+"""A live move, beside `virsh migrate --live --copy-storage-all` of a like guest through a like WireGuard link.
+
+Everything is real, in the namespaces of tests/hosts, so it needs root, libvirt and wireguard-go. Our time is that of
+the command with `--wait`. It includes making the link and the empty disks, which virsh finds made.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from bench.measure import Figures, report
+from bench.peers.sandbox import Missing, program
+from tests.e2e.conftest import until
+from tests.hosts import namespaces, sector
+from tests.hosts.image_server import serve_images
+from tests.hosts.machine import Machine
+from tests.hosts.provider import providing
+
+__all__ = ["beside_virsh"]
+
+WAIT = ("--wait", "1h")
+MEMORY_MIB = 512
+DISK = "/var/tmp/theirs.qcow2"
+DOMAIN = f"""<domain type="qemu"><name>theirs</name><memory unit="MiB">{MEMORY_MIB}</memory>
+<os><type machine="q35">hvm</type></os><devices><disk type="file"><driver name="qemu" type="qcow2" cache="none"/>
+<source file="{DISK}"/><target dev="vda" bus="virtio"/></disk><serial type="null"/></devices></domain>"""
+
+
+def beside_virsh(*, mib: int, repeats: int) -> None:
+    """Move each guest to the other host in each turn."""
+    program("wireguard-go", debian="wireguard-go")
+    with _hosts(mib) as (provider, second):
+        hosts, runs = [provider, second], []
+        for _ in range(repeats):
+            figures = _ours(provider, hosts) | _theirs(*hosts, mib=mib)
+            ratio, later_ms = figures["move_s"] / figures["virsh_s"], figures["pause_ms"] - figures["virsh_pause_ms"]
+            runs.append({"move_to_virsh": ratio, "pause_over_virsh_ms": later_ms} | figures)
+            hosts.reverse()
+    report("peers_live_moves", runs, mib=mib, memory_mib=MEMORY_MIB)
+
+
+def _ours(provider: Any, hosts: list[Any]) -> Figures:
+    def read_bytes() -> int:
+        return sum(psutil.Process(host.bcd.pid).io_counters().read_chars for host in hosts)
+
+    os.sync()
+    began, before = time.perf_counter(), read_bytes()
+    moved = provider.json("instances", "move", "ours", "--live", *WAIT)
+    figures = {"move_s": time.perf_counter() - began, "pause_ms": moved["workflow"]["pause_ms"]}
+    return figures | {"read_by_bcd_mb": (read_bytes() - before) / 1e6}
+
+
+def _theirs(old: Any, new: Any, *, mib: int) -> Figures:
+    new.machine.run("qemu-img", "create", "-f", "qcow2", DISK, f"{mib}M")
+    libvirt = f"qemu+unix:///system?socket={new.machine.path('/run/libvirt/libvirt-sock')}"
+    migrate = ("migrate", "--live", "--copy-storage-all", "theirs", libvirt, "--migrateuri", f"tcp://{_inner(new)}")
+    os.sync()
+    began = time.perf_counter()
+    subprocess.run(old.machine.command("virsh", "--quiet", "--connect", "qemu:///system", *migrate), check=True)
+    took_s = time.perf_counter() - began
+    [pause_ms] = re.findall(r"Total downtime:\s+(\d+)", new.machine.virsh("domjobinfo", "--completed", "theirs"))
+    return {"virsh_s": took_s, "virsh_pause_ms": int(pause_ms)}
+
+
+@contextlib.contextmanager
+def _hosts(mib: int) -> Iterator[tuple[Any, Any]]:
+    """Yield two hosts. The first runs both guests, whose disks are full of random bytes."""
+    with contextlib.ExitStack() as stack:
+        try:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            site, machine = stack.enter_context(namespaces.site()), Machine(folder / "machine")
+            stack.callback(machine.power_off)
+            machine.power_on(site.host)
+            images = stack.enter_context(serve_images(site.router.socket(), namespaces.FAR))
+            provider = stack.enter_context(providing(machine, folder))
+            second = stack.enter_context(provider.second_host(site))
+        except pytest.skip.Exception as lacking:
+            raise Missing(lacking.msg) from None
+        _link(stack, provider, second)
+        provider.run("images", "add", "sector", "--url", images.add(sector.SECTOR).url)
+        sizes = ("--memory", f"{MEMORY_MIB}MiB", "--disk", f"{mib}MiB")
+        provider.run("instances", "create", "ours", "--image", "sector", "--node", provider.node_id, *sizes, *WAIT)
+        stopped = provider.json("instances", "stop", "ours", "--force", *WAIT)
+        [disk], piece = provider.path(stopped["allocation_id"]).glob("root-*.qcow2"), folder / "piece"
+        piece.write_bytes(os.urandom(1 << 20))
+        subprocess.run(["qemu-io", "--format=qcow2", "--cmd", f"write -q -s {piece} 1M {mib - 1}M", disk], check=True)
+        subprocess.run(["cp", disk, machine.path(DISK)], check=True)
+        machine.virsh("create", "/dev/stdin", stdin=DOMAIN)
+        provider.run("instances", "start", "ours", *WAIT)
+        yield provider, second
+
+
+def _inner(host: Any) -> str:
+    return f"10.99.0.{host.node_id[-1]}"
+
+
+def _link(stack: contextlib.ExitStack, *hosts: Any) -> None:
+    keys = {host: subprocess.check_output(["wg", "genkey"], text=True).strip() for host in hosts}
+    for host, other in (hosts, hosts[::-1]):
+        machine = host.machine
+        process = stack.enter_context(
+            subprocess.Popen(
+                machine.command("wireguard-go", "-f", "theirs"), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            )
+        )
+        stack.callback(process.terminate)
+        until(machine.path("/run/wireguard/theirs.sock").exists, what="wireguard-go")
+        public = subprocess.check_output(["wg", "pubkey"], input=keys[other], text=True).strip()
+        [endpoint, *_] = re.findall(r"inet ([0-9.]+)/", other.machine.network.ip("address show uplink"))
+        peer = f"[Peer]\nPublicKey = {public}\nEndpoint = {endpoint}:51820\nAllowedIPs = {_inner(other)}\n"
+        own = f"[Interface]\nPrivateKey = {keys[host]}\nListenPort = 51820\n"
+        machine.run("wg", "setconf", "theirs", "/dev/stdin", stdin=own + peer)
+        machine.network.ip(f"address add {_inner(host)}/24 dev theirs", "link set theirs up")

@@ -1,0 +1,57 @@
+"""Take a step for each running node of a rollout that drains its hosts. See docs/vms/patching-hosts.md."""
+
+from __future__ import annotations
+
+from bettercompute.controllers.rollout_clocks import Clocks
+from bettercompute.rollouts.draining import Phase
+from bettercompute.rollouts.pace import RolloutState
+from bettercompute.rollouts.windows import earliest_start, parse_window
+from bettercompute.rollouts.workflows import WorkflowType, next_step
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.workflow_types import WORK
+from bettercompute.services.workflow_types.drain import Turn
+from bettercompute.store import capacity, rollouts
+from bettercompute.store.database import Transaction
+from bettercompute.store.rollouts import StoredRollout
+
+__all__ = ["take_steps"]
+
+
+async def take_steps(context: ServiceContext, transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> bool:
+    """Return whether any node of a locked rollout has changed."""
+    nodes = await rollouts.running(transaction, rollout_id=rollout.rollout_id, overdue_after_ms=0)
+    await capacity.lock(transaction, node_ids=[node.subject for node in nodes])
+    turns = [Turn(context, transaction, rollout, node) for node in nodes]
+    has_changed = False
+    # Those first that are furthest, because a failure among them holds the others.
+    for turn in sorted(turns, key=lambda turn: turn.phase is Phase.DRAINING):
+        if turn.phase is Phase.COMMAND:
+            status = clocks.excusing(WORK[rollout.type].snapshot(rollout, turn.node))
+            has_changed |= await turn.after_command(next_step(WorkflowType.DRAIN, status))
+            continue
+        has_changed |= await turn.take_step(
+            held=await _why_held(transaction, rollout, clocks),
+            others_progress=any(not other.is_stuck for other in turns if other is not turn),
+            paused_until_ms=clocks.paused_until_ms,
+        )
+        # The first command has begun the rollout's batch.
+        if not rollout.begun and has_changed:
+            break
+    if has_changed:
+        await rollouts.touch(transaction, rollout_id=rollout.rollout_id)
+    return has_changed
+
+
+async def _why_held(transaction: Transaction, rollout: StoredRollout, clocks: Clocks) -> str:
+    """Return why neither a move nor a command may begin."""
+    if rollout.state != RolloutState.RUNNING:
+        return f"the rollout is {rollout.state}"
+    if clocks.verdict is not None:
+        return clocks.verdict.message
+    progress = await rollouts.progress(transaction, rollout_id=rollout.rollout_id)
+    if progress.canaries_failed or progress.failed > rollout.failures_max:
+        return "too many nodes have failed"
+    if rollout.hours:
+        start_ms = earliest_start(parse_window(rollout.hours), rollout.now_ms, duration_ms=rollout.timeout_ms)
+        return "" if start_ms == rollout.now_ms else f"it waits for the window {rollout.hours}"
+    return ""

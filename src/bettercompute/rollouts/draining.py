@@ -1,0 +1,128 @@
+"""A node's turn in a rollout that drains it first. `next_step` is pure. See docs/vms/patching-hosts.md.
+
+The node keeps its place from its first move until it takes guests again, so the rollout's limit also bounds how much
+room is away.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, TypeAlias
+
+from bettercompute.rollouts.workflows import EndWorkflow, WorkflowState
+
+__all__ = ["Drain", "Facts", "Hold", "Phase", "Send", "Step", "Stuck", "next_step"]
+
+# A guest is `starting` for a moment after a move, and a host that has just connected has not reported its room.
+_STUCK_MS: Final = 30_000
+_RETURN_MS: Final = 15 * 60_000
+
+
+class Phase(StrEnum):
+    """How far a node's turn is."""
+
+    DRAINING = "draining"
+    COMMAND = "command"
+    RETURNING = "returning"
+    """Its command has succeeded, and it has yet to report that it can run guests."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """What is known of a node that is `DRAINING` or `RETURNING`."""
+
+    phase: Phase
+    waited_ms: int
+    """For how long it has been stuck, or returning."""
+    cancelled: str = ""
+    """Why the rollout was cancelled."""
+    held: str = ""
+    """Why the rollout may begin nothing now."""
+    is_overdue: bool = False
+    """The rollout waits no longer for offline nodes."""
+    is_present: bool = True
+    """It is connected and, if it is a host, has reported in this session."""
+    is_enabled: bool = False
+    unfit: str = ""
+    """What it lacks for guests, and did not lack before its turn."""
+    customers: str = ""
+    """Who depends on it, and cannot be moved."""
+    guests: int = 0
+    is_moving: bool = False
+    """A move from it or onto it is running, or can begin."""
+    obstacle: str = ""
+    """Why its first guest cannot move."""
+    others_progress: bool = False
+    """Another node of the rollout is going to offer room again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Drain:
+    """Let its guests move."""
+
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class Stuck:
+    """The same, and count the time for which none can."""
+
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """Begin no further move."""
+
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """Send the command."""
+
+
+Step: TypeAlias = Drain | Stuck | Hold | Send | EndWorkflow
+
+
+def next_step(facts: Facts) -> Step:
+    """Return what follows."""
+    if facts.phase is Phase.RETURNING:
+        return _returning(facts)
+    if facts.cancelled:
+        return EndWorkflow(WorkflowState.CANCELLED, "cancelled", facts.cancelled, cancel=True)
+    if facts.is_enabled:
+        return _failed("enabled", "somebody has enabled the host while it was drained")
+    if facts.held:
+        return Hold(facts.held)
+    if not facts.is_present:
+        if facts.is_overdue:
+            return _failed("away", "the node was still unavailable at the rollout's deadline")
+        return Hold("the node is offline, or has not reported its guests")
+    if facts.customers:
+        return _failed("in-use", f"{facts.customers}, which cannot be moved: run the command without --drain")
+    return _emptying(facts)
+
+
+def _emptying(facts: Facts) -> Step:
+    if facts.is_moving:
+        return Drain(f"its guests are moving away: {facts.guests} left")
+    if not facts.guests:
+        return Send()
+    if facts.others_progress:
+        return Drain(f"it waits for the rollout's other hosts: {facts.obstacle}")
+    return Stuck(facts.obstacle) if facts.waited_ms < _STUCK_MS else _failed("not-drained", facts.obstacle)
+
+
+def _returning(facts: Facts) -> Step:
+    if facts.is_present and not facts.unfit:
+        return EndWorkflow(WorkflowState.SUCCEEDED)
+    problem = facts.unfit if facts.is_present else "it has not reported its room"
+    if facts.waited_ms < _RETURN_MS:
+        return Hold(f"the command has succeeded, but {problem}")
+    return EndWorkflow(WorkflowState.FAILED, "unfit", f"the command has succeeded, but {problem}")
+
+
+def _failed(reason: str, message: str) -> EndWorkflow:
+    return EndWorkflow(WorkflowState.FAILED, reason, message, cancel=True)

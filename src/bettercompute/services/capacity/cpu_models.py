@@ -1,0 +1,55 @@
+"""Give the guests of mixed hosts one processor model, so that they move live. See docs/vms/live-moves.md."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Sequence
+
+from bettercompute.capacity.hardware import is_cpu_name
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import audit, capacity, instances
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.text.quoting import shown
+
+__all__ = ["choose", "offered"]
+
+
+async def offered(queries: Queries, node_ids: Sequence[str]) -> dict[str, list[str]]:
+    """Return the models that each of the nodes that are hosts has signed that it can run."""
+    found = {}
+    for node_id in node_ids:
+        if (host := await instances.host(queries, node_id, condition="")) is not None:
+            found[node_id] = list(filter(is_cpu_name, host.statement.cpu_models if host.statement else ()))
+    if not found:
+        raise refuse(Reason.CONFLICT, "none of these nodes is a host: `better-compute capacity enable` makes them one")
+    return found
+
+
+async def choose(
+    context: ServiceContext, transaction: Transaction, node_ids: Sequence[str], model: str, *, asked_by: str
+) -> None:
+    """Set the model of all hosts among the nodes, or of none. The empty one is each host's own."""
+    await capacity.lock(transaction, node_ids=node_ids)
+    found = await offered(transaction, node_ids)
+    for node_id, models in found.items() if model else ():
+        model = _spelt_as_in(models, model, node_id=node_id)
+    await capacity.set_cpu_model(transaction, node_ids=list(found), cpu_model=model)
+    await room.mark(transaction, list(found))
+    details = {f"node/{node_id}": {"model": model} for node_id in found}
+    await audit.record_each(
+        transaction, details, actor=asked_by, action="capacity.cpu-model", why="", draw_id=context.world.ids.uuid7
+    )
+
+
+def _spelt_as_in(models: Sequence[str], model: str, *, node_id: str) -> str:
+    by_lower = {one.lower(): one for one in models}
+    if model.lower() in by_lower:
+        return by_lower[model.lower()]
+    if not models:
+        raise refuse(Reason.CONFLICT, f"{node_id} has stated no processor models: it needs libvirt and a newer bcd")
+    near = [by_lower[one] for one in difflib.get_close_matches(model.lower(), by_lower)]
+    hint = f", but {' and '.join(near)}" if near else ""
+    cure = "without a model, `better-compute capacity cpu-model` lists those that all the hosts can"
+    raise refuse(Reason.CONFLICT, f"{node_id} cannot run the processor {shown(model)}{hint}: {cure}")

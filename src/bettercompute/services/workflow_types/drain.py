@@ -1,0 +1,225 @@
+"""The workflow `drain`: move a host's running guests away, run a command on it, and enable it again.
+
+It carries out `rollouts.draining`. The moves are those of an ordinary drain, which it begins and ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from bettercompute.capacity import lacks
+from bettercompute.capacity.occupancy import Occupancy
+from bettercompute.capacity.room import Host
+from bettercompute.rollouts import draining
+from bettercompute.rollouts.draining import Facts, Phase
+from bettercompute.rollouts.pace import RolloutState
+from bettercompute.rollouts.workflows import EndWorkflow, Requeue, Step, WorkflowState
+from bettercompute.services import occupancy
+from bettercompute.services.capacity import hosts
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import drains
+from bettercompute.services.workflow_types.command import CommandWork, fail_incapable, send
+from bettercompute.services.workflow_types.work import ACTOR, cancel_commands
+from bettercompute.store import bookings, capacity, rollouts
+from bettercompute.store import drains as stored_drains
+from bettercompute.store.database import Transaction
+from bettercompute.store.rollouts import EndedNode, ReadyNode, RunningNode, StartedNode, StoredRollout
+
+__all__ = ["DrainWork", "Turn"]
+
+_BEGINNING: Final[dict[str, Any]] = {"phase": Phase.DRAINING, "since_ms": None, "is_stuck": False}
+
+
+class DrainWork(CommandWork):
+    """Its further steps are those of `Turn`."""
+
+    async def start(
+        self, context: ServiceContext, transaction: Transaction, rollout: StoredRollout, nodes: Sequence[ReadyNode]
+    ) -> list[StartedNode]:
+        """Disable the hosts, all before the first move, so that none takes the guests of another."""
+        if await fail_incapable(context, transaction, rollout, nodes):
+            return []  # the next step decides whether these failures halt the rollout
+        node_ids = [node.subject for node in nodes]
+        for row in await capacity.lock(transaction, node_ids=node_ids):
+            await hosts.disable_for_rollout(
+                context, transaction, row.node_id, rollout_id=rollout.rollout_id, asked_by=rollout.leader
+            )
+        fit = {host.node_id for host in await capacity.hosts(transaction, node_ids=node_ids) if not _unfit(host)}
+        return [
+            StartedNode(
+                workflow_id=node.workflow_id,
+                command_id=node.command_id,
+                # A retry finds the host as its failure has left it, and does not forget that it was fit.
+                data=_BEGINNING | ({"was_fit": True} if node.subject in fit else {}),
+            )
+            for node in nodes
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """One running node, under the locks of its rollout and its host. The methods return whether it has changed."""
+
+    context: ServiceContext
+    transaction: Transaction
+    rollout: StoredRollout
+    node: RunningNode
+
+    @property
+    def phase(self) -> Phase:
+        """How far it is."""
+        return Phase(self.node.data["phase"])
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether none of its guests could move at the last look."""
+        return self.phase is Phase.DRAINING and bool(self.node.data.get("is_stuck"))
+
+    async def after_command(self, step: Step) -> bool:
+        """Carry out what follows from the state of its command."""
+        if isinstance(step, Requeue):
+            # It keeps its place, because its host is still disabled.
+            if await rollouts.put_back(self.transaction, self.rollout, [self.node]):
+                command_id = self.node.command_id if self.rollout.held else None
+                again = StartedNode(workflow_id=self.node.workflow_id, command_id=command_id, data=_BEGINNING)
+                await rollouts.start(self.transaction, self.rollout, [again])
+                return True
+        elif isinstance(step, EndWorkflow) and step.state is WorkflowState.SUCCEEDED:
+            return await self._note("", phase=Phase.RETURNING, since_ms=self.rollout.now_ms)
+        elif isinstance(step, EndWorkflow):
+            return await self._end(step)
+        return False
+
+    async def take_step(self, *, held: str, others_progress: bool, paused_until_ms: int) -> bool:
+        """Take a step before or after its command."""
+        facts = await self._facts(held=held, paused_until_ms=paused_until_ms)
+        is_stuck = facts.guests > 0 and not facts.is_moving
+        match draining.next_step(replace(facts, others_progress=others_progress)):
+            case draining.Drain(message):
+                return await self._note(message, **await self._keep_draining(), since_ms=None, is_stuck=is_stuck)
+            case draining.Stuck(message):
+                since_ms = self.node.data.get("since_ms") or self.rollout.now_ms
+                return await self._note(message, **await self._keep_draining(), since_ms=since_ms, is_stuck=True)
+            case draining.Hold(message) if self.phase is Phase.DRAINING:
+                await self._stop_draining()
+                return await self._note(message, since_ms=None, is_stuck=True)
+            case draining.Hold(message):
+                return await self._note(message)
+            case draining.Send():
+                await self._stop_draining()
+                node = self.node
+                ready = ReadyNode(
+                    workflow_id=node.workflow_id,
+                    subject=node.subject,
+                    canary=False,
+                    command_id=node.command_id,
+                    capabilities=(),
+                )
+                [sent] = await send(self.context, self.transaction, self.rollout, [ready])
+                return await self._note("", sent=sent, phase=Phase.COMMAND)
+            case EndWorkflow() as step:
+                return await self._end(step)
+
+    async def _facts(self, *, held: str, paused_until_ms: int) -> Facts:
+        queries, rollout, node_id = self.transaction, self.rollout, self.node.subject
+        host = next(iter(await capacity.hosts(queries, node_ids=[node_id])), None)
+        if host is None:
+            return Facts(phase=Phase.DRAINING, waited_ms=0, cancelled="the node was forgotten")
+        is_host, since_ms = bool(host.room.ByteSize()), self.node.data.get("since_ms") or rollout.now_ms
+        facts = Facts(
+            phase=self.phase,
+            waited_ms=rollout.now_ms - max(since_ms, paused_until_ms),
+            cancelled=rollout.message if rollout.state == RolloutState.CANCELLED else "",
+            held=held,
+            is_overdue=rollout.now_ms >= rollout.not_after_ms,
+            is_present=host.away_since_ms is None and (host.is_reported or not is_host),
+            is_enabled=host.enabled,
+            unfit=_unfit(host) if self.node.data.get("was_fit") else "",
+        )
+        if self.phase is Phase.RETURNING or held or not facts.is_present:
+            return facts
+        drain = await stored_drains.get(queries, node_id)
+        leaving = await drains.forecast(
+            self.context,
+            node_id,
+            selector=rollout.drain_selector if drain is None else drain.selector,
+            since_ms=None if drain is None else drain.since_ms,
+            live=True if drain is None else drain.live,
+            leaves_stopped=True,
+            queries=queries,
+        )
+        return replace(
+            facts,
+            customers=await self._customers(host),
+            guests=len(leaving),
+            is_moving=any(one.node_id for one in leaving) or await stored_drains.count_moves(queries, node_id) > 0,
+            obstacle=next((f"{one.instance.entry.name} stays: {one.reason}" for one in leaving if one.reason), ""),
+        )
+
+    async def _customers(self, host: Host) -> str:
+        """Name nobody, because tokens with a scope read it too."""
+        node_id, now_ms = host.node_id, self.rollout.now_ms
+        if (await occupancy.of_nodes(self.transaction, [node_id])).get(node_id, Occupancy()).rented:
+            return "it is rented to a tenant"
+        booked = (await bookings.of_node(self.transaction, node_id)).allocations if host.bookings else ()
+        due = [one for one in booked if one.starts_at_ms < now_ms + self.rollout.timeout_ms]
+        return "it has a booking" if due else ""
+
+    async def _keep_draining(self) -> dict[str, Any]:
+        """Begin a drain, unless the host has one. Return what to remember of it."""
+        transaction, rollout, node_id = self.transaction, self.rollout, self.node.subject
+        if await stored_drains.get(transaction, node_id) is not None:
+            return {}
+        await stored_drains.begin(
+            transaction,
+            node_id,
+            asked_by=rollout.leader,
+            selector=rollout.drain_selector,
+            live=True,
+            leaves_stopped=True,
+        )
+        drain = await stored_drains.get(transaction, node_id)
+        return {"drain_since_ms": drain and drain.since_ms}
+
+    async def _stop_draining(self) -> None:
+        """End its own drain, and not one that an operator has begun."""
+        drain = await stored_drains.get(self.transaction, self.node.subject)
+        if drain is not None and drain.since_ms == self.node.data.get("drain_since_ms"):
+            await stored_drains.end(self.transaction, self.node.subject, drain)
+
+    async def _note(self, message: str, *, sent: StartedNode | None = None, **noted: Any) -> bool:
+        node = self.node
+        if message == node.message and all(node.data.get(name) == value for name, value in noted.items()):
+            return False
+        command_id = None if sent is None else sent.command_id
+        await rollouts.note(
+            self.transaction, self.rollout, node.workflow_id, message=message, data=noted, sent_command_id=command_id
+        )
+        return True
+
+    async def _end(self, step: EndWorkflow) -> bool:
+        context, transaction, rollout, node = self.context, self.transaction, self.rollout, self.node
+        await self._stop_draining()
+        message = step.message
+        if self.phase is Phase.DRAINING or step.state is WorkflowState.SUCCEEDED:
+            await hosts.enable_after_rollout(
+                context, transaction, node.subject, rollout_id=rollout.rollout_id, asked_by=rollout.leader
+            )
+        elif node.data.get("was_fit"):
+            message += (
+                f"; the host stays disabled until a retry succeeds, or `better-compute capacity enable {node.subject}`"
+            )
+        ended = EndedNode(workflow_id=node.workflow_id, state=step.state, reason=step.reason, message=message)
+        await rollouts.end_workflows(transaction, rollout, [ended])
+        if step.cancel and node.command_id is not None:
+            await cancel_commands(context, transaction, [node.command_id], asked_by=ACTOR, why=step.message)
+        return True
+
+
+def _unfit(host: Host) -> str:
+    if not host.room.runtimes:
+        return "it has no runtime for guests"
+    lack = lacks.in_the_way(host.room.lacks, runtime=host.room.runtimes[0])
+    return "" if lack is None else lack.message

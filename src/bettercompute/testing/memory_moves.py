@@ -1,0 +1,178 @@
+"""Live moves between hosts in memory. Like those hosts, they run on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from ipaddress import IPv6Address
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
+
+from bettercompute.daemon.instances.moving_ports import Ends, Streams
+from bettercompute.daemon.instances.runtime import Disk, GuestState, InstanceFailed, Plan, Tap
+from bettercompute.protocol import messages
+
+if TYPE_CHECKING:
+    from bettercompute.testing.memory_host import MemoryHost
+
+__all__ = ["MemoryLink", "MemoryMigration", "MemoryMovingNetwork"]
+
+_Serve: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+
+class MemoryLink:
+    """The port `Link` of several hosts."""
+
+    def __init__(self) -> None:
+        self.cuts = 0
+        """While it is not 0, nothing passes, and a connection that is used stays silent for good."""
+        self.expected: dict[IPv6Address, tuple[MemoryHost, str]] = {}
+        """The host and the allocation that wait for a guest at each address."""
+        self.resumed: Callable[[], None] = lambda: None
+        self._servers: dict[IPv6Address, _Server] = {}
+        self._serving: set[asyncio.Future[None]] = set()
+
+    @contextlib.asynccontextmanager
+    async def to_peer(self, move: messages.LiveMove) -> AsyncIterator[None]:  # noqa: ARG002 - nothing is set up
+        """Do nothing."""
+        yield
+
+    async def listen(self, ends: Ends, port: int, serve: _Serve) -> asyncio.Server:  # noqa: ARG002 - only one is used
+        """Take connections in the calling process."""
+        server = self._servers[ends.own] = _Server(serve)
+        return cast("asyncio.Server", server)
+
+    async def dial(self, ends: Ends, port: int) -> Streams:  # noqa: ARG002 - as in `listen`
+        """Connect."""
+        server = self._servers.get(ends.peer)
+        if self.cuts or server is None or server.is_closed:
+            raise ConnectionRefusedError
+        own, peer = asyncio.StreamReader(), asyncio.StreamReader()
+        serving = server.context.run(asyncio.ensure_future, server.serve(peer, _Writer.towards(own, self)))
+        self._serving.add(serving)
+        serving.add_done_callback(self._serving.discard)
+        return own, _Writer.towards(peer, self)
+
+
+class _Server:
+    def __init__(self, serve: _Serve) -> None:
+        self.serve, self.context, self.is_closed = serve, contextvars.copy_context(), False
+
+    def close(self) -> None:
+        self.is_closed = True
+
+
+class _Writer:
+    def __init__(self, reader: asyncio.StreamReader, link: MemoryLink) -> None:
+        self._reader, self._link, self._is_dead, self.transport = reader, link, False, self
+
+    @classmethod
+    def towards(cls, reader: asyncio.StreamReader, link: MemoryLink) -> Any:
+        return cls(reader, link)
+
+    def write(self, data: bytes) -> None:
+        self._is_dead |= bool(self._link.cuts)
+        if not self._is_dead:
+            self._reader.feed_data(data)
+
+    async def drain(self) -> None:
+        pass
+
+    def close(self) -> None:
+        if not (self._is_dead or self._link.cuts):
+            self._reader.feed_eof()
+        self._is_dead = True
+
+    abort = close
+
+
+class MemoryMigration:
+    """The other ports of `Moving` for one host. Their calls fail and take time as the host's own do."""
+
+    def __init__(self, host: MemoryHost, link: MemoryLink) -> None:
+        self._host = host
+        self._link = link
+
+    async def offer(self, plan: Plan) -> messages.GuestHardware:
+        """Return no hardware."""
+        await self._host.runtime_call("offer", plan.entry.allocation_id)
+        return messages.GuestHardware()
+
+    async def expect(self, plan: Plan, hardware: messages.GuestHardware, ends: Ends) -> messages.MigrationTarget:  # noqa: ARG002 - all guests are alike
+        """Make a paused guest without memory."""
+        await self._host.runtime_call("expect", plan.entry.allocation_id)
+        self._host.await_guest(plan)
+        self._link.expected[ends.own] = (self._host, plan.entry.allocation_id)
+        return messages.MigrationTarget()
+
+    async def send(
+        self,
+        plan: Plan,
+        target: messages.MigrationTarget,  # noqa: ARG002 - there is only one port
+        ends: Ends,
+        progress: Callable[[int], None],
+    ) -> None:
+        """Take a while, and then pause the guest and copy it at once."""
+        key, (other, other_key) = plan.entry.allocation_id, self._link.expected[ends.peer]
+        progress(50)
+        await self._host.runtime_call("send", key)
+        arriving = other.guests.get(other_key)
+        if self._link.cuts or key not in self._host.running() or not arriving or arriving.state != GuestState.RUNNING:
+            raise InstanceFailed("migration-failed", "a guest has ended, or the link has broken")
+        self._host.guests[key].paused = True
+        arriving.instance_id = self._host.guests[key].instance_id
+        other.contents[other_key] = dict(self._host.contents[key])
+
+    async def paused_ms(self, allocation_id: str) -> int:
+        """Return 0."""
+        await self._host.runtime_call("paused_ms", allocation_id)
+        return 0
+
+    async def finish(self, plan: Plan) -> None:
+        """Fail unless the guest is there."""
+        await self._host.runtime_call("finish", key := plan.entry.allocation_id)
+        guest = self._host.guests.get(key)
+        if guest is None or guest.state is not GuestState.RUNNING or not guest.instance_id:
+            raise InstanceFailed("migration-failed", "the guest has not arrived")
+
+    def hang_up(self, allocation_id: str) -> None:
+        """Do nothing: the worker must not rely on libvirt to end a guest."""
+
+    async def end(self, allocation_id: str, ends: Ends) -> None:  # noqa: ARG002 - no copy outlives `send`
+        """Do nothing, which may still fail or take time."""
+        await self._host.runtime_call("end", allocation_id)
+
+    async def resume(self, allocation_id: str) -> None:
+        """Let the guest execute, if there is one."""
+        await self._host.runtime_call("resume", allocation_id)
+        if (guest := self._host.guests.get(allocation_id)) is not None:
+            guest.paused = False
+            self._link.resumed()
+
+    async def make_empty(self, entry: messages.InstanceSpec, *, seed: bytes) -> tuple[Disk, ...]:  # noqa: ARG002 - guests read none
+        """Make empty disks."""
+        self._host.make_empty(entry)
+        return self._host.attached(entry)
+
+    async def seed_of(self, entry: messages.InstanceSpec) -> bytes:  # noqa: ARG002 - as in `make_empty`
+        """Return nothing."""
+        return b""
+
+
+class MemoryMovingNetwork:
+    """Gives a guest that arrives its tap."""
+
+    def __init__(self, host: MemoryHost) -> None:
+        self._host = host
+
+    async def expect(self, entry: messages.InstanceSpec, *, queues: int) -> Tap:  # noqa: ARG002 - taps have no queues
+        """Make the tap."""
+        return await self._host.attach(entry)
+
+    async def take_over(self, entry: messages.InstanceSpec, connections: Sequence[messages.TrackedConnection]) -> None:
+        """Do nothing."""
+
+    async def connections(self, entry: messages.InstanceSpec) -> list[messages.TrackedConnection]:  # noqa: ARG002 - guests open none
+        """Return none."""
+        return []

@@ -1,0 +1,193 @@
+"""A rollout empties each host before its command. The test plays the hosts, and ends their commands."""
+
+import pytest
+
+from bettercompute.controllers.rollouts import RolloutController
+from bettercompute.daemon.instances.handover import KEPT, RELEASED
+from bettercompute.protocol import messages
+from bettercompute.store import instance_workflows
+from tests.instances.made_up_hosts import host_room
+from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.test_live_moves import hosts  # noqa: F401 - a fixture
+
+# ruff: noqa: F811 - fixtures
+
+
+class Patching:
+    def __init__(self, shop, hosts):
+        self.shop, self.hosts = shop, hosts
+
+    async def begin(self, nodes=("h1", "h2"), *, who="admin", **fields):
+        body = {"kind": "node.reboot", "nodes": list(nodes), "drain": True, **fields}
+        self.path = "rollouts/" + (await self.shop.ask("POST", "rollouts", body, who=who))["rollout_id"]
+        await self.work()
+
+    async def work(self, *, after_s=0):
+        if after_s:
+            await self.shop.turn_to(self.shop.now_ms + 1000 * after_s)
+        for _ in range(2):
+            controller = RolloutController(self.shop.context)
+            while await controller.reconcile():
+                pass
+            await self.shop.work()
+        assert not (await self.shop.ask("GET", self.path))["step_error"]
+
+    async def finish_move(self, old, new):
+        await self.hosts.sign(old, RELEASED)
+        for node_id in (new, old):
+            await self.hosts.sign(node_id)
+        await self.work()
+
+    async def sent(self):
+        rows = await self.shop.database.query("SELECT node_id FROM commands WHERE kind = 'node.reboot' AND state = 1")
+        return [row["node_id"] for row in rows]
+
+    async def end_command(self, state=5):
+        await self.shop.database.query(
+            "UPDATE commands SET state = $1, finished_at = compute_now() WHERE kind = 'node.reboot' AND state = 1",
+            state,
+        )
+        await self.work()
+
+    async def enabled(self):
+        return [one["node_id"] for one in (await self.shop.ask("GET", "capacity"))["items"] if one["enabled"]]
+
+    async def state(self):
+        return (await self.shop.ask("GET", self.path))["state"]
+
+    async def node(self, node_id="h1"):
+        listed = (await self.shop.ask("GET", f"{self.path}/nodes"))["items"]
+        return next(f"{one['state']} {one['reason']}: {one['message']}" for one in listed if one["node_id"] == node_id)
+
+    async def moves(self):
+        return len(await instance_workflows.open_ids(self.shop.database, types=["move"]))
+
+
+@pytest.fixture
+async def patching(shop, hosts):
+    await shop.database.query("UPDATE node_sessions SET capabilities = capabilities || '{reboot}'")
+    return Patching(shop, hosts)
+
+
+async def test_each_host_is_emptied_rebooted_and_enabled_before_the_next(shop, hosts, patching):
+    await shop.order("rests")
+    await shop.ask("POST", "instances/rests/stop")
+    await hosts.sign("h1")
+    await patching.begin()
+    for old, new in (("h1", "h2"), ("h2", "h1")):
+        assert (await patching.enabled(), await patching.sent(), await patching.moves()) == ([new], [], 1)
+        assert "moving away" in await patching.node(old)
+        await patching.finish_move(old, new)
+        assert (await patching.sent(), await patching.moves()) == ([old], 0)
+        await patching.end_command()
+    assert (await patching.state(), await patching.enabled()) == ("succeeded", ["h1", "h2"])
+    assert (await shop.ask("GET", "instances/rests"))["workflow"] is None
+    shown = await shop.ask("GET", patching.path)
+    assert (shown["type"], shown["drain"]) == ("command", True)
+
+
+async def test_a_guest_that_cannot_move_halts_it_and_its_host_sells_again(shop, hosts, patching):
+    await hosts.sign("h1", layout=0)
+    await patching.begin()
+    await patching.work(after_s=31)
+    assert "failed not-drained: web stays" in await patching.node()
+    assert "restart it once" in await patching.node()
+    assert (await patching.state(), await patching.sent(), await patching.enabled()) == ("halted", [], ["h1", "h2"])
+    await hosts.sign("h1")
+    await shop.ask("POST", f"{patching.path}/resume", {"retry_failed": True})
+    await patching.work()
+    await patching.end_command()  # h2 has not had a turn, so it comes first
+    assert await patching.moves() == 1
+
+
+async def test_a_failed_move_restarts_no_guest(shop, hosts, patching):
+    await patching.begin(["h1"])
+    await hosts.sign("h1", KEPT, reason="no-link", message="they do not reach each other")
+    for node_id in ("h1", "h2"):
+        await hosts.sign(node_id)
+    for after_s in (0, 31):
+        await patching.work(after_s=after_s)
+    assert "they do not reach each other" in await patching.node()
+    assert (await patching.state(), await patching.sent(), await patching.moves()) == ("failed", [], 0)
+
+
+async def test_hosts_that_wait_for_each_other_halt_it(patching):
+    await patching.shop.order("other", node_id="h2")
+    await patching.hosts.sign("h2")
+    await patching.begin(max_concurrency="2")
+    await patching.work(after_s=31)
+    assert "not-drained" in await patching.node()
+    assert (await patching.state(), await patching.sent(), await patching.moves()) == ("halted", [], 0)
+
+
+async def test_a_pause_sends_nothing_and_a_cancel_enables_the_host(shop, patching):
+    await patching.begin()
+    await shop.ask("POST", f"{patching.path}/pause")
+    await patching.finish_move("h1", "h2")
+    assert (await patching.sent(), await patching.node()) == ([], "running : the rollout is paused")
+    await shop.ask("POST", f"{patching.path}/cancel")
+    await patching.work()
+    assert (await patching.state(), await patching.sent(), await patching.enabled()) == ("cancelled", [], ["h1", "h2"])
+
+
+async def test_a_host_that_is_empty_after_its_window_waits_for_the_next(shop, hosts, patching):
+    await patching.begin(["h1"], window="00:00-02:00 UTC")
+    await patching.work(after_s=2 * 3600)
+    await patching.finish_move("h1", "h2")
+    assert (await patching.sent(), "window" in await patching.node()) == ([], True)
+    await patching.work(after_s=22 * 3600)
+    assert await patching.sent() == ["h1"]
+
+
+async def test_a_host_that_returns_unfit_stays_disabled_and_halts_it(shop, hosts, patching):
+    await patching.begin()
+    await patching.finish_move("h1", "h2")
+    room = host_room()
+    room.lacks.append(messages.HostLack(reason="no-kvm", message="it has no /dev/kvm", closes="instances"))
+    await shop.signs("h1", at_ms=shop.now_ms, room=room, knows_assignments=True)
+    await patching.end_command()
+    assert (await patching.node()).endswith("but it has no /dev/kvm")
+    await patching.work(after_s=15 * 60)
+    assert (await patching.state(), await patching.enabled(), await patching.moves()) == ("halted", ["h2"], 0)
+
+
+async def test_a_retry_enables_the_host_that_a_failed_command_has_left_disabled(shop, patching):
+    await patching.begin(["h2"])
+    await patching.end_command(6)
+    assert ("stays disabled" in await patching.node("h2"), await patching.enabled()) == (True, ["h1"])
+    await shop.ask("POST", f"{patching.path}/resume", {"retry_failed": True})
+    await patching.work()
+    await patching.end_command()
+    assert await patching.enabled() == ["h1", "h2"]
+
+
+async def test_a_command_that_its_node_missed_is_sent_again(patching):
+    await patching.begin(["h2"])
+    await patching.end_command(8)
+    assert (await patching.sent(), await patching.enabled()) == (["h2"], ["h1"])
+
+
+@pytest.mark.parametrize("when", ["before", "meanwhile"])
+async def test_it_enables_no_host_that_somebody_has_disabled(shop, patching, when):
+    await shop.add_token("night")
+    if when == "before":
+        await shop.ask("POST", "capacity/disable", {"node_ids": ["h2"]})
+    await patching.begin(["h2"], who="night")
+    if when == "meanwhile":
+        await shop.ask("POST", "capacity/disable", {"node_ids": ["h2"]})
+    await patching.end_command()
+    assert (await patching.state(), await patching.enabled()) == ("succeeded", ["h1"])
+
+
+async def test_a_token_with_a_scope_moves_no_guest_out_of_it(shop, patching):
+    await shop.ask("PATCH", "nodes/h1/labels", {"set": {"rack": "7"}})
+    await shop.add_token("rack", labels={"rack": "7"})
+    await patching.begin(["h1"], who="rack")
+    await patching.work(after_s=31)
+    assert (await patching.moves(), await patching.state()) == (0, "failed")
+    assert "h2" not in await patching.node()
+
+
+async def test_it_goes_with_neither_a_spec_nor_skipping(shop):
+    for other in ({"sections": {"daemon": {}}}, {"kind": "node.reboot", "skip_occupied": True}):
+        assert "--drain is for" in await shop.refused("POST", "rollouts", {"all": True, "drain": True, **other})
