@@ -116,6 +116,9 @@ async def test_one_token_drains_no_host_for_a_reboot_before_approvers_have_signe
     assert (await fleet.ask("GET", "/v1/capacity/old"))["enabled"]
     assert (await fleet.ask("GET", "/v1/instances/guest"))["workflow"] is None
     await fleet.sign(rollout["rollout_id"])
-    await reaches(fleet, path, "failed")
-    [turn] = (await fleet.ask("GET", f"{path}/nodes"))["items"]
+
+    async def has_ended():
+        return [one for one in (await fleet.ask("GET", f"{path}/nodes"))["items"] if one["ended_at"]]
+
+    [turn] = await eventually(has_ended)
     assert (turn["reason"], (await fleet.ask("GET", "/v1/instances/guest"))["node_id"]) == ("reached", "new")

@@ -55,7 +55,11 @@ class LocalLink:
 
     async def dial(self, ends: Ends, port: int) -> Streams:
         """Connect to another process of this user."""
-        reader, writer = await asyncio.open_unix_connection(f"\0bclink-{ends.peer}-{port}")
+        with socket.socket(socket.AF_UNIX) as caller:  # uvloop cannot connect to an abstract name itself
+            caller.setblocking(False)
+            caller.connect(f"\0bclink-{ends.peer}-{port}")
+            connected = socket.socket(fileno=caller.detach())
+        reader, writer = await asyncio.open_unix_connection(sock=connected)
         if not _is_own(writer):
             raise ConnectionRefusedError
         return reader, writer
