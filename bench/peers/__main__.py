@@ -48,7 +48,7 @@ def main() -> None:
         ),
         "large-backups": lambda: backups.memory(mib=size(wanted.mib, full=20_480, quick=64)),
         "live-moves": lambda: live_moves.beside_virsh(
-            mib=size(wanted.mib, full=4096, quick=1024), repeats=size(wanted.repeats, full=3)
+            mib=size(wanted.mib, full=1024, quick=128), repeats=size(wanted.repeats, full=3)
         ),
     }
     isolate()

@@ -16,7 +16,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 
 from bench.measure import Figures, report
@@ -52,7 +51,9 @@ def beside_virsh(*, mib: int, repeats: int) -> None:
 
 def _ours(provider: Any, hosts: list[Any]) -> Figures:
     def read_bytes() -> int:
-        return sum(psutil.Process(host.bcd.pid).io_counters().read_chars for host in hosts)
+        # By thread, because the count of a process includes its ended children, such as wireguard-go.
+        files = (file for host in hosts for file in Path(f"/proc/{host.bcd.pid}/task").glob("*/io"))
+        return sum(int(file.read_text().split()[1]) for file in files)
 
     os.sync()
     began, before = time.perf_counter(), read_bytes()

@@ -72,7 +72,8 @@ def test_what_cannot_move_live_is_refused_with_its_cure(stack):
     create(stack, "filler", "--memory", "40GiB", "--node", "node-2")
     assert "no-memory" in refusal("large")
     stack.run("instances", "snapshot", "large", *WAIT)
-    assert "it has snapshots" in refusal("large")
+    assert "or move it with --no-live --drop-snapshots" in refusal("large")
+    assert "contradict" in refusal("large", "--no-live")
     stack.run("instances", "stop", "filler", *WAIT)
     assert "it is stopped" in refusal("filler")
 
@@ -117,7 +118,7 @@ def test_hosts_reboot_in_turn_and_no_guest_boots_or_is_billed_twice():
 def test_hosts_get_only_a_processor_model_that_all_can_run(stack):
     both = ("capacity", "cpu-model", "--node", "node-[1-2]")
     assert "Nehalem, Skylake-Server" in stack.run(*both).stdout
-    assert "but Skylake-Server" in " ".join(stack.run(*both, "Skylake", check=False).stderr.split())
+    assert "(similar: Skylake-Server)" in " ".join(stack.run(*both, "Skylake", check=False).stderr.split())
     for given, stored in (("nehalem", "Nehalem"), ("host", "")):
         stack.run(*both, given)
         assert stack.client.get("/v1/capacity/node-2")["cpu_model"] == stored

@@ -36,6 +36,7 @@ NO_INPUT = "table inet cut { chain input { type filter hook input priority 0; ii
 # As on a processor without the feature, QEMU leaves it out and starts.
 POORER_QEMU = """#!/bin/bash
 for one; do [ "$before" = -cpu ] && one+=,popcnt=off; before=$one; all+=("$one"); done
+export QEMU_MODULE_DIR=/usr/lib/x86_64-linux-gnu/qemu
 exec /var/tmp/qemu-system-x86_64 -L /usr/share/qemu -L /usr/share/seabios "${all[@]}"
 """
 
@@ -239,6 +240,7 @@ def stays(pair, name):
     return workflow["reason"], workflow["message"]
 
 
+@pytest.mark.long
 def test_a_guest_of_a_common_model_moves_but_not_to_a_poorer_processor(pair):
     both = ("capacity", "cpu-model", "--node", "host-[1-2]")
     assert "Nehalem" in pair.provider.json(*both)["common"]
@@ -246,17 +248,22 @@ def test_a_guest_of_a_common_model_moves_but_not_to_a_poorer_processor(pair):
     pair.create("common")
     move_live(pair, "common")
     pair.provider.run("instances", "restart", "common", "--force", *WAIT)
-    now, poorer = (host.machine for host in pair.sides("common"))
+    here, host = pair.sides("common")
+    now, poorer = here.machine, host.machine
     assert ">Nehalem<" in now.virsh("dumpxml", now.virsh("list", "--name"))
     qemu = shutil.which("qemu-system-x86_64")
     poorer.path("/var/tmp/poorer").write_text(POORER_QEMU)
     poorer.path("/var/tmp/poorer").chmod(0o755)
     shutil.copy(qemu, poorer.path("/var/tmp"))
     subprocess.run(poorer.command("mount", "-n", "--bind", "/var/tmp/poorer", qemu), check=True)
+    kill_old_libvirt(pair, host, None)  # it has mounts of its own
+    poorer.virsh("domcapabilities")
+    until(lambda: not pair.provider.why_closed(host), what="the host")
     try:
         reason, message = stays(pair, "common")
     finally:
         subprocess.run(poorer.command("umount", "-n", "-l", qemu), check=True)
+        kill_old_libvirt(pair, host, None)
         pair.provider.run(*both, "host")
         pair.provider.run("instances", "delete", "common", *WAIT)
     assert (reason, "popcnt" in message, "capacity cpu-model" in message) == ("poorer-cpu", True, True)

@@ -96,7 +96,6 @@ async def test_a_guest_that_cannot_move_halts_it_and_its_host_sells_again(shop, 
     await hosts.sign("h1")
     await shop.ask("POST", f"{patching.path}/resume", {"retry_failed": True})
     await patching.work()
-    await patching.end_command()  # h2 has not had a turn, so it comes first
     assert await patching.moves() == 1
 
 
@@ -116,7 +115,7 @@ async def test_hosts_that_wait_for_each_other_halt_it(patching):
     await patching.hosts.sign("h2")
     await patching.begin(max_concurrency="2")
     await patching.work(after_s=31)
-    assert "not-drained" in await patching.node()
+    assert "--max-concurrency 1" in await patching.node()
     assert (await patching.state(), await patching.sent(), await patching.moves()) == ("halted", [], 0)
 
 
@@ -124,7 +123,10 @@ async def test_a_pause_sends_nothing_and_a_cancel_enables_the_host(shop, patchin
     await patching.begin()
     await shop.ask("POST", f"{patching.path}/pause")
     await patching.finish_move("h1", "h2")
-    assert (await patching.sent(), await patching.node()) == ([], "running : the rollout is paused")
+    assert (await patching.sent(), await patching.node()) == (
+        [],
+        "running : the host is disabled, and the rollout is paused",
+    )
     await shop.ask("POST", f"{patching.path}/cancel")
     await patching.work()
     assert (await patching.state(), await patching.sent(), await patching.enabled()) == ("cancelled", [], ["h1", "h2"])

@@ -14,6 +14,7 @@ from bettercompute.api.id_prefixes import ScopedNodeId
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import VisibleInstance, shape_of
 from bettercompute.capacity.placement import demand_of
+from bettercompute.capacity.states import State
 from bettercompute.delivery.interruptions import Cancel, Wait
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.models.instances import InstanceShape
@@ -45,6 +46,8 @@ __all__ = ["router"]
 router = APIRouter(prefix="/v1", tags=["instances"])
 
 _BOOKINGS_MAX: Final = 1_000
+# libvirt takes a limit in whole MiB a second.
+_BITS_PER_SECOND_MIN: Final = 8 << 20
 
 _SkipStoreCheck = Annotated[bool, Query(description="Go on although the control plane cannot use the backup store.")]
 _Operator = Annotated[Principal, Depends(require(Role.OPERATOR, LabelScope.BY_ID))]
@@ -233,17 +236,20 @@ async def _drain_shape(
 
 def _checked(request: MoveRequest | None) -> MoveRequest:
     asked = request or MoveRequest()
-    if asked.drop_snapshots if asked.live else asked.bandwidth_bits_per_second:
-        raise refuse(Reason.BAD_REQUEST, "--bandwidth is only for --live, and --drop-snapshots only without it")
+    if asked.live and asked.drop_snapshots:
+        raise refuse(Reason.BAD_REQUEST, "a live move drops no snapshots: first run `instances snapshot --remove`")
+    if asked.bandwidth_bits_per_second and not asked.live:
+        raise refuse(Reason.BAD_REQUEST, "--bandwidth limits only a live move: add --live")
+    if 0 < asked.bandwidth_bits_per_second < _BITS_PER_SECOND_MIN:
+        raise refuse(Reason.BAD_REQUEST, "the bandwidth of a move is too low: give 10Mbit or more")
     return asked
 
 
 async def _foresee(context: ApiContext, instance: Instance, destination: Destination, asked: MoveRequest) -> Leaving:
-    reason = ""
-    if asked.live and (why := await live_moves.obstacle(context.database, instance)):
-        reason = f"it cannot move live, because {why}"
-    if (other := await instance_workflows.running(context.database, instance.instance_id)) is not None:
-        reason = workflows.busy(instance, other).message
+    other = await instance_workflows.running(context.database, instance.instance_id)
+    reason = "" if other is None else workflows.busy(instance, other).message
+    if asked.live and instance.state is not State.RUNNING:  # a drain would take it through the store
+        reason = reason or f"it cannot move live, because it is {instance.state}"
     leaving = [Leaving(instance=instance, reason=reason)]
     [found] = await drains.foresee(
         context, context.database, leaving, destination, live=asked.live, drop_snapshots=asked.drop_snapshots

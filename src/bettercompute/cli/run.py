@@ -191,6 +191,10 @@ def request_body(run_options: RunOptions) -> dict[str, Any]:
             "name the nodes: --node ID (may be repeated), --selector LABELS or --all; one of the three",
             code=output.EXIT_USAGE,
         )
+    if run_options.drain and run_options.skip_occupied:
+        output.fail(
+            "--drain empties the hosts that --skip-occupied leaves out: give one of them", code=output.EXIT_USAGE
+        )
     if run_options.max_failures is not None and not run_options.is_rollout:
         output.fail("--max-failures needs --max-concurrency: otherwise all nodes start at once", code=output.EXIT_USAGE)
     body: dict[str, Any] = {
@@ -627,6 +631,8 @@ def _print_drains(client: ApiClient, preview: dict[str, Any], run_options: RunOp
         elif drain is not None:
             output.console.print(f"\n{node['node_id']}:")
             print_forecast(drain)
+    if run_options.max_concurrency not in (None, "1"):
+        output.note("each host was judged alone: those that are drained at once cannot take each other's guests")
     if is_stuck:
         raise typer.Exit(output.EXIT_FAILED)
 

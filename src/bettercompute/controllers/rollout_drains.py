@@ -31,7 +31,7 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
             continue
         has_changed |= await turn.take_step(
             held=await _why_held(transaction, rollout, clocks),
-            others_progress=any(not other.is_stuck for other in turns if other is not turn),
+            others=[other for other in turns if other is not turn],
             paused_until_ms=clocks.paused_until_ms,
         )
         # The first command has begun the rollout's batch.

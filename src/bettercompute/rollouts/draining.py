@@ -53,8 +53,10 @@ class Facts:
     """A move from it or onto it is running, or can begin."""
     obstacle: str = ""
     """Why its first guest cannot move."""
+    has_company: bool = False
+    """Other nodes of the rollout are disabled too."""
     others_progress: bool = False
-    """Another node of the rollout is going to offer room again."""
+    """One of those is going to offer room again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +97,7 @@ def next_step(facts: Facts) -> Step:
     if facts.is_enabled:
         return _failed("enabled", "somebody has enabled the host while it was drained")
     if facts.held:
-        return Hold(facts.held)
+        return Hold(f"the host is disabled, and {facts.held}")
     if not facts.is_present:
         if facts.is_overdue:
             return _failed("away", "the node was still unavailable at the rollout's deadline")
@@ -112,7 +114,10 @@ def _emptying(facts: Facts) -> Step:
         return Send()
     if facts.others_progress:
         return Drain(f"it waits for the rollout's other hosts: {facts.obstacle}")
-    return Stuck(facts.obstacle) if facts.waited_ms < _STUCK_MS else _failed("not-drained", facts.obstacle)
+    if facts.waited_ms < _STUCK_MS:
+        return Stuck(facts.obstacle)
+    crowded = "the rollout has disabled other hosts too, which `rollouts cancel` and --max-concurrency 1 avoid; "
+    return _failed("not-drained", (crowded if facts.has_company else "") + facts.obstacle)
 
 
 def _returning(facts: Facts) -> Step:

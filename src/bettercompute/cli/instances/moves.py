@@ -27,12 +27,8 @@ _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what would ha
 _SkipStoreCheck = Annotated[
     bool, typer.Option("--skip-store-check", help="Go on although the control plane cannot use the store.")
 ]
-_Live = Annotated[
-    bool | None,
-    typer.Option(
-        "--live/--no-live", help="Never restart a guest, or always. Default: live where possible.", show_default=False
-    ),
-]
+_Live = Annotated[bool, typer.Option("--live", help="Never restart a guest: one that cannot move live stays.")]
+_NoLive = Annotated[bool, typer.Option("--no-live", help="Shut a guest down even if it could move live.")]
 _Answer = dict[str, Any]
 
 
@@ -51,9 +47,10 @@ def move(
     drop_snapshots: Annotated[
         bool, typer.Option("--drop-snapshots", help="Remove its snapshots, which cannot move with it.")
     ] = False,
-    live: _Live = None,
+    live: _Live = False,
+    no_live: _NoLive = False,
     bandwidth: Annotated[
-        int | None, typer.Option(metavar="RATE", parser=options.bit_rate, help="With --live: a limit, such as 2Gbit.")
+        int | None, typer.Option(metavar="RATE", parser=options.bit_rate, help="With --live: a limit, from 10Mbit.")
     ] = None,
     dry_run: _DryRun = False,
 ) -> None:
@@ -75,7 +72,7 @@ def move(
     client = ApiClient.from_environment(api)
     action = ("move", "cancel") if cancel else ("move",)
     wishes = given({"node_id": node, "selector": selector, "drop_snapshots": drop_snapshots or None})
-    wishes |= given({"live": live, "bandwidth_bits_per_second": bandwidth})
+    wishes |= given({"live": _manner(live, no_live), "bandwidth_bits_per_second": bandwidth})
     if dry_run:
         _preview_moves(client, expand(instance), wishes, json=json)
         return
@@ -86,7 +83,7 @@ def move(
     )
     until_s = time.monotonic() + (wait or 0) / 1000
     for answer in () if json or cancel else sent:
-        _note_manner(answer, live=live)
+        _note_manner(answer, may_restart=not live)
     for answer in sent:
         found = answer if wait is None else _wait_for_move(client, answer, until_s=until_s)
         workflow = found["workflow"]
@@ -109,6 +106,14 @@ def move(
         raise typer.Exit(exit_code)
 
 
+def _manner(live: bool, no_live: bool) -> bool | None:
+    if live and no_live:
+        raise typer.BadParameter(
+            "--live and --no-live contradict each other: give one, or none for live where possible"
+        )
+    return live if live or no_live else None
+
+
 def _preview_moves(client: ApiClient, names: Sequence[str], wishes: _Answer, *, json: bool) -> None:
     plans, exit_code = send_each(
         names, lambda name: post(client, path_of("instances", name, "move", "preview"), wishes)
@@ -126,9 +131,9 @@ def _preview_moves(client: ApiClient, names: Sequence[str], wishes: _Answer, *, 
         raise typer.Exit(exit_code or output.EXIT_FAILED)
 
 
-def _note_manner(instance: Mapping[str, Any], *, live: bool | None) -> None:
+def _note_manner(instance: Mapping[str, Any], *, may_restart: bool) -> None:
     name, workflow = instance["name"], instance["workflow"]
-    if live is None and workflow.get("live"):
+    if may_restart and workflow.get("live"):
         output.note(f"{name} moves live, and is restarted only if that fails")
     elif workflow.get("why_not_live"):
         output.note(f"{name} moves through the store, not live: {output.one_line(workflow['why_not_live'])}")
@@ -161,7 +166,7 @@ def _wait_for_move(client: ApiClient, instance: _Answer, *, until_s: float) -> _
         if found["workflow"] is None or found["workflow"]["workflow_id"] != workflow_id:
             found["workflow"] = client.get(f"{path}/workflows/{workflow_id}")
         if is_live and not (is_live := found["workflow"]["live"]):
-            _note_manner(found, live=False)
+            _note_manner(found, may_restart=True)
         return found
 
     def has_ended(found: _Answer) -> bool:
@@ -254,7 +259,8 @@ def drain(
     api: Api = None,
     json: Json = False,
     skip_store_check: _SkipStoreCheck = False,
-    live: _Live = None,
+    live: _Live = False,
+    no_live: _NoLive = False,
     leave_stopped: Annotated[bool, typer.Option("--leave-stopped", help="Move only the guests that run.")] = False,
 ) -> None:
     """Disable a host, and move its instances away one after another.
@@ -270,7 +276,14 @@ def drain(
     """
     client, request = (
         ApiClient.from_environment(api),
-        given({"node_id": node, "selector": selector, "live": live, "leave_stopped": leave_stopped or None}),
+        given(
+            {
+                "node_id": node,
+                "selector": selector,
+                "live": _manner(live, no_live),
+                "leave_stopped": leave_stopped or None,
+            }
+        ),
     )
     path = "/v1/capacity/drain" + _query(skip_store_check)
     asks = not dry_run and should_prompt(yes=yes)
@@ -278,7 +291,7 @@ def drain(
         forecast = post(client, path, request | {"dry_run": True})
         print_forecast(forecast)
         if forecast["instances"]:
-            does = "shuts its guests down" if live is False else "moves its guests away"
+            does = "shuts its guests down" if no_live else "moves its guests away"
             confirm(f"This disables {forecast['node_id']}, and {does} one after another.")
     answer = post(client, path, request | {"dry_run": dry_run})
     node = answer["node_id"]
@@ -343,8 +356,8 @@ def print_forecast(answer: Mapping[str, Any]) -> None:
         disk_bytes = sum(one["disk_bytes"] for one in movable)
         output.console.print(
             f"Moving {output.pluralize(len(movable), 'instance')} copies up to {format_size(disk_bytes)} "
-            f"through the store, and restarts {output.pluralize(running, 'guest')}. Each is off while its own disks "
-            "are copied."
+            f"through the store, and restarts {output.pluralize(running, 'guest')}."
+            + (" Each is off while its own disks are copied." if running else "")
         )
     elif not leaving:
         output.console.print(f"{node} has no instances to move.")

@@ -50,6 +50,6 @@ def _spelt_as_in(models: Sequence[str], model: str, *, node_id: str) -> str:
     if not models:
         raise refuse(Reason.CONFLICT, f"{node_id} has stated no processor models: it needs libvirt and a newer bcd")
     near = [by_lower[one] for one in difflib.get_close_matches(model.lower(), by_lower)]
-    hint = f", but {' and '.join(near)}" if near else ""
+    hint = f" (similar: {', '.join(near)})" if near else ""
     cure = "without a model, `better-compute capacity cpu-model` lists those that all the hosts can"
     raise refuse(Reason.CONFLICT, f"{node_id} cannot run the processor {shown(model)}{hint}: {cure}")

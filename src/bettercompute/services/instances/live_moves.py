@@ -30,8 +30,6 @@ __all__ = ["begin", "begin_either", "demand", "end_forgotten", "obstacle", "take
 
 _LIBVIRT: Final = "libvirt-kvm"
 _UNDECIDED: Final = "move-undecided"
-# libvirt takes a limit in whole MiB a second.
-_BITS_PER_SECOND_MIN: Final = 8 << 20
 
 
 async def obstacle(queries: Queries, instance: Instance) -> str:
@@ -55,7 +53,7 @@ async def demand(queries: Queries, instance: Instance, destination: Destination)
     """Return what a running guest needs of its next host, or refuse one that cannot move live."""
     entry, node_id = instance.entry, instance.node_id
     if why := await obstacle(queries, instance):
-        raise refuse(Reason.CONFLICT, f"{entry.name} cannot move live, because {why}; or move it with --no-live")
+        raise refuse(Reason.CONFLICT, f"it cannot move live, because {why}")
     await moves.check_movable(queries, instance)
     needed = await relocation.demand(queries, entry, destination, avoid=[node_id])
     return replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_LIVE_MOVE))
@@ -73,10 +71,11 @@ async def begin(
 ) -> Workflow:
     """Take room on another host, and tell both hosts of each other. The transaction must hold no host's lock yet."""
     entry = instance.entry
-    if 0 < bits_per_second < _BITS_PER_SECOND_MIN:
-        raise refuse(Reason.BAD_REQUEST, "the bandwidth of a move is too low: give 10Mbit or more")
     if (other := await instance_workflows.running(transaction, instance.instance_id)) is not None:
         raise workflows.busy(instance, other)
+    if why := await obstacle(transaction, instance):
+        options = "--no-live --drop-snapshots" if snapshots.kept(entry) else "--no-live"
+        raise refuse(Reason.CONFLICT, f"{entry.name} cannot move live, because {why}; or move it with {options}")
     needed, target = await _choose(transaction, instance, destination)
     held = await relocation.hold(transaction, instance, target)
     links = [(await _statement(transaction, node_id)).room.link for node_id in (held.node_id, target)]

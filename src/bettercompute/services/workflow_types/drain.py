@@ -92,11 +92,12 @@ class Turn:
             return await self._end(step)
         return False
 
-    async def take_step(self, *, held: str, others_progress: bool, paused_until_ms: int) -> bool:
+    async def take_step(self, *, held: str, others: Sequence[Turn], paused_until_ms: int) -> bool:
         """Take a step before or after its command."""
         facts = await self._facts(held=held, paused_until_ms=paused_until_ms)
         is_stuck = facts.guests > 0 and not facts.is_moving
-        match draining.next_step(replace(facts, others_progress=others_progress)):
+        facts = replace(facts, has_company=bool(others), others_progress=not all(one.is_stuck for one in others))
+        match draining.next_step(facts):
             case draining.Drain(message):
                 return await self._note(message, **await self._keep_draining(), since_ms=None, is_stuck=is_stuck)
             case draining.Stuck(message):

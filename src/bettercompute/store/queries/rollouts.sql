@@ -252,10 +252,10 @@ UPDATE workflows w SET forgiven = true FROM rollouts r
 
 -- name: rollouts.retry_failed
 -- other: an operator resumes the rollout; nodes that were given up as offline are retried too, but not those whose
--- change was made and then did harm
+-- change was made and then did harm. A drained host may still be disabled, so it does not wait for those untried
 UPDATE workflows
    SET state = 'waiting', command_id = NULL, forgiven = false, reason = '', message = '', ended_at = NULL,
-       revision = :revision
+       revision = :revision, tries = CASE WHEN type = 'drain' THEN 0 ELSE tries END
  WHERE rollout_id = :rollout_id AND state = 'failed' AND reason NOT IN ('cancelled', 'lost', 'unstable', 'unhealthy')
    AND superseded_by = ''
 RETURNING workflow_id;

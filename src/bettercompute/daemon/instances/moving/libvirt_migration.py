@@ -19,7 +19,7 @@ from bettercompute.daemon.instances.moving import hardware as guest_hardware
 from bettercompute.daemon.instances.moving.libvirt_rpc import Connection, Procedure, cookie, parameters, uint
 from bettercompute.daemon.instances.moving_ports import MEMORY_PORT, Ends
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
-from bettercompute.daemon.instances.runtime import InstanceFailed, Plan
+from bettercompute.daemon.instances.runtime import InstanceFailed, Plan, RuntimeDown
 from bettercompute.daemon.instances.virsh import NOT_RUNNING, POORER_CPU, virsh
 from bettercompute.daemon.tasks import run_with_background
 from bettercompute.protocol import messages
@@ -131,7 +131,7 @@ class LibvirtMigration:
     async def resume(self, allocation_id: str) -> None:
         """Resume the guest, without the time that starting virsh takes if libvirt is connected already."""
         if (job := self._jobs.get(allocation_id)) is not None:
-            with contextlib.suppress(InstanceFailed):
+            with contextlib.suppress(InstanceFailed, RuntimeDown):  # libvirt may have been restarted since
                 await job.connection.call(Procedure.RESUME, job.domain)
                 return
         await virsh("resume", NAME_PREFIX + allocation_id, unless=f"{NOT_RUNNING}|already running")
