@@ -97,6 +97,7 @@ async def test_a_paused_guest_calls_a_person_once_and_goes_on_when_its_old_host_
     await shop.work()
     await hosts.sign("h2")
     assert await hosts.shown() == ("h2", "succeeded", "")
+    assert (await shop.ask("GET", "instances/web-old"))["state"] == "lost", "the admin may be wrong about its host"
 
 
 async def test_a_move_that_a_restored_database_has_forgotten_stops_no_guest(shop, hosts):

@@ -14,7 +14,7 @@ from bettercompute.protocol import messages
 from bettercompute.workflows import move
 from bettercompute.workflows.move import CANCELLED, Abandon, Clean, Facts, Phase, Switch
 
-__all__ = ["GiveUp", "StartOver", "Step", "Undecided", "Withdraw", "Words", "next_step"]
+__all__ = ["GiveUp", "LeaveOld", "StartOver", "Step", "Undecided", "Withdraw", "Words", "next_step"]
 
 _GONE: Final = (None, State.DELETING, State.DELETED)
 _TARGET_AWAY_MS_MAX: Final = 60_000
@@ -36,8 +36,18 @@ class Words:
     may_restart: bool = False
     """The move was not asked to be live, so it goes through the store if it fails."""
     has_given_up: bool = False
+    is_overruled: bool = False
+    """The new host got the guest only because the old one was declared lost."""
     is_named: bool = True
     """The old host's entry names the move. If not, a restored database has forgotten how the move ended."""
+
+    @property
+    def is_released(self) -> bool:
+        """Whether either host has signed that the guest is the new one's."""
+        return (
+            self.source.stage == messages.LIVE_MOVE_STAGE_RELEASED
+            or self.target.stage == messages.LIVE_MOVE_STAGE_TAKEN
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +75,12 @@ class StartOver:
     """Go on as a move with a restart."""
 
 
-Step: TypeAlias = Withdraw | Undecided | GiveUp | StartOver | Switch | Clean | move.Finish | Abandon | None
+@dataclass(frozen=True, slots=True)
+class LeaveOld:
+    """End the move, and keep the old disks. If their host lives after all, it may have run the guest on."""
+
+
+Step: TypeAlias = Withdraw | Undecided | GiveUp | LeaveOld | StartOver | Switch | Clean | move.Finish | Abandon | None
 """None: wait."""
 
 
@@ -84,13 +99,13 @@ def next_step(facts: Facts, words: Words) -> Step:
         return None
     if words.has_given_up:
         return _given_up(facts)
-    return _starting(facts) if facts.phase is Phase.STARTING else _copying(facts, words)
+    return _starting(facts, words) if facts.phase is Phase.STARTING else _copying(facts, words)
 
 
 def _copying(facts: Facts, words: Words) -> Step:
     source, target = facts.source, facts.target
     has_received = words.target.stage == messages.LIVE_MOVE_STAGE_RECEIVED
-    if words.source.stage == messages.LIVE_MOVE_STAGE_RELEASED or words.target.stage == messages.LIVE_MOVE_STAGE_TAKEN:
+    if words.is_released:
         return Switch()
     for side, said in ((source, words.source), (target, words.target)):
         if said.stage in (messages.LIVE_MOVE_STAGE_KEPT, messages.LIVE_MOVE_STAGE_DROPPED):
@@ -136,7 +151,7 @@ def _trouble(facts: Facts) -> Withdraw | None:
     return None
 
 
-def _starting(facts: Facts) -> Step:
+def _starting(facts: Facts, words: Words) -> Step:
     """There is no way back: the old host has released the guest."""
     target = facts.target
     is_there = is_paused(target.state, reason=target.reason) or target.state in (
@@ -145,7 +160,7 @@ def _starting(facts: Facts) -> Step:
         State.STOPPED,
     )
     if is_there and target.is_present:
-        return Clean()
+        return LeaveOld() if words.is_overruled else Clean()
     kept = f"the disks on {facts.source.node_id} are kept as another instance, which can be backed up but not started"
     if target.state is State.LOST and (target.is_present or target.is_lost):
         return Abandon("lost", f"the new host {target.node_id} has lost the guest; {kept}", keep=True)

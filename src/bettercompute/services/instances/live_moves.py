@@ -170,7 +170,11 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         case live_move.StartOver():
             await _start_over(transaction, under_way)
         case move.Switch():
-            await _switch(transaction, under_way)
+            await _switch(transaction, under_way, words)
+        case live_move.LeaveOld():
+            await under_way.keep_second(transaction)
+            kept = f"what {workflow.node_ids[0]} may still have is kept as another instance: delete that"
+            await workflows.end(context, transaction, under_way.workflow, WorkflowState.SUCCEEDED, message=kept)
         case move.Clean():
             await under_way.discard_second(transaction)
             await under_way.enter(transaction, Phase.CLEANING)
@@ -248,7 +252,7 @@ async def _start_over(transaction: Transaction, under_way: moves.Move) -> None:
         await capacity.end_attempt(transaction, keep=True)
 
 
-async def _switch(transaction: Transaction, under_way: moves.Move) -> None:
+async def _switch(transaction: Transaction, under_way: moves.Move, words: Words) -> None:
     """Give the instance its new allocation. The entry also tells the new host of the decision."""
     instance, second, workflow = under_way.instance, under_way.second, under_way.workflow
     assert instance is not None, "without it, the move is overtaken"
@@ -259,7 +263,9 @@ async def _switch(transaction: Transaction, under_way: moves.Move) -> None:
         transaction, second.entry, node_id=second.node_id, state=instance.entry.state, suffix="old"
     )
     under_way.workflow = replace(workflow, reason="", message="")
-    await under_way.enter(transaction, Phase.STARTING, second_id=second_id, percent=100)
+    await under_way.enter(
+        transaction, Phase.STARTING, second_id=second_id, percent=100, overruled=not words.is_released
+    )
 
 
 async def _rewrite(transaction: Transaction, under_way: moves.Move, *, withdraw: bool) -> None:
@@ -292,6 +298,7 @@ async def _words(queries: Queries, under_way: moves.Move) -> Words:
         source_knows=source.changed_at_ms >= entry.changed_at_ms,
         received_ms=under_way.now_ms - workflow.data.get("received_at_ms", under_way.now_ms),
         may_restart=workflow.data.get("may_restart", False),
+        is_overruled=workflow.data.get("overruled", False),
         is_named=entry.move.move_id == workflow.workflow_id,
         has_given_up="why_not_live" in workflow.data,
     )

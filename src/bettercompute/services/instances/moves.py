@@ -363,13 +363,17 @@ class Move:
 
     async def abandon(self, transaction: Transaction, reason: str, message: str, *, keep: bool) -> None:
         """Carry out `move.Abandon`."""
-        if keep and self.second is not None and self.second.state not in (State.DELETING, State.DELETED):
-            # Its entry stays as it is: a newer one would undo what its host knows better.
-            await instances.reveal(transaction, self.second.instance_id)
-            await room.mark(transaction, [self.second.node_id])
-        else:
-            await self.discard_second(transaction)
+        await (self.keep_second if keep else self.discard_second)(transaction)
         await self._end(transaction, reason, message)
+
+    async def keep_second(self, transaction: Transaction) -> None:
+        """Make the other allocation an instance of its own, if there is one."""
+        if self.second is None or self.second.state in (State.DELETING, State.DELETED):
+            await self.discard_second(transaction)
+            return
+        # Its entry stays as it is: a newer one would undo what its host knows better.
+        await instances.reveal(transaction, self.second.instance_id)
+        await room.mark(transaction, [self.second.node_id])
 
     async def discard_second(self, transaction: Transaction) -> None:
         """Delete the other allocation, or free it if its host has never heard of it."""

@@ -30,7 +30,10 @@ class InstanceRules:
         self.given_up: set[str] = set()
         """The instances and allocations that it has asked to delete or rebuild."""
         self.repaired: set[str] = set()
-        """The instances that it has asked to repair. Their old guests run until their hosts hear of it."""
+        """The instances that it has asked to repair. Their old guests run until their hosts hear of it.
+
+        The same holds for a guest that was moving live from a host which it has wrongly declared lost.
+        """
         self.workflows = Counter[str]()
         """How often backups and moves have reached each state."""
         self.link = MemoryLink()
@@ -111,7 +114,8 @@ class InstanceRules:
             host = self.hosts[allocation["node_id"]]
             found = (allocation_id in host.disks, allocation_id in host.running(), allocation["state"] != "ended")
             # The database has forgotten the delete, and took a later change before the host could tell it.
-            stays_deleted = row["state"] == "lost" and allocation_id in self.deletes and found == (False, False, True)
+            was_deleted = allocation_id in self.deletes | self._moved
+            stays_deleted = row["state"] == "lost" and was_deleted and found == (False, False, True)
             # It has forgotten the files from which a move or a repair was making a copy. The original is still there.
             is_copy = allocation_id in self._moved or row["instance_id"] in self.repaired
             stays_empty = is_copy and row["reason"] == "secret-not-bound" and found == (False, False, True)

@@ -27,6 +27,8 @@ class WatchedTable:
     columns: tuple[str, ...]
     times: tuple[str, ...] = ()
     """Timestamps, reported in milliseconds."""
+    newest_by: tuple[str, ...] = ()
+    """Of rows with the same key, as the workflows of one instance, the last in this order counts."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -66,7 +68,10 @@ WATCHED = (
     WatchedTable("node_certs", ("serial",), ("node_id",), ("revoked_at", "superseded_at", "not_after")),
     WatchedTable("rollouts", ("rollout_id",), ("type", "state", "at_once", "failures_max"), ("ended_at",)),
     WatchedTable(
-        "workflows", ("rollout_id", "subject"), ("type", "state", "reason", "command_id", "forgiven", IS_LIVE)
+        "workflows",
+        ("rollout_id", "subject"),
+        ("type", "state", "reason", "command_id", "forgiven", IS_LIVE),
+        newest_by=("workflow_id",),
     ),
     WatchedTable("node_specs", ("node_id", "generation"), ("why",)),
     WatchedTable("allocations", ("allocation_id",), ("node_id", "state", "memory_bytes", "booking_id"), ("ends_at",)),
@@ -137,7 +142,7 @@ def reload(ledger: Ledger, server: SimulatedServer) -> None:
     for watched in WATCHED:
         rows = server.query(
             f"SELECT {_values(watched, 't')}::text AS reported FROM {watched.table} t"  # noqa: S608 - names of our own
-            f" ORDER BY {', '.join(watched.key)}"
+            f" ORDER BY {', '.join((*watched.key, *watched.newest_by))}"
         )
         decoded = [dict(zip(watched.names, json.loads(row["reported"]), strict=True)) for row in rows]
         ledger.rows[watched.table] = {tuple(row[name] for name in watched.key): row for row in decoded}

@@ -60,6 +60,11 @@ def _moving(context: SimulationContext) -> list[str]:
     return sorted(row["subject"].removeprefix("instance/") for row in running)
 
 
+def _leaving_live(context: SimulationContext, node_id: str) -> set[str]:
+    records = context.instances.hosts[node_id].records.values()
+    return {one.entry.instance_id for one in records if one.entry.HasField("move") and not one.entry.move.incoming}
+
+
 async def _ask(context: SimulationContext, verb: str, instance_id: str) -> None:
     await context.ask(f"instance-{verb}", instance_id, partial(_request, context, verb=verb, instance_id=instance_id))
 
@@ -101,6 +106,7 @@ async def _outage(context: SimulationContext, node_id: str) -> None:
     if is_given_up := rng.random() < 0.25:
         rows = context.ledger.rows["allocations"].values()
         context.bookings.cut_short |= {row["booking_id"] for row in rows if row["node_id"] == node_id} - {None}
+        context.instances.repaired |= _leaving_live(context, node_id)
         request = partial(losses.declare, context.services, node_id=node_id, asked_by=OPERATOR, why="it is silent")
         await context.ask("lost", node_id, request)
     for instance_id in subjects:
