@@ -251,9 +251,7 @@ async def _foresee(context: ApiContext, instance: Instance, destination: Destina
     if asked.live and instance.state is not State.RUNNING:  # a drain would take it through the store
         reason = reason or f"it cannot move live, because it is {instance.state}"
     leaving = [Leaving(instance=instance, reason=reason)]
-    [found] = await drains.foresee(
-        context, context.database, leaving, destination, live=asked.live, drop_snapshots=asked.drop_snapshots
-    )
+    [found] = await drains.foresee(context, leaving, destination, live=asked.live, drop_snapshots=asked.drop_snapshots)
     return found
 
 

@@ -615,7 +615,7 @@ def _print_preview(preview: dict[str, Any], run_options: RunOptions) -> None:
 
 def _print_drains(client: ApiClient, preview: dict[str, Any], run_options: RunOptions) -> None:
     """Print how each host would be emptied if its turn were now. Exits with 1 if a guest cannot move."""
-    from bettercompute.cli.instances.moves import print_forecast
+    from bettercompute.cli.drain_plans import print_forecast
 
     found, is_stuck = preview.get("occupancy", {}), False
     if not run_options.json:

@@ -21,15 +21,16 @@ async def take_steps(context: ServiceContext, transaction: Transaction, rollout:
     """Return whether any node of a locked rollout has changed."""
     nodes = await rollouts.running(transaction, rollout_id=rollout.rollout_id, overdue_after_ms=0)
     await capacity.lock(transaction, node_ids=[node.subject for node in nodes])
-    turns = [Turn(context, transaction, rollout, node) for node in nodes]
+    turns = [Turn(context, rollout, node) for node in nodes]
     has_changed = False
     # Those first that are furthest, because a failure among them holds the others.
     for turn in sorted(turns, key=lambda turn: turn.phase is Phase.DRAINING):
         if turn.phase is Phase.COMMAND:
             status = clocks.excusing(WORK[rollout.type].snapshot(rollout, turn.node))
-            has_changed |= await turn.after_command(next_step(WorkflowType.DRAIN, status))
+            has_changed |= await turn.after_command(transaction, next_step(WorkflowType.DRAIN, status))
             continue
         has_changed |= await turn.take_step(
+            transaction,
             held=await _why_held(transaction, rollout, clocks),
             others=[other for other in turns if other is not turn],
             paused_until_ms=clocks.paused_until_ms,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from bettercompute.store import channels
 from bettercompute.store.database import Queries, Transaction
@@ -25,6 +25,8 @@ class Drain:
     """Running guests move live, or stay. None: those that cannot are restarted."""
     leaves_stopped: bool = False
     """Guests that do not run stay."""
+    obstacle: str = field(default="", compare=False)
+    """Why no further instance could move at the last look."""
 
 
 async def begin(
@@ -66,9 +68,11 @@ async def end_of_caller(transaction: Transaction, name: str) -> list[str]:
     )
 
 
-async def postpone(queries: Queries, node_id: str, drain: Drain, *, after_ms: int | None) -> None:
+async def postpone(queries: Queries, node_id: str, drain: Drain, *, after_ms: int | None, obstacle: str = "") -> None:
     """Let the controller look at a drain again after some time. None: never, because the host is empty."""
-    await queries.execute("drains.postpone", node_id=node_id, since_ms=drain.since_ms, after_ms=after_ms)
+    await queries.execute(
+        "drains.postpone", node_id=node_id, since_ms=drain.since_ms, after_ms=after_ms, obstacle=obstacle
+    )
 
 
 async def count_moves(queries: Queries, node_id: str) -> int:

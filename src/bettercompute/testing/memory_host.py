@@ -41,7 +41,6 @@ from bettercompute.daemon.instances.runtime import (
 from bettercompute.daemon.instances.store import password_refused, store_full
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.references import BACKUP_PREFIX
-from bettercompute.testing.memory_moves import MemoryLink, MemoryMigration, MemoryMovingNetwork
 from bettercompute.world import Clock
 
 __all__ = ["MemoryDisk", "MemoryGuest", "MemoryHost", "MemoryStore"]
@@ -96,14 +95,16 @@ class MemoryStore:
 class MemoryHost:
     """A `Hosting`, and all of its ports."""
 
-    def __init__(self, clock: Clock, store: MemoryStore | None = None, link: MemoryLink | None = None) -> None:
-        """Its guests move live to the hosts that have the same `link`."""
-        self.link = link
+    def __init__(
+        self, clock: Clock, store: MemoryStore | None = None, moving: Callable[[MemoryHost], Moving] | None = None
+    ) -> None:
+        """With `moving`, such as `MemoryLink.ports_of`, its guests can move live."""
+        self._moving = moving
         self.store = store or MemoryStore()
         self.runtime_name = LIBVIRT_KVM
         self.room, self._storage = pretended_room()
-        self.claims = [name for name in CAPABILITIES if link or name != capabilities.INSTANCE_LIVE_MOVE]
-        if link is None:
+        self.claims = [name for name in CAPABILITIES if moving or name != capabilities.INSTANCE_LIVE_MOVE]
+        if moving is None:
             self.room.ClearField("link")
         self.machine_type = ""
         """What a guest gets whose plan names none."""
@@ -208,12 +209,8 @@ class MemoryHost:
 
     def open(self) -> Ports:
         """Return itself as each port."""
-        moving = None
-        if self.link is not None:
-            migration = MemoryMigration(self, self.link)
-            moving = Moving(link=self.link, migration=migration, disks=migration, network=MemoryMovingNetwork(self))
         return Ports(
-            moving=moving,
+            moving=None if self._moving is None else self._moving(self),
             runtime=self,
             disks=self,
             network=self,

@@ -7,16 +7,14 @@ import contextlib
 import contextvars
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from ipaddress import IPv6Address
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import Any, TypeAlias, cast
 
-from bettercompute.daemon.instances.moving_ports import Ends, Streams
+from bettercompute.daemon.instances.moving_ports import Ends, Moving, Streams
 from bettercompute.daemon.instances.runtime import Disk, GuestState, InstanceFailed, Plan, Tap
 from bettercompute.protocol import messages
+from bettercompute.testing.memory_host import MemoryHost
 
-if TYPE_CHECKING:
-    from bettercompute.testing.memory_host import MemoryHost
-
-__all__ = ["MemoryLink", "MemoryMigration", "MemoryMovingNetwork"]
+__all__ = ["MemoryLink"]
 
 _Serve: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -32,6 +30,11 @@ class MemoryLink:
         self.resumed: Callable[[], None] = lambda: None
         self._servers: dict[IPv6Address, _Server] = {}
         self._serving: set[asyncio.Future[None]] = set()
+
+    def ports_of(self, host: MemoryHost) -> Moving:
+        """Return all that a host on this link needs for live moves."""
+        migration = MemoryMigration(host, self)
+        return Moving(link=self, migration=migration, disks=migration, network=MemoryMovingNetwork(host))
 
     @contextlib.asynccontextmanager
     async def to_peer(self, move: messages.LiveMove) -> AsyncIterator[None]:  # noqa: ARG002 - nothing is set up

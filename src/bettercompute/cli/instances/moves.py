@@ -12,16 +12,15 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
+from bettercompute.cli.drain_plans import print_forecast
 from bettercompute.cli.instances import options, views
 from bettercompute.cli.instances.changes import SETTLED, change, polls, post, send_each
 from bettercompute.cli.instances.options import Instances, Wait, expand, given
 from bettercompute.cli.options import Api, Json, Selector
-from bettercompute.cli.tables import Column
-from bettercompute.cli.times import dated
 from bettercompute.errors import Refused, Unavailable
-from bettercompute.text.quantities import format_duration, format_size
+from bettercompute.text.quantities import format_duration
 
-__all__ = ["drain", "move", "print_forecast", "repair"]
+__all__ = ["drain", "move", "repair"]
 
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what would happen.")]
 _SkipStoreCheck = Annotated[
@@ -334,50 +333,6 @@ def _why_not_empty(answer: Mapping[str, Any], *, waited_ms: int) -> str:
         return f"{node} still has {left}: it was enabled, revoked or replaced, or the drain's token has ended"
     lines = [f"  {one['name']}: {output.one_line(one['reason'])}" for one in answer["instances"]]
     return "\n".join([f"{node} still has {left} that cannot move:", *lines])
-
-
-def print_forecast(answer: Mapping[str, Any]) -> None:
-    """Print what a drain would do."""
-    node, leaving = answer["node_id"], answer["instances"]
-    if leaving:
-        output.print_table(
-            ("name", "owner", Column(name="state", state=True), Column(name="disks", show=format_size), "goes to"),
-            (
-                (one["name"], one["owner"], one["state"], one["disk_bytes"], one["node_id"] or "stays")
-                for one in leaving
-            ),
-            empty="",
-        )
-    if live := [one["name"] for one in leaving if one["node_id"] and one.get("live")]:
-        output.console.print(f"Live, without a restart: {', '.join(live)}.")
-    movable = [one for one in leaving if one["node_id"] and not one.get("live")]
-    if movable:
-        running = sum(one["state"] in ("running", "starting") for one in movable)
-        disk_bytes = sum(one["disk_bytes"] for one in movable)
-        output.console.print(
-            f"Moving {output.pluralize(len(movable), 'instance')} copies up to {format_size(disk_bytes)} "
-            f"through the store, and restarts {output.pluralize(running, 'guest')}."
-            + (" Each is off while its own disks are copied." if running else "")
-        )
-    elif not leaving:
-        output.console.print(f"{node} has no instances to move.")
-    for one in movable:
-        if one.get("why_not_live") and one["state"] not in ("stopped", "off"):
-            output.console.print(f"{one['name']} does not move live: {output.one_line(one['why_not_live'])}")
-    for one in leaving:
-        if one["node_id"] is None:
-            output.console.print(f"{one['name']} cannot move: {output.one_line(one['reason'])}")
-    if leaving and answer.get("waits_for"):
-        output.console.print(f"No move begins for now: {output.one_line(answer['waits_for'])}")
-    for booking in answer["bookings"]:
-        whose = f" of {booking['owner']}" if booking["owner"] else ""
-        if booking["state"] == "ending":
-            output.console.print(f"Booking {booking['booking_id']}{whose} is ending: {node} has yet to clean its GPUs.")
-            continue
-        output.console.print(
-            f"Booking {booking['booking_id']}{whose} stays, from {dated(booking['starts_at'])} until "
-            f"{dated(booking['ends_at'])}: `better-compute bookings repair` gives it other GPUs."
-        )
 
 
 def _watch(

@@ -36,7 +36,17 @@ from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.store.interruptions import may_continue
 
-__all__ = ["Leaving", "ask", "begin", "check_host", "forecast", "foresee", "selector_within", "take_step"]
+__all__ = [
+    "Leaving",
+    "ask",
+    "begin",
+    "check_host",
+    "forecast",
+    "foresee",
+    "residents_of",
+    "selector_within",
+    "take_step",
+]
 
 # What holds the rest back, such as a lack of room, ends without an event.
 _LOOK_AGAIN_MS: Final = 15_000
@@ -89,7 +99,7 @@ async def begin(
     await check_host(transaction, node_id)
     text = selector_within(selector, scope)
     await hosts.disable(context, transaction, [node_id], asked_by=asked_by)
-    staying = await _residents(transaction, node_id, leaves_stopped=leaves_stopped)
+    staying = await residents_of(transaction, node_id, leaves_stopped=leaves_stopped)
     if live is not None and not all(_goes_live(one, live=live) for one in staying):
         await chains.store_named(context, transaction, None)
     await drains.begin(transaction, node_id, asked_by=asked_by, selector=text, live=live, leaves_stopped=leaves_stopped)
@@ -118,26 +128,24 @@ async def forecast(
     since_ms: int | None = None,
     live: bool | None = False,
     leaves_stopped: bool = False,
-    queries: Queries | None = None,
 ) -> list[Leaving]:
     """Return a host's instances in the order in which they move, each with where it would go.
 
     One whose move has failed or was cancelled since `since_ms` is not tried again. None is, after a failure that would
     repeat itself.
     """
-    queries = queries or context.database
-    residents = await _residents(queries, node_id, leaves_stopped=leaves_stopped)
+    queries = context.database
+    residents = await residents_of(queries, node_id, leaves_stopped=leaves_stopped)
     latest = await instance_workflows.latest(queries, [one.instance_id for one in residents], workflow_type=moves.TYPE)
     halt = _why_halted(node_id, latest.values(), since_ms=since_ms)
     found = [_by_last_move(one, latest.get(one.instance_id), since_ms=since_ms) for one in residents]
     found = [one if one.is_moving else replace(one, reason=one.reason or halt) for one in found]
     destination = Destination(selector=_requirements(selector), scope=tuple(scope))
-    return await foresee(context, queries, found, destination, live=live)
+    return await foresee(context, found, destination, live=live)
 
 
 async def foresee(
     context: ServiceContext,
-    queries: Queries,
     leaving: Sequence[Leaving],
     destination: Destination,
     *,
@@ -145,6 +153,7 @@ async def foresee(
     drop_snapshots: bool = False,
 ) -> list[Leaving]:
     """Say where and how instances would go, one after another. Those that move or have a reason are passed over."""
+    queries = context.database
     found = [await _with_manner(queries, one, live=live) for one in leaving]
     # By position and by whether it is live.
     demands: dict[tuple[int, bool], Demand | Refused] = {}
@@ -215,8 +224,14 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
             with contextlib.suppress(Refused):
                 await database.retrying(partial(_move, context, instance=leaving.instance, drain=drain))
                 return True
-    # A guest that was left may be started.
-    await drains.postpone(database, node_id, drain, after_ms=_LOOK_AGAIN_MS if left or drain.leaves_stopped else None)
+    is_stuck = left and not any(one.node_id for one in left)
+    await drains.postpone(
+        database,
+        node_id,
+        drain,
+        after_ms=_LOOK_AGAIN_MS if left or drain.leaves_stopped else None,  # a guest that was left may be started
+        obstacle=f"{left[0].instance.entry.name} stays: {left[0].reason}" if is_stuck else "",
+    )
     return False
 
 
@@ -232,6 +247,7 @@ async def _move(context: ServiceContext, transaction: Transaction, *, instance: 
     has_changed = await drains.get(transaction, node_id) != drain or await drains.count_moves(transaction, node_id) > 1
     if has_changed or await ask(transaction, node_id, drain) is not None:
         raise refuse(Reason.CONFLICT, f"the drain of {node_id} has changed")
+    await drains.postpone(transaction, node_id, drain, after_ms=0)
 
 
 def _goes_live(instance: Instance, *, live: bool) -> bool:
@@ -267,7 +283,7 @@ def _placed(leaving: Leaving, demand: Demand | Refused, rehearsal: Rehearsal) ->
         return replace(leaving, reason=refused.message)
 
 
-async def _residents(queries: Queries, node_id: str, *, leaves_stopped: bool) -> list[Instance]:
+async def residents_of(queries: Queries, node_id: str, *, leaves_stopped: bool) -> list[Instance]:
     """Return a host's instances, the largest first: those find room least easily."""
     found = await instances.of_host(queries, node_id, statuses=())
     passed_over = (State.DELETING, State.LOST, *_NOT_RUNNING) if leaves_stopped else (State.DELETING,)

@@ -63,7 +63,6 @@ class Turn:
     """One running node, under the locks of its rollout and its host. The methods return whether it has changed."""
 
     context: ServiceContext
-    transaction: Transaction
     rollout: StoredRollout
     node: RunningNode
 
@@ -77,39 +76,45 @@ class Turn:
         """Whether none of its guests could move at the last look."""
         return self.phase is Phase.DRAINING and bool(self.node.data.get("is_stuck"))
 
-    async def after_command(self, step: Step) -> bool:
+    async def after_command(self, transaction: Transaction, step: Step) -> bool:
         """Carry out what follows from the state of its command."""
         if isinstance(step, Requeue):
             # It keeps its place, because its host is still disabled.
-            if await rollouts.put_back(self.transaction, self.rollout, [self.node]):
+            if await rollouts.put_back(transaction, self.rollout, [self.node]):
                 command_id = self.node.command_id if self.rollout.held else None
                 again = StartedNode(workflow_id=self.node.workflow_id, command_id=command_id, data=_BEGINNING)
-                await rollouts.start(self.transaction, self.rollout, [again])
+                await rollouts.start(transaction, self.rollout, [again])
                 return True
         elif isinstance(step, EndWorkflow) and step.state is WorkflowState.SUCCEEDED:
-            return await self._note("", phase=Phase.RETURNING, since_ms=self.rollout.now_ms)
+            return await self._note(transaction, "", phase=Phase.RETURNING, since_ms=self.rollout.now_ms)
         elif isinstance(step, EndWorkflow):
-            return await self._end(step)
+            return await self._end(transaction, step)
         return False
 
-    async def take_step(self, *, held: str, others: Sequence[Turn], paused_until_ms: int) -> bool:
+    async def take_step(
+        self, transaction: Transaction, *, held: str, others: Sequence[Turn], paused_until_ms: int
+    ) -> bool:
         """Take a step before or after its command."""
-        facts = await self._facts(held=held, paused_until_ms=paused_until_ms)
+        facts = await self._facts(transaction, held=held, paused_until_ms=paused_until_ms)
         is_stuck = facts.guests > 0 and not facts.is_moving
         facts = replace(facts, has_company=bool(others), others_progress=not all(one.is_stuck for one in others))
         match draining.next_step(facts):
             case draining.Drain(message):
-                return await self._note(message, **await self._keep_draining(), since_ms=None, is_stuck=is_stuck)
+                return await self._note(
+                    transaction, message, **await self._keep_draining(transaction), since_ms=None, is_stuck=is_stuck
+                )
             case draining.Stuck(message):
                 since_ms = self.node.data.get("since_ms") or self.rollout.now_ms
-                return await self._note(message, **await self._keep_draining(), since_ms=since_ms, is_stuck=True)
+                return await self._note(
+                    transaction, message, **await self._keep_draining(transaction), since_ms=since_ms, is_stuck=True
+                )
             case draining.Hold(message) if self.phase is Phase.DRAINING:
-                await self._stop_draining()
-                return await self._note(message, since_ms=None, is_stuck=True)
+                await self._stop_draining(transaction)
+                return await self._note(transaction, message, since_ms=None, is_stuck=True)
             case draining.Hold(message):
-                return await self._note(message)
+                return await self._note(transaction, message)
             case draining.Send():
-                await self._stop_draining()
+                await self._stop_draining(transaction)
                 node = self.node
                 ready = ReadyNode(
                     workflow_id=node.workflow_id,
@@ -118,14 +123,14 @@ class Turn:
                     command_id=node.command_id,
                     capabilities=(),
                 )
-                [sent] = await send(self.context, self.transaction, self.rollout, [ready])
-                return await self._note("", sent=sent, phase=Phase.COMMAND)
+                [sent] = await send(self.context, transaction, self.rollout, [ready])
+                return await self._note(transaction, "", sent=sent, phase=Phase.COMMAND)
             case EndWorkflow() as step:
-                return await self._end(step)
+                return await self._end(transaction, step)
 
-    async def _facts(self, *, held: str, paused_until_ms: int) -> Facts:
-        queries, rollout, node_id = self.transaction, self.rollout, self.node.subject
-        host = next(iter(await capacity.hosts(queries, node_ids=[node_id])), None)
+    async def _facts(self, transaction: Transaction, *, held: str, paused_until_ms: int) -> Facts:
+        rollout, node_id = self.rollout, self.node.subject
+        host = next(iter(await capacity.hosts(transaction, node_ids=[node_id])), None)
         if host is None:
             return Facts(phase=Phase.DRAINING, waited_ms=0, cancelled="the node was forgotten")
         is_host, since_ms = bool(host.room.ByteSize()), self.node.data.get("since_ms") or rollout.now_ms
@@ -141,36 +146,29 @@ class Turn:
         )
         if self.phase is Phase.RETURNING or held or not facts.is_present:
             return facts
-        drain = await stored_drains.get(queries, node_id)
-        leaving = await drains.forecast(
-            self.context,
-            node_id,
-            selector=rollout.drain_selector if drain is None else drain.selector,
-            since_ms=None if drain is None else drain.since_ms,
-            live=True if drain is None else drain.live,
-            leaves_stopped=True,
-            queries=queries,
-        )
+        drain = await stored_drains.get(transaction, node_id)
+        guests = len(await drains.residents_of(transaction, node_id, leaves_stopped=True))
+        obstacle = "" if drain is None else drain.obstacle
         return replace(
             facts,
-            customers=await self._customers(host),
-            guests=len(leaving),
-            is_moving=any(one.node_id for one in leaving) or await stored_drains.count_moves(queries, node_id) > 0,
-            obstacle=next((f"{one.instance.entry.name} stays: {one.reason}" for one in leaving if one.reason), ""),
+            customers=await self._customers(transaction, host),
+            guests=guests,
+            is_moving=bool(guests and not obstacle) or await stored_drains.count_moves(transaction, node_id) > 0,
+            obstacle=obstacle,
         )
 
-    async def _customers(self, host: Host) -> str:
+    async def _customers(self, transaction: Transaction, host: Host) -> str:
         """Name nobody, because tokens with a scope read it too."""
         node_id, now_ms = host.node_id, self.rollout.now_ms
-        if (await occupancy.of_nodes(self.transaction, [node_id])).get(node_id, Occupancy()).rented:
+        if (await occupancy.of_nodes(transaction, [node_id])).get(node_id, Occupancy()).rented:
             return "it is rented to a tenant"
-        booked = (await bookings.of_node(self.transaction, node_id)).allocations if host.bookings else ()
+        booked = (await bookings.of_node(transaction, node_id)).allocations if host.bookings else ()
         due = [one for one in booked if one.starts_at_ms < now_ms + self.rollout.timeout_ms]
         return "it has a booking" if due else ""
 
-    async def _keep_draining(self) -> dict[str, Any]:
+    async def _keep_draining(self, transaction: Transaction) -> dict[str, Any]:
         """Begin a drain, unless the host has one. Return what to remember of it."""
-        transaction, rollout, node_id = self.transaction, self.rollout, self.node.subject
+        rollout, node_id = self.rollout, self.node.subject
         if await stored_drains.get(transaction, node_id) is not None:
             return {}
         await stored_drains.begin(
@@ -184,25 +182,27 @@ class Turn:
         drain = await stored_drains.get(transaction, node_id)
         return {"drain_since_ms": drain and drain.since_ms}
 
-    async def _stop_draining(self) -> None:
+    async def _stop_draining(self, transaction: Transaction) -> None:
         """End its own drain, and not one that an operator has begun."""
-        drain = await stored_drains.get(self.transaction, self.node.subject)
+        drain = await stored_drains.get(transaction, self.node.subject)
         if drain is not None and drain.since_ms == self.node.data.get("drain_since_ms"):
-            await stored_drains.end(self.transaction, self.node.subject, drain)
+            await stored_drains.end(transaction, self.node.subject, drain)
 
-    async def _note(self, message: str, *, sent: StartedNode | None = None, **noted: Any) -> bool:
+    async def _note(
+        self, transaction: Transaction, message: str, *, sent: StartedNode | None = None, **noted: Any
+    ) -> bool:
         node = self.node
         if message == node.message and all(node.data.get(name) == value for name, value in noted.items()):
             return False
         command_id = None if sent is None else sent.command_id
         await rollouts.note(
-            self.transaction, self.rollout, node.workflow_id, message=message, data=noted, sent_command_id=command_id
+            transaction, self.rollout, node.workflow_id, message=message, data=noted, sent_command_id=command_id
         )
         return True
 
-    async def _end(self, step: EndWorkflow) -> bool:
-        context, transaction, rollout, node = self.context, self.transaction, self.rollout, self.node
-        await self._stop_draining()
+    async def _end(self, transaction: Transaction, step: EndWorkflow) -> bool:
+        context, rollout, node = self.context, self.rollout, self.node
+        await self._stop_draining(transaction)
         message = step.message
         if self.phase is Phase.DRAINING or step.state is WorkflowState.SUCCEEDED:
             await hosts.enable_after_rollout(

@@ -3,6 +3,8 @@ ALTER TABLE capacity ALTER COLUMN drain_live DROP NOT NULL;
 
 ALTER TABLE capacity
   ADD COLUMN drain_leaves_stopped boolean NOT NULL DEFAULT false,
+  -- Why no further instance could move at the drain's last look.
+  ADD COLUMN drain_obstacle       text    NOT NULL DEFAULT '',
   -- A rollout has disabled the host, and may enable it again. Nobody else has disabled it since.
   ADD COLUMN disabled_by_rollout  boolean NOT NULL DEFAULT false,
   -- The processor that guests get at their next boot. Empty: the host's own.

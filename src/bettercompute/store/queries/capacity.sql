@@ -49,7 +49,9 @@ RETURNING node_id;
 
 -- name: capacity.set_cpu_model
 -- other: an admin's request, under the locks
-UPDATE capacity SET cpu_model = :cpu_model WHERE node_id = ANY (:node_ids::text[]);
+WITH held AS MATERIALIZED (
+  SELECT node_id FROM capacity WHERE node_id = ANY (:node_ids::text[]) ORDER BY node_id FOR NO KEY UPDATE)
+UPDATE capacity c SET cpu_model = :cpu_model FROM held WHERE c.node_id = held.node_id;
 
 -- name: capacity.set_room
 -- other: from a statement whose signature was verified

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from bettercompute.store.pending_reasons import ABANDONED_REASON
 from bettercompute.testing.sim.context import SimulationContext
 from bettercompute.testing.sim.invariants import TERMINAL_FROM
+from bettercompute.testing.sim.ledger import called_for
 
 POLL_INTERVAL_S = 5.0
 
@@ -43,14 +44,9 @@ def unsettled(context: SimulationContext) -> list[tuple[str, str]]:
         *_events(context),
         *_sessions(context),
         *context.rollouts.unsettled(),
-        *context.instances.unsettled(_called_for(context)),
+        *context.instances.unsettled(called_for(context.server) if context.scenario.work.live_moves else ()),
         *context.bookings.unsettled(),
     ]
-
-
-def _called_for(context: SimulationContext) -> set[str]:
-    failures = "SELECT payload ->> 'instanceId' AS id FROM outbox WHERE type = 'instance.failed'"
-    return {row["id"] for row in context.server.query(failures)} if context.scenario.work.live_moves else set()
 
 
 def _nodes(context: SimulationContext) -> Iterator[tuple[str, str]]:

@@ -148,6 +148,17 @@ def reload(ledger: Ledger, server: SimulatedServer) -> None:
         ledger.rows[watched.table] = {tuple(row[name] for name in watched.key): row for row in decoded}
 
 
+def begin_billing(server: SimulatedServer) -> None:
+    """Let customers' bills begin now. The database was made by the real clock, and each day since would be closed."""
+    server.script(f"UPDATE ledger_state SET began_at = at_ms({server.now_ms()})")  # noqa: S608 - a number
+
+
+def called_for(server: SimulatedServer) -> set[str]:
+    """Return the instances about which an event has called a person."""
+    failures = server.query("SELECT payload ->> 'instanceId' AS id FROM outbox WHERE type = 'instance.failed'")
+    return {row["id"] for row in failures}
+
+
 def _change(table: str, old: Sequence[Any] | None, new: Sequence[Any] | None) -> RowChange:
     names = _BY_TABLE[table].names
     before = None if old is None else dict(zip(names, old, strict=True))

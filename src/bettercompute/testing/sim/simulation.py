@@ -124,8 +124,7 @@ async def _run(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> Outc
     context = _make_context(scenario, seed=seed, dsn=dsn, folder=folder)
     try:
         with watch_log(context.violations):
-            # The database was made by the real clock. The ledger would first close every day since then.
-            await context.operator.query("UPDATE ledger_state SET began_at = compute_now()")
+            ledger.begin_billing(context.server)
             await context.registrar.publish(context.operator)
             _populate(context)
             await instance_work.enable_hosts(context)
@@ -235,15 +234,15 @@ def _populate(context: SimulationContext) -> None:
         joined = context.registrar.join(f"n{number}")
         context.nodes.append(FakeNode(joined, context.node_parts, SimulatedClock(loop)))
     context.frames.checks_signatures = {f"d{number}" for number in range(1, fleet.daemons + 1)}
-    store, link = MemoryStore(), context.instances.link if context.scenario.work.live_moves else None
+    store, moving = MemoryStore(), context.instances.link.ports_of if context.scenario.work.live_moves else None
     for number in range(1, fleet.daemons + 1):
         daemon = BcdNode.make(f"d{number}", parts=context.node_parts, clock=SimulatedClock(loop))
         context.nodes.append(daemon)
         if context.scenario.work.instance_every_s:
-            daemon.host = context.instances.hosts[daemon.node_id] = MemoryHost(daemon.clock, store, link)
+            daemon.host = context.instances.hosts[daemon.node_id] = MemoryHost(daemon.clock, store, moving)
             # Slow enough for a crash or a newer entry to come in the middle of a step.
             daemon.host.delays_s = {"copy": 4, "start": 1, "stop": 1, "discard": 0.5, "write": 0.05, "upload": 2}
-            if link is not None:
+            if moving is not None:
                 daemon.host.delays_s |= {"copy": 1, "send": 1, "paused_ms": 0.5, "finish": 1, "resume": 0.5}
         if context.scenario.work.gpu_fault_every_s:
             gpus = failing_gpus.WitnessedGpus(4, seed=daemon.node_id, now_ms=context.server.now_ms)
