@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from bettercompute.api import spec_json
 from bettercompute.api_access import profile
 from bettercompute.billing import amounts
-from bettercompute.capacity import addresses, backup_manifests, entries, rules
+from bettercompute.capacity import addresses, backup_manifests, entries, private_cards, rules
 from bettercompute.capacity.image_header import read_header
 from bettercompute.cli import service_environment, times
 from bettercompute.cli.instances import guest_files
@@ -781,6 +781,7 @@ TARGETS = {
     "libvirt_reply": Target(
         lambda data: libvirt_rpc.Reply(data).numbers(), lambda: [libvirt_rpc.parameters({"downtime": 80, "uri": "a"})]
     ),
+    "private_range": Target(lambda data: private_cards.parse_range(_text(data)), lambda: [b"10.0.0.0/24"]),
     "selector": Target(selector, lambda: [b"gpu=h100,site!=x"]),
     "stream_frames": Target(
         lambda data: [(frame.cause, frame.credit_bytes) for frame in stream_frames.decode_frames(data)],

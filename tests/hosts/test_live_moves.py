@@ -143,6 +143,26 @@ def test_a_guest_with_uefi_moves(pair, times):
     pair.provider.run("instances", "delete", "efi", *WAIT)
 
 
+def test_a_real_guest_has_its_private_card_on_each_host(pair):
+    def bridged(host):
+        listed = json.loads(host.machine.network.run("ip", "-json", "link"))
+        return sorted(one["ifname"][:4] for one in listed if "master" in one and "LOWER_UP" in one["flags"])
+
+    pair.provider.run("networks", "add", "backend", "--private", "--range", "10.0.0.0/24")
+    for name in ("stays", "goes"):
+        pair.create(name, "sector", "--join", "backend", "--node", "host-1")
+    old, new = pair.sides("goes")
+    assert (bridged(old), "bclink" in old.machine.network.ip("link show")) == (["bcpn", "bcpn"], False)
+    pair.provider.run("instances", "move", "goes", "--live", *WAIT)
+    until(lambda: bridged(old) == bridged(new) == ["bcpn", "bcvx"], what="the network")
+    xml = new.machine.virsh("dumpxml", new.machine.virsh("list", "--name"))
+    assert ("52:55:0a:00:00:02" in xml, "<mtu size='1350'/>" in xml, pair.echoes("goes")) == (True, True, True)
+    pair.provider.run("instances", "set", "goes", "--leave", "backend", "--restart", "--shutdown-timeout", "1s", *WAIT)
+    until(lambda: (bridged(old), bridged(new)) == (["bcpn"], []), what="the end of the card")
+    pair.provider.run("instances", "delete", "stays", "goes", *WAIT)
+    pair.provider.run("networks", "remove", "backend", "--private")
+
+
 def cancel(pair, old, new):
     pair.provider.run("instances", "move", "web", "--cancel")
 

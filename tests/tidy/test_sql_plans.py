@@ -34,6 +34,7 @@ SMALL = {
     "secrets": "operators' secrets, up to 10,000",
     "bmc_commands": "commands for BMCs that have not ended",
     "networks": "operators' pools of addresses",
+    "private_news": "changes that the controller takes within a second",
     "port_profiles": "kinds of switches",
     "stores": "backup stores, up to 100",
     "backup_plans": "plans, up to 500",
@@ -172,6 +173,10 @@ INSERT INTO instances (instance_id, allocation_id, entry, name, owner, state, cr
   SELECT 'i' || i, 'a' || i, 'x', 'vm' || i, 'o' || i % 5000, 'running', 'ops' FROM generate_series(1, {NODES}) i;
 INSERT INTO addresses (address, network, instance_id)
   SELECT '10.0.0.0'::inet + i, 'nat', 'i' || i FROM generate_series(1, {NODES}) i;
+INSERT INTO private_networks (network_id, owner, name, range, number, created_by)
+  SELECT 'p' || i, 'o' || i % 5000, 'net' || i, '10.0.0.0/24', i, 'ops' FROM generate_series(1, {NODES}) i;
+INSERT INTO private_members SELECT 'p' || i, '10.0.0.1', 'i' || i FROM generate_series(1, {NODES}) i;
+INSERT INTO private_hosts SELECT 'p' || i, 'n' || i, 'x' FROM generate_series(1, {NODES}) i;
 INSERT INTO usage SELECT 'a' || i, current_date - i % 400, 'i' || i, 1, 1, 1, 1 FROM generate_series(1, {NODES}) i;
 INSERT INTO instance_samples SELECT compute_now(), 1, 1, 1, 1, 1, 1, 0, instance_id FROM instances;
 INSERT INTO images (name, owner, url, sha256, format, firmware, created_by, backup_of)

@@ -27,7 +27,7 @@ from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.billing.charges import start_ms
 from bettercompute.billing.meters import Kind
-from bettercompute.capacity import entries, rules
+from bettercompute.capacity import entries, private_cards, rules
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.deliveries import DAY_MS
 from bettercompute.capacity.placement import Demand
@@ -42,6 +42,7 @@ from bettercompute.models.instances import (
     PasswordRequest,
     PasswordShape,
     PlacingRequest,
+    PrivateCardShape,
     RebuildRequest,
     RescueRequest,
     ReservedShape,
@@ -190,6 +191,7 @@ async def create_instance(request: InstanceRequest, context: Context, caller: _C
         user_data=base64.b64decode(request.user_data or ""),
         settings=_settings(request, sized_by_plan=bool(request.plan)),
         placing=placing,
+        join=request.join,
         order=Order(
             plan=request.plan or "",
             hostname=request.hostname or "",
@@ -222,6 +224,10 @@ async def update_instance(
         changed = await lifecycle.update(
             asker, transaction, instance, settings, plan=request.plan, restart=request.restart
         )
+        if request.join or request.leave:
+            changed = await lifecycle.connect(
+                asker, transaction, changed, join=request.join, leave=request.leave, restart=request.restart
+            )
         return await lifecycle.change(asker, transaction, changed, "start") if request.start else changed
 
     return await once(InstanceShape, _shaped(_with_plan(work, backup_plan, context, caller, why=why), caller))
@@ -458,6 +464,10 @@ def instance_shape(
         hostname=entry.hostname,
         reference=entry.reference,
         gpu_model=instance.gpu_model,
+        private_networks=[
+            PrivateCardShape(name=card.name, address=card.address, mac_address=private_cards.mac_address(card))
+            for card in entry.private_cards
+        ],
         left_over=entry.left_over,
     )
 

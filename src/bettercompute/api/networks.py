@@ -26,7 +26,7 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.networks import Network
 from bettercompute.text.quoting import shown
 
-__all__ = ["router"]
+__all__ = ["check_name", "router"]
 
 _NAME = re.compile("[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 # JavaScript's numbers are exact up to here, and an IPv6 range may have more addresses.
@@ -82,12 +82,7 @@ async def add_network(
     request: NetworkRequest, context: Context, caller: Annotated[Principal, Depends(require(Role.ADMIN))], once: Once
 ) -> NetworkShape:
     """Add a network. Its ranges may overlap no other range."""
-    if not _NAME.fullmatch(request.name):
-        raise refuse(
-            Reason.BAD_REQUEST,
-            f"{shown(request.name)} is not a name for a network: use up to 63 lower-case letters, digits and hyphens, "
-            "beginning and ending with a letter or digit",
-        )
+    check_name(request.name)
     selector = request.selector.strip()
     if selector:
         await selector_keys.parse_for_nodes(context.database, selector)
@@ -151,6 +146,16 @@ async def remove_network(
 ) -> None:
     """Remove a network of which no instance has an address."""
     await networks.remove(context, name, removed_by=caller.name)
+
+
+def check_name(name: str) -> None:
+    """Refuse what is no name for a network."""
+    if not _NAME.fullmatch(name):
+        raise refuse(
+            Reason.BAD_REQUEST,
+            f"{shown(name)} is not a name for a network: use up to 63 lower-case letters, digits and hyphens, "
+            "beginning and ending with a letter or digit",
+        )
 
 
 def _nameservers(texts: Sequence[str]) -> tuple[str, ...]:

@@ -23,6 +23,7 @@ __all__ = [
     "Settings",
     "apply",
     "cancel_rebuild",
+    "change_cards",
     "could_not_rebuild",
     "cut_power",
     "delete",
@@ -250,6 +251,18 @@ def apply(
     # A guest that is off would otherwise show `starting` until its host answers, and a start would do nothing.
     if entry.suspended or (state is State.OFF and entry.SerializeToString(deterministic=True) != before):
         entry.state = messages.INSTANCE_STATE_STOPPED
+
+
+def change_cards(entry: messages.InstanceSpec, state: State, *, may_restart: bool) -> None:
+    """Let a guest whose private cards change boot with them."""
+    _check_usable(entry, state)
+    if state is State.OFF:
+        entry.state = messages.INSTANCE_STATE_STOPPED
+    if entry.state == messages.INSTANCE_STATE_STOPPED:
+        return
+    if not may_restart:
+        raise _conflict(entry, f"is {state}, and joins or leaves a private network only with a boot: add --restart")
+    restart(entry, state)
 
 
 def _resize(

@@ -9,7 +9,16 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from bettercompute.capacity import backup_chains, backup_store, hardware, images, rules, settings, snapshots
+from bettercompute.capacity import (
+    backup_chains,
+    backup_store,
+    hardware,
+    images,
+    private_cards,
+    rules,
+    settings,
+    snapshots,
+)
 from bettercompute.capacity.defaults import DEFAULT_MEMORY_BYTES
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -237,6 +246,8 @@ def check_entry(entry: messages.InstanceSpec) -> None:
         raise _refuse("it would cut the power at later stops")
     if not snapshots.are_valid(entry):
         raise _refuse("its snapshots are not in the form that the control plane writes")
+    if not private_cards.are_valid(entry):
+        raise _refuse("its private cards are not in the form that the control plane writes")
     check_name(entry.name)
     check_owner(entry.owner)
     check_order(entry)

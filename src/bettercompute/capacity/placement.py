@@ -193,6 +193,7 @@ def demand_of(entry: messages.InstanceSpec) -> Demand:
         capabilities.INSTANCE_NETWORK_POLICY: bool(entry.network_policy.ingress or entry.network_policy.egress),
         **dict.fromkeys(settings.capabilities_of(entry), True),
         capabilities.INSTANCE_VOLUMES: bool(volumes),
+        capabilities.INSTANCE_PRIVATE_NETWORKS: bool(entry.private_cards),
         capabilities.INSTANCE_SEED_OPTIONS: bool(entry.hostname or entry.ssh_password),
         capabilities.INSTANCE_BACKUP_CHAINS: not entry.made and bool(backup_chains.id_in(entry.image.url)),
     }

@@ -50,7 +50,9 @@ _JOBS: Final = {
             f"{_CLI}.instances.capacity:app", "The hosts of instances and GPUs, and their free room."
         ),
         "images": LazyCommand(f"{_CLI}.instances.images:app", "The disk images that instances are made from."),
-        "networks": LazyCommand(f"{_CLI}.instances.networks:app", "The address pools of instances."),
+        "networks": LazyCommand(
+            f"{_CLI}.instances.networks:app", "The address pools of instances, and private networks."
+        ),
         "backup-plans": LazyCommand(f"{_CLI}.instances.backup_plans:app", "Daily backups, and how long they stay."),
         "stores": LazyCommand(f"{_CLI}.instances.stores:app", "The buckets and web servers that hold backups."),
     },

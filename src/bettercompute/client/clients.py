@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from bettercompute.client.networks import Networks
     from bettercompute.client.nodes import Nodes
     from bettercompute.client.port_profiles import PortProfiles
+    from bettercompute.client.private_networks import PrivateNetworks
     from bettercompute.client.rollouts import Rollouts
     from bettercompute.client.runs import Runs
     from bettercompute.client.usage import Usage
@@ -182,6 +183,13 @@ class _Client(Area[Transport]):
         from bettercompute.client.networks import Networks
 
         return Networks(self._session)
+
+    @cached_property
+    def private_networks(self) -> PrivateNetworks[Transport]:
+        """Ethernet segments of one owner."""
+        from bettercompute.client.private_networks import PrivateNetworks
+
+        return PrivateNetworks(self._session)
 
     @cached_property
     def nodes(self) -> Nodes[Transport]:

@@ -11,8 +11,9 @@ from typing import Final
 from bettercompute.controllers.subjects import SubjectLoop
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import hosts
+from bettercompute.services.instances import hosts, private_networks
 from bettercompute.store import bookings
+from bettercompute.store.private_networks import has_news
 
 __all__ = ["NAME", "InstancesController"]
 
@@ -37,6 +38,8 @@ class InstancesController:
     async def reconcile(self) -> bool:
         """Take a step for each host that is marked, or on which a booking is due. Return whether some had to wait."""
         await bookings.mark_due(self._context.database)
+        if await has_news(self._context.database):
+            await self._context.database.retrying(private_networks.spread_news)
         return await self._hosts.run(await room.marked(self._context.database, limit=_HOSTS_MAX))
 
     async def _step(self, node_id: str) -> bool:

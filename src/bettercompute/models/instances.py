@@ -13,7 +13,7 @@ from bettercompute.capacity.defaults import DEFAULT_MEMORY_BYTES, DEFAULT_NETWOR
 from bettercompute.models.fields import Body, Id, LowerText, NodeId, Storable, Text
 from bettercompute.models.model import Model, OneOf, Time
 from bettercompute.models.nodes import Selector
-from bettercompute.protocol.limits import MAX_BIGINT
+from bettercompute.protocol.limits import MAX_BIGINT, MAX_PRIVATE_CARDS
 
 __all__ = [
     "BackupRequest",
@@ -24,6 +24,7 @@ __all__ = [
     "PasswordRequest",
     "PasswordShape",
     "PlacingRequest",
+    "PrivateCardShape",
     "RebuildRequest",
     "RescueRequest",
     "ReservedShape",
@@ -146,6 +147,8 @@ class InstanceRequest(PlacingRequest):
     """What your shop calls the order. Lists filter by it, and the ledger's lines have it."""
     over_quota: bool = False
     """Do it even if the owner has no quota left. Not for customers."""
+    join: list[Text] = Field(default_factory=list, max_length=MAX_PRIVATE_CARDS)
+    """Private networks of its owner, each as `NAME` or `NAME=ADDRESS`."""
 
 
 class SettingsRequest(Body):
@@ -189,8 +192,12 @@ class SettingsRequest(Body):
     """The plan that backs it up. Empty: none, and the backups that it has stay."""
     plan: Text | None = None
     """Another plan, whose size and limits it gets. Empty: none, and it keeps its size."""
+    join: list[Text] = Field(default_factory=list, max_length=MAX_PRIVATE_CARDS)
+    """Private networks of its owner, each as `NAME` or `NAME=ADDRESS`. A running guest needs `restart`."""
+    leave: list[Text] = Field(default_factory=list, max_length=MAX_PRIVATE_CARDS)
+    """The names of private networks. A running guest needs `restart`."""
     restart: bool = False
-    """If the guest runs and its size changes, restart it. Without room on its host, it runs on untouched."""
+    """If the guest runs and its size or cards change, restart it. Without room on its host, it runs on untouched."""
     start: bool = False
     """Start it afterwards, unless it runs."""
     over_quota: bool = False
@@ -242,6 +249,17 @@ class VolumeShape(Model):
     """Such as `vol-1a2b3c4d`. The guest sees it as the disk's serial."""
     size_bytes: int
     """The size that the guest sees."""
+
+
+class PrivateCardShape(Model):
+    """A network card of an instance in a private network."""
+
+    name: str
+    """The network's."""
+    address: str
+    """The instance's address with the length of the range, such as `10.0.0.5/24`."""
+    mac_address: str
+    """By this the guest finds the card."""
 
 
 class SnapshotShape(Model):
@@ -401,6 +419,8 @@ class InstanceShape(Model):
     """Of the GPUs that it has for good."""
     left_over: bool = False
     """A move or a repair has left it behind. Until it is started, it costs nothing and needs no quota."""
+    private_networks: list[PrivateCardShape] = Field(default_factory=list)
+    """Its further network cards."""
 
 
 class PasswordShape(InstanceShape):

@@ -1,10 +1,10 @@
-"""The answers of `/v1/networks`."""
+"""The answers of `/v1/networks` and `/v1/private-networks`."""
 
 from __future__ import annotations
 
 from bettercompute.models.model import Model
 
-__all__ = ["NetworkShape"]
+__all__ = ["MemberShape", "NetworkShape", "PrivateNetworkShape"]
 
 
 class NetworkShape(Model):
@@ -24,3 +24,35 @@ class NetworkShape(Model):
     """How many instances it has addresses for. With both families, the scarcer one counts."""
     addresses_used: int
     """How many of `addresses_total` instances have."""
+
+
+class MemberShape(Model):
+    """An instance in a private network."""
+
+    instance_id: str
+    """The instance."""
+    name: str
+    """The instance's name."""
+    address: str
+    """Its address in the network."""
+
+
+class PrivateNetworkShape(Model):
+    """An Ethernet segment of one owner, across hosts."""
+
+    network_id: str
+    """A UUID. Later networks have greater ones."""
+    name: str
+    """What an instance names in `join`. Each owner may have one of a name."""
+    owner: str
+    """Only this customer's instances can join it. Empty: only those without an owner."""
+    range: str
+    """Its addresses, as CIDR."""
+    mtu: int
+    """The largest packet that passes."""
+    addresses_total: int
+    """How many instances it has addresses for."""
+    addresses_used: int
+    """How many instances are in it."""
+    members: list[MemberShape] | None = None
+    """Those instances, by address. Null in lists."""

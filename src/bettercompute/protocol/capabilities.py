@@ -51,6 +51,7 @@ INSTANCE_BACKUP_CHAINS = "instance.backup-chains"
 INSTANCE_SNAPSHOTS = "instance.snapshots"
 INSTANCE_SEED_OPTIONS = "instance.seed-options"
 INSTANCE_LIVE_MOVE = "instance.live-move"
+INSTANCE_PRIVATE_NETWORKS = "instance.private-networks"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +109,9 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
             ),
             Capability(INSTANCE_SEED_OPTIONS, _INSTANCE_HOST, "an instance with `--hostname` or `--ssh-password`"),
             Capability(INSTANCE_LIVE_MOVE, "a host with libvirt and wireguard-tools", "`instances move --live`"),
+            Capability(
+                INSTANCE_PRIVATE_NETWORKS, "a host with libvirt and wireguard-tools", "an instance with `--join`"
+            ),
             Capability(INSTANCE_SNAPSHOTS, "a host with libvirt and qemu-storage-daemon", "`instances snapshot`"),
         )
     }

@@ -80,6 +80,7 @@ MAX_ADDRESSES = 64
 # Of one instance: public keys, volumes, and rules in each direction.
 MAX_SSH_KEYS = 16
 MAX_VOLUMES = 16
+MAX_PRIVATE_CARDS = 4
 MAX_SNAPSHOTS = 3
 MAX_NETWORK_RULES = 64
 # Name servers of a network.

@@ -69,6 +69,7 @@ COUNTS: Mapping[str, int] = {
     "InstanceSnapshot.volume_ids": limits.MAX_VOLUMES,
     "InstanceSpec.device_ids": limits.MAX_LABELS,
     "InstanceSpec.networks": limits.MAX_ADDRESSES,
+    "InstanceSpec.private_cards": limits.MAX_PRIVATE_CARDS,
     "InstanceSpec.snapshots": limits.MAX_SNAPSHOTS,
     "InstanceSpec.ssh_authorized_keys": limits.MAX_SSH_KEYS,
     "InstanceSpec.volumes": limits.MAX_VOLUMES,

@@ -15,7 +15,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.unknown_node import no_node
 from bettercompute.session import node_locks as rules
 from bettercompute.session.node_locks import Revocation
-from bettercompute.store import followers, node_locks, nodes, outbox, rollouts
+from bettercompute.store import followers, node_locks, nodes, outbox, private_networks, rollouts
 from bettercompute.store.database import Transaction
 from bettercompute.store.node_locks import RevokedWork
 from bettercompute.store.nodes import Node
@@ -39,6 +39,7 @@ async def revoke(context: ServiceContext, *, node_id: str, revoked_by: str, reas
     """End the node's identity: its session, its certificates and its unsent commands. The machine may join again."""
     async with _node_transaction(context, node_id) as transaction:
         await identities.count_ending(transaction, node_id=node_id)
+        await private_networks.set_host(transaction, node_id, network_ids=())
         return await revoke_in(context, transaction, node_id=node_id, revoked_by=revoked_by, reason=reason)
 
 

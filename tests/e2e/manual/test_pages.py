@@ -115,6 +115,11 @@ def test_live_moves(page):
     page.start_stack("--runtime", "files", "--nodes", "2")
 
 
+@plays("private-networks.md", commands=6)
+def test_private_networks(page):
+    page.start_stack("--runtime", "files", "--nodes", "2")
+
+
 @plays("accounts.md", commands=9)
 def test_accounts(page):
     page.start_stack("--runtime", "files")

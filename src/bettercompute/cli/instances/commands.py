@@ -75,6 +75,7 @@ def create(
     ssh_password: Annotated[bool, typer.Option("--ssh-password", help="Let SSH take that password.")] = False,
     reference: Annotated[str | None, typer.Option(help="What your shop calls the order.")] = None,
     over_quota: options.OverQuota = False,
+    join: options.Join = None,
 ) -> None:
     """Create an instance on a host that has room, and start it.
 
@@ -121,6 +122,7 @@ def create(
             "password": read_password(password_file, option="--password-file"),
             "ssh_password": ssh_password or None,
             "reference": reference,
+            "join": split(join),
             "over_quota": over_quota or None,
         }
     )
@@ -328,9 +330,11 @@ def set_instance(
     why: Why = None,
     backup_plan: options.BackupPlan = None,
     plan: Annotated[str | None, typer.Option(help="Another plan, with its size and limits, or `none`.")] = None,
-    restart: Annotated[bool, typer.Option("--restart", help="Restart a running guest for its new size.")] = False,
+    restart: Annotated[bool, typer.Option("--restart", help="Restart a running guest for new sizes or cards.")] = False,
     start: Annotated[bool, typer.Option("--start", help="Start it afterwards, as after a suspension.")] = False,
     over_quota: options.OverQuota = False,
+    join: options.Join = None,
+    leave: Annotated[list[str] | None, typer.Option(metavar="NETWORK", help="Leave a private network.")] = None,
 ) -> None:
     """Change an instance's plan, sizes, volumes, rules, limits or backup plan.
 
@@ -364,6 +368,8 @@ def set_instance(
             "suspended": suspended,
             "backup_plan": options.plan_named(backup_plan),
             "plan": options.plan_named(plan),
+            "join": split(join),
+            "leave": split(leave),
         }
     )
     if not request:
@@ -378,6 +384,11 @@ def set_instance(
         if volumes or grow_volume or remove_volume:
             listed = ", ".join(f"{one['volume_id']} ({format_size(one['size_bytes'])})" for one in changed["volumes"])
             output.note(f"{changed['name']} has the volumes: {listed or 'none'}")
+        for card in changed["private_networks"] if join else ():
+            output.note(
+                f"{changed['name']} is in {card['name']}: in the guest, give the card {card['mac_address']} the "
+                f"address {card['address']}, unless it has it"
+            )
         if backup_plan is not None:
             output.note(f"{changed['name']} has the backup plan: {views.plan_of(changed) or 'none'}")
         return changed

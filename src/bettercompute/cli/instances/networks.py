@@ -10,13 +10,15 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.instances import private_networks
 from bettercompute.cli.instances.changes import post, remove_each
 from bettercompute.cli.instances.options import NoWait, given, split
+from bettercompute.cli.instances.private_networks import Owner, Private
 from bettercompute.cli.options import Api, Json, Wide
 
 __all__ = ["app"]
 
-app = typer.Typer(no_args_is_help=True, help="The address pools of instances.")
+app = typer.Typer(no_args_is_help=True, help="The address pools of instances, and private networks.")
 
 
 @app.command()
@@ -38,14 +40,24 @@ def add(
     _wait: NoWait = None,
     api: Api = None,
     json: Json = False,
+    private: Private = False,
+    owner: Owner = None,
 ) -> None:
-    """Add a pool of addresses.
+    """Add a pool of addresses, or a private network.
 
     \b
     Examples:
       better-compute networks add public --range 203.0.113.8/29 --range 2001:db8:1::/56 --selector rack=7
       better-compute networks add office --range 192.0.2.100-192.0.2.150 --nameserver 192.0.2.1
+      better-compute networks add backend --private --owner acme --range 10.0.0.0/24
     """
+    if private:
+        if nat or selector is not None or nameservers:
+            raise typer.BadParameter("a private network has no router: leave --nat, --selector and --nameserver out")
+        private_networks.add(ApiClient.from_environment(api), name, split(ranges) or (), owner=owner, json=json)
+        return
+    if owner is not None:
+        raise typer.BadParameter("only a private network has an owner: add --private")
     request = {
         "name": name,
         "ranges": split(ranges),
@@ -130,8 +142,13 @@ def _show(network: Mapping[str, Any]) -> None:
 
 
 @app.command("list")
-def list_networks(api: Api = None, json: Json = False, wide: Wide = False) -> None:
-    """List networks, and how many of their addresses are in use."""
+def list_networks(
+    api: Api = None, json: Json = False, wide: Wide = False, private: Private = False, owner: Owner = None
+) -> None:
+    """List pools or private networks, and how many of their addresses are in use."""
+    if private or owner is not None:
+        private_networks.print_list(ApiClient.from_environment(api), owner=owner, json=json, wide=wide)
+        return
     found = ApiClient.from_environment(api).pages("/v1/networks")
     if json:
         for network in found:
@@ -158,9 +175,16 @@ def list_networks(api: Api = None, json: Json = False, wide: Wide = False) -> No
 
 @app.command()
 def show(
-    name: Annotated[str, typer.Argument(help="As `networks list` shows it.")], api: Api = None, json: Json = False
+    name: Annotated[str, typer.Argument(help="As `networks list` shows it.")],
+    api: Api = None,
+    json: Json = False,
+    private: Private = False,
+    owner: Owner = None,
 ) -> None:
     """Show a network."""
+    if private or owner is not None:
+        private_networks.show(ApiClient.from_environment(api), name, owner=owner, json=json)
+        return
     network = ApiClient.from_environment(api).get(path_of("networks", name))
     if json:
         output.print_json(network)
@@ -183,6 +207,11 @@ def remove(
     _wait: NoWait = None,
     api: Api = None,
     json: Json = False,
+    private: Private = False,
+    owner: Owner = None,
 ) -> None:
     """Remove networks in which no instance has an address."""
+    if private or owner is not None:
+        private_networks.remove(ApiClient.from_environment(api), name, owner=owner, json=json)
+        return
     remove_each(ApiClient.from_environment(api), "networks", name, json=json)

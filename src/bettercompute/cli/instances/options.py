@@ -180,6 +180,10 @@ ShutdownTimeout = Annotated[
 BackupPlan = Annotated[
     str | None, typer.Option("--backup-plan", metavar="PLAN", help="Back it up by this plan, or by `none`.")
 ]
+Join = Annotated[
+    list[str] | None,
+    typer.Option("--join", metavar="NETWORK[=ADDRESS]", help="A private network of its owner; may be repeated."),
+]
 OverQuota = Annotated[bool, typer.Option("--over-quota", help="Do it even if the owner has no quota left.")]
 PasswordFile = Annotated[
     str | None, typer.Option("--password-file", metavar="FILE", help="Root's password is in this file; - reads stdin.")

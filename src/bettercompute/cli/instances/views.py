@@ -131,6 +131,9 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "backup plan": plan_of(instance),
             "network": instance["network"],
             "addresses": ", ".join(instance["addresses"]),
+            "private networks": "\n".join(
+                f"{one['name']}  {one['address']}  {one['mac_address']}" for one in instance.get("private_networks", ())
+            ),
             "allow": ", ".join(instance["allow"]),
             "deny out": ", ".join(instance["deny_out"]),
             "limits": ", ".join(limits),

@@ -100,6 +100,10 @@ function overview(one) {
     facts({
       addresses: one.addresses.length > 0 &&
         [one.addresses.join(", "), h("span", { class: "quiet" }, ` in ${one.network}`)],
+      "private networks": one.private_networks.length > 0 &&
+        one.private_networks.map((/** @type {any} */ card) =>
+          h("div", null, card.address, h("span", { class: "quiet" }, ` in ${card.name}, ${card.mac_address}`))
+        ),
       owner: !customer() && ownerLink(one.owner),
       "host name": one.hostname,
       reference: one.reference,

@@ -12,6 +12,7 @@ import ipaddress
 import json
 import re
 
+from bettercompute.capacity import private_cards
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.protocol import messages
@@ -83,7 +84,17 @@ def _network_config(entry: messages.InstanceSpec, seed: Seed) -> dict[str, objec
         subnets[0]["dns_nameservers"] = nameservers
     # Of version 2 and its routes, most renderers lose or garble the IPv6 default route.
     card = {"type": "physical", "name": "eth0", "mac_address": network.mac_address.lower(), "subnets": subnets}
-    return {"version": 1, "config": [card]}
+    further = [
+        {
+            "type": "physical",
+            "name": f"eth{one.slot + 1}",
+            "mac_address": private_cards.mac_address(one),
+            "mtu": private_cards.MTU,
+            "subnets": [{"type": "static", "address": one.address}],
+        }
+        for one in entry.private_cards
+    ]
+    return {"version": 1, "config": [card, *further]}
 
 
 def _nvlink_hook(seed: Seed) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from string import ascii_lowercase
 from xml.etree.ElementTree import Element, SubElement, fromstring, indent, tostring
 
+from bettercompute.capacity import private_cards
 from bettercompute.capacity.hardware import first_uuid, is_machine_type, machine_uuid
 from bettercompute.daemon.instances.passthrough import Card
 from bettercompute.daemon.instances.runtime import Plan, cpu_weight
@@ -126,6 +127,7 @@ def domain_xml(
             # libvirt adds vhost wherever the host has it.
             _add(interface, "driver", queues=plan.tap.queues)
         _add(interface, "rom", enabled="no")
+    _add_private_cards(devices, entry)
     _add_cards(devices, cards)
     serial = _add(devices, "serial", type="unix")
     _add(serial, "source", mode="bind", path=serial_socket)
@@ -200,6 +202,18 @@ def _add_firmware(domain: Element, plan: Plan, cards: Sequence[Card]) -> None:
         arguments = _add(domain, "qemu:commandline")
         for argument in ("-fw_cfg", f"name=opt/ovmf/X-PciMmio64Mb,string={window_mib}"):
             _add(arguments, "qemu:arg", value=argument)
+
+
+def _add_private_cards(devices: Element, entry: messages.InstanceSpec) -> None:
+    for card in entry.private_cards:
+        interface = _add(devices, "interface", type="ethernet")
+        _add(interface, "mac", address=private_cards.mac_address(card))
+        _add(interface, "target", dev=private_cards.tap_name(entry.allocation_id, card), managed="no")
+        _add(interface, "model", type="virtio")
+        _add(interface, "mtu", size=private_cards.MTU)
+        _add(interface, "rom", enabled="no")
+        # With a place that libvirt chooses, the card would move the disks to other PCI addresses.
+        _add(interface, "address", type="pci", domain=0, bus=0, slot=17 + card.slot, function=0)
 
 
 def _add_cards(devices: Element, cards: Sequence[Card]) -> None:

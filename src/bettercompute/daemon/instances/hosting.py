@@ -21,7 +21,7 @@ from bettercompute.protocol import capabilities, messages
 if TYPE_CHECKING:
     from bettercompute.daemon.config import DaemonConfig
     from bettercompute.daemon.drivers.link import DriverLink
-    from bettercompute.daemon.instances.moving_ports import Link
+    from bettercompute.daemon.instances.moving.wireguard import WireGuardLink
     from bettercompute.daemon.instances.ports import Ports
     from bettercompute.daemon.instances.runtime import Runtime
     from bettercompute.daemon.instances.trial import Trial
@@ -42,6 +42,7 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_BACKUP_CHAINS,
     capabilities.INSTANCE_SNAPSHOTS,
     capabilities.INSTANCE_LIVE_MOVE,
+    capabilities.INSTANCE_PRIVATE_NETWORKS,
 )
 
 
@@ -116,7 +117,7 @@ class LocalHosting:
         elif not self._has_libvirt:
             untold.append(capabilities.INSTANCE_SNAPSHOTS)
         if not (self._pretends or self._has_link):
-            untold.append(capabilities.INSTANCE_LIVE_MOVE)
+            untold += [capabilities.INSTANCE_LIVE_MOVE, capabilities.INSTANCE_PRIVATE_NETWORKS]
         return [name for name in CAPABILITIES if name not in untold]
 
     async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
@@ -152,6 +153,7 @@ class LocalHosting:
         from bettercompute.daemon.instances.internal_snapshots import InternalSnapshots
         from bettercompute.daemon.instances.moving_ports import Moving
         from bettercompute.daemon.instances.network import HostNetwork, tap_name
+        from bettercompute.daemon.instances.network.segments import HostSegments
         from bettercompute.daemon.instances.ports import Ports
         from bettercompute.daemon.instances.records import FileRecords
         from bettercompute.daemon.instances.store import HttpStore
@@ -169,6 +171,7 @@ class LocalHosting:
             chains=FileChains(disks, settings=lambda: means.config().logs, with_libvirt=self._has_libvirt),
             snapshots=InternalSnapshots(disks) if self._has_libvirt else None,
             network=network,
+            segments=HostSegments(self._link),
             records=FileRecords(self._folder),
             other_runtimes=self._others,
             store=HttpStore(lambda: means.config().logs),
@@ -203,8 +206,8 @@ class LocalHosting:
         return self._has_libvirt and link_identity.has_programs()
 
     @functools.cached_property
-    def _link(self) -> Link:
-        """A check shares it with the moves that run meanwhile."""
+    def _link(self) -> WireGuardLink:
+        """Moves, private networks and the check share it."""
         from bettercompute.daemon.instances.moving.wireguard import WireGuardLink
 
         return WireGuardLink(self._config.state_dir / link_identity.KEY_FILE)

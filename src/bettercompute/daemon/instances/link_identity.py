@@ -16,7 +16,7 @@ from bettercompute.pki.durable_files import LocalFiles, replace_file
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import LINK_KEY_BYTES
 
-__all__ = ["KEY_FILE", "has_programs", "own_link", "private_key"]
+__all__ = ["KEY_FILE", "has_programs", "own_link", "private_key", "public_key"]
 
 KEY_FILE: Final = "link.key"
 # No packet is sent to these. They stand for any place behind the default routes.
@@ -36,15 +36,20 @@ def private_key(file: Path) -> bytes:
     return key
 
 
+def public_key(file: Path) -> bytes:
+    """Return what other hosts know this one by. Raises `OSError`."""
+    return X25519PrivateKey.from_private_bytes(private_key(file)).public_key().public_bytes_raw()
+
+
 def own_link(settings: InstancesSettings, state_dir: Path) -> messages.HostLink | None:
     """Return what the host signs into its report. None: it has no address to offer, or cannot store a key."""
     if not (endpoint := settings.link_endpoint or _uplink_address(settings)):
         return None
     try:
-        public_key = X25519PrivateKey.from_private_bytes(private_key(state_dir / KEY_FILE)).public_key()
+        key = public_key(state_dir / KEY_FILE)
     except OSError:
         return None  # the host must still report its room
-    return messages.HostLink(public_key=public_key.public_bytes_raw(), endpoint=parse_endpoint(endpoint))
+    return messages.HostLink(public_key=key, endpoint=parse_endpoint(endpoint))
 
 
 def _uplink_address(settings: InstancesSettings) -> str:

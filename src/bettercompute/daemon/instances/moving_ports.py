@@ -13,9 +13,25 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 from bettercompute.daemon.instances.runtime import Disk, Plan, Tap
 from bettercompute.protocol import messages
 
-__all__ = ["INNER_NETWORK", "MEMORY_PORT", "WORDS_PORT", "Ends", "Link", "Migration", "Moving", "Streams", "ends_of"]
+__all__ = [
+    "HOSTS_NETWORK",
+    "INNER_NETWORK",
+    "MEMORY_PORT",
+    "VXLAN_PORT",
+    "WORDS_PORT",
+    "Ends",
+    "Link",
+    "Migration",
+    "Moving",
+    "Streams",
+    "address_of",
+    "ends_of",
+]
 
 INNER_NETWORK: Final = IPv6Network("fd6b:6263::/32")
+HOSTS_NETWORK: Final = IPv6Network("fd6b:6264::/32")
+"""Each host of a private network has an address of it."""
+VXLAN_PORT: Final = 4_790
 WORDS_PORT: Final = 51_872
 MEMORY_PORT: Final = 51_873
 
@@ -34,6 +50,11 @@ def ends_of(move: messages.LiveMove) -> Ends:
     pair = INNER_NETWORK.network_address.packed[:4] + hashlib.sha256(move.move_id.encode()).digest()[:11]
     old, new = IPv6Address(pair + b"\1"), IPv6Address(pair + b"\2")
     return Ends(own=new, peer=old) if move.incoming else Ends(own=old, peer=new)
+
+
+def address_of(public_key: bytes) -> IPv6Address:
+    """Return a host's address for private networks. No other host can have it, because that takes its key."""
+    return IPv6Address(HOSTS_NETWORK.network_address.packed[:4] + hashlib.sha256(public_key).digest()[:12])
 
 
 class Link(Protocol):

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import structlog
 
-from bettercompute.capacity.hardware import is_cpu_name
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.instances.checks import is_obeyed
@@ -262,7 +261,7 @@ class InstancesPart:
             fetch_secret=self._secret,
             changed=self._report_due.set,
             lend_devices=self._lend_devices,
-            cpu_model=lambda: model if is_cpu_name(model := self._entries().cpu_model) else "",
+            section=self._entries,
         )
         self._working = asyncio.create_task(self._worker.run(), name="instances")
 

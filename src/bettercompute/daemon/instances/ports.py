@@ -27,6 +27,7 @@ __all__ = [
     "Records",
     "Secret",
     "Seed",
+    "Segments",
     "Store",
     "Traffic",
 ]
@@ -210,6 +211,18 @@ class Network(Protocol):
         ...
 
 
+class Segments(Protocol):
+    """The private networks of a host."""
+
+    async def apply(self, entries: Sequence[messages.InstanceSpec], section: messages.InstancesSection) -> None:
+        """Give each card of these entries its tap, and connect those that the signed section admits."""
+        ...
+
+    async def watch(self, report: Callable[[str], None]) -> None:
+        """Put back what others remove, until cancelled. `report` takes what is wrong, or an empty text."""
+        ...
+
+
 class Records(Protocol):
     """What the worker keeps on disk. A write is atomic and durable. The methods raise `OSError`."""
 
@@ -254,3 +267,4 @@ class Ports:
     chains: Chains | None = None
     snapshots: DiskSnapshots | None = None
     moving: Moving | None = None
+    segments: Segments | None = None

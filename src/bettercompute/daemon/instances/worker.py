@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 
 import structlog
 
+from bettercompute.capacity.hardware import is_cpu_name
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.instances import rules
 from bettercompute.daemon.instances.checks import is_id, is_obeyed, problem_of
@@ -26,12 +27,13 @@ from bettercompute.daemon.tasks import cancel_all, run_all, run_with_background,
 from bettercompute.protocol import messages
 from bettercompute.world import Clock
 
-__all__ = ["FORWARDING_BLOCKED", "RUNTIME_DOWN", "Worker"]
+__all__ = ["FORWARDING_BLOCKED", "LINK_DOWN", "RUNTIME_DOWN", "Worker"]
 
 _log = structlog.get_logger("bcd.instances")
 
 RUNTIME_DOWN: Final = "RuntimeDown"
 FORWARDING_BLOCKED: Final = "ForwardingBlocked"
+LINK_DOWN: Final = "LinkDown"
 
 # Between two looks without a hint of the runtime, and the least between any two.
 _LOOK_S: Final = 30.0
@@ -59,9 +61,13 @@ class Worker:
         fetch_secret: Callable[[str, str], Awaitable[bytes]],
         changed: Callable[[], None],
         lend_devices: Callable[[messages.InstanceSpec], Awaitable[None]] | None = None,
-        cpu_model: Callable[[], str] = str,
+        section: Callable[[], messages.InstancesSection] = messages.InstancesSection,
     ) -> None:
-        """`fetch_secret` takes a reference and an allocation id, and raises `InstanceFailed`."""
+        """`fetch_secret` takes a reference and an allocation id, and raises `InstanceFailed`.
+
+        `section` returns the signed one, for what it says besides its entries.
+        """
+        self._section = section
         self.ports = ports
         self._conditions = conditions
         self._changed = changed
@@ -78,7 +84,7 @@ class Worker:
             look_soon=self._look_due.set,
             report_soon=changed,
             lend_devices=lend_devices,
-            cpu_model=cpu_model,
+            cpu_model=lambda: model if is_cpu_name(model := section().cpu_model) else "",
             is_blocked=lambda entry: any(rules.stands_in_way(one.situation, entry) for one in self._instances.values()),
         )
         self._snapshots = Snapshots(ports, self._around.places)
@@ -102,6 +108,8 @@ class Worker:
         ]
         if not self._loaded:
             return
+        if any(entry.private_cards for entry in self._entries):
+            self._rules_due.set()  # their peers may have changed
         before = (self._named, self._refused)
         self._named, self._refused = {}, {}
         for entry in sorted(self._entries, key=lambda entry: entry.changed_at_ms):
@@ -186,6 +194,7 @@ class Worker:
                 self._keep_rules(),
                 self.ports.network.watch(),
                 self._watch_firewall(),
+                self._watch_segments(),
                 self._keep_books(),
                 self._tidy(),
                 self._remove_abandoned_copies(),
@@ -193,7 +202,7 @@ class Worker:
         finally:
             self._ended.set()
             await cancel_all(*self._tasks.values())
-            for name in (RUNTIME_DOWN, FORWARDING_BLOCKED):
+            for name in (RUNTIME_DOWN, FORWARDING_BLOCKED, LINK_DOWN):
                 self._conditions.set(name, holds=False)
 
     async def save_usage(self) -> None:
@@ -348,6 +357,17 @@ class Worker:
                 if self._has_rules != bool(records):
                     self._has_rules = bool(records)
                     self._firewall_due.set()
+            if self.ports.segments is not None:
+                try:
+                    await self.ports.segments.apply([one.entry for one in records], self._section())
+                except (InstanceFailed, OSError) as error:  # its `watch` tries again, and other guests must start
+                    _log.warning("private networks could not be set up", why=str(error))
+
+    async def _watch_segments(self) -> None:
+        def report(problem: str) -> None:
+            self._conditions.set(LINK_DOWN, holds=bool(problem), reason="link", message=problem)
+
+        await (asyncio.Event().wait() if self.ports.segments is None else self.ports.segments.watch(report))
 
     async def _remove_abandoned_copies(self) -> None:
         while True:

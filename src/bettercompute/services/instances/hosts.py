@@ -22,9 +22,10 @@ from bettercompute.services.bookings import hosts as bookings
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import booked as booked_instances
-from bettercompute.services.instances import live_moves, losses, metering, networks, rows
+from bettercompute.services.instances import live_moves, losses, metering, networks, private_networks, rows
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.store import capacity, conditions, instance_samples, instances
+from bettercompute.store import private_networks as stored_networks
 from bettercompute.store import specs as stored_specs
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Host, Instance
@@ -77,7 +78,7 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
         live = await live_moves.end_forgotten(context, transaction, node_id, live, now_ms=host.now_ms)
     if booked.granted is not None and taken.complete:
         live = await booked_instances.follow(context, transaction, node_id, live, booked.granted, now_ms=host.now_ms)
-    await _publish(context, transaction, node_id, host, sections.compose(live), booked)
+    await _publish(context, transaction, node_id, host, sections.compose(live), booked, is_lost=lost is not None)
     refused = [*taken.refused, *booked.refused]
     more = f"; and {len(refused) - _SHOWN_MAX} more" if len(refused) > _SHOWN_MAX else ""
     message = "; ".join(refused[:_SHOWN_MAX]) + more
@@ -150,6 +151,7 @@ async def _forget(transaction: Transaction, instance_ids: Sequence[str]) -> None
     await metering.forget(transaction, instance_ids)
     for instance_id in instance_ids:
         await networks.release(transaction, instance_id)
+        await stored_networks.leave(transaction, instance_id)  # the next host to name this id is believed
     await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
 
 
@@ -179,11 +181,17 @@ async def _publish(
     host: Host,
     section: messages.InstancesSection,
     booked: bookings.Taken,
+    *,
+    is_lost: bool,
 ) -> None:
     locked = await stored_specs.lock(transaction, node_id=node_id)
     if locked is None:
         return
     current = messages.NodeSpec() if locked.body is None else locked.body.full
+    if current.instances.segments or any(entry.private_cards for entry in section.instances):
+        stated = messages.HostRoom() if host.statement is None or is_lost else host.statement.room
+        link = stated.link if stated.HasField("link") else None
+        await private_networks.write_into(section, transaction, node_id, link=link)
     spec = messages.NodeSpec()
     spec.CopyFrom(current)
     # On a node that hosts nothing and takes nothing, the section is the operators' again.

@@ -29,7 +29,18 @@ from bettercompute.services import owners
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.customers import catalog
-from bettercompute.services.instances import booked, chains, images, moves, networks, relocation, rows, sales, workflows
+from bettercompute.services.instances import (
+    booked,
+    chains,
+    images,
+    moves,
+    networks,
+    private_networks,
+    relocation,
+    rows,
+    sales,
+    workflows,
+)
 from bettercompute.services.instances.sales import NO_ORDER, Order
 from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.services.secrets.stored import SecretStore
@@ -44,6 +55,7 @@ __all__ = [
     "Placing",
     "cancel_rebuild",
     "change",
+    "connect",
     "create",
     "demand",
     "follow_owner",
@@ -121,6 +133,7 @@ async def create(
     settings: Settings,
     placing: Placing,
     order: Order = NO_ORDER,
+    join: Sequence[str] = (),
 ) -> Instance:
     """Find room for an instance and store it. Without a size, its disk is 10 GiB or as large as its image needs.
 
@@ -154,6 +167,10 @@ async def create(
     cure = "give" if plan is None else "choose a plan that has"
     entries.check_fits_image(disk_bytes=entry.root_disk_bytes, image=image, image_bytes=source.disk_bytes, cure=cure)
     needed = await _demand(transaction, entry, placing)
+    if join:
+        _check_unscoped(asker)
+        wanted = (*needed.capabilities, capabilities.INSTANCE_PRIVATE_NETWORKS)
+        needed = replace(needed, runtime=needed.runtime or private_networks.RUNTIME, capabilities=wanted)
     if customer is not None and not asker.over_quota:
         addresses = (
             0 if customer.quotas["addresses"] is None else await networks.public_ipv4s(transaction, placing.network)
@@ -176,6 +193,8 @@ async def create(
     entry.device_ids.extend(placed.device_ids)
     _set_placement(entry, placed)
     entry.networks.append(await networks.lease(transaction, placing.network, instance_id=entry.instance_id))
+    if join:
+        await private_networks.join(transaction, entry, join, node_id=placed.node_id)
     if user_data:
         entry.user_data_ref = await _put_secret(asker, transaction, entry, "user-data", user_data)
     entry.password_ref = await _put_secret(asker, transaction, entry, "password", order.shadow_hash.encode())
@@ -186,6 +205,7 @@ async def create(
         "disk_bytes": entry.root_disk_bytes,
         "addresses": entries.plain_addresses(entry),
     } | ({"device_ids": list(entry.device_ids)} if entry.device_ids else {})
+    details |= {"join": list(join)} if join else {}
     details |= {"booking_id": entry.booking_id} if entry.booking_id else {}
     details |= {key: value for key in ("plan", "hostname", "reference") if (value := getattr(entry, key))}
     return await _store(asker, transaction, entry, node_id=placed.node_id, before=None, verb="create", details=details)
@@ -384,6 +404,42 @@ async def update(
     return await _change(
         asker, transaction, instance, edit, verb="set", details={"values": values}, counts_as=counts_as
     )
+
+
+async def connect(
+    asker: Asker,
+    transaction: Transaction,
+    instance: Instance,
+    *,
+    join: Sequence[str],
+    leave: Sequence[str],
+    restart: bool,
+) -> Instance:
+    """Join and leave private networks. A running guest gets other cards only with `restart`."""
+
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        await private_networks.leave(transaction, entry, leave)
+        if join:
+            _check_unscoped(asker)
+            if not await relocation.claims(transaction, held.node_id, capabilities.INSTANCE_PRIVATE_NETWORKS):
+                cure = f"install wireguard-tools on {held.node_id}, and upgrade or restart its bcd"
+                raise refuse(Reason.CONFLICT, f"the host of instance {entry.name} has no private networks: {cure}")
+            await private_networks.join(transaction, entry, join, node_id=held.node_id)
+        before, after = ([(card.slot, card.address) for card in one.private_cards] for one in (held.entry, entry))
+        if before != after or held.state in (State.DELETING, State.DELETED):
+            changes.change_cards(entry, held.state, may_restart=restart)
+        elif entry.private_cards == held.entry.private_cards:  # only admitted again, so the entry is not written
+            await room.mark(transaction, [held.node_id])
+            await _record(asker, transaction, entry, node_id=held.node_id, verb="set", details=details)
+
+    details = {"values": {name: list(names) for name, names in (("join", join), ("leave", leave)) if names}}
+    return await _change(asker, transaction, instance, edit, verb="set", details=details)
+
+
+def _check_unscoped(asker: Asker) -> None:
+    if asker.labels:
+        problem = "a token that is limited by labels joins no private network, because that may reach beyond them"
+        raise refuse(Reason.ACCESS_DENIED, f"{problem}: use one without labels")
 
 
 async def follow_owner(asker: Asker, transaction: Transaction, instance: Instance, *, suspended: bool) -> Instance:

@@ -15,7 +15,7 @@ from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import booked, networks, rows
+from bettercompute.services.instances import booked, networks, private_networks, rows
 from bettercompute.store import capacity, catalog, instances
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
@@ -122,6 +122,7 @@ async def take_room(
 ) -> messages.InstanceSpec:
     """Insert an allocation on a host whose lock is held, and return the entry as it would be there."""
     placed = await room.place(transaction, replace(needed, node_id=node_id), allocation_id=allocation_id)
+    await private_networks.check_hosts(transaction, entry, node_id=node_id)
     there = messages.InstanceSpec(allocation_id=allocation_id, placement=placed.placement, device_ids=placed.device_ids)
     return handover.housed(entry, like=there)
 
@@ -150,6 +151,7 @@ async def set_aside(
     """
     entry = handover.aside(held.entry, instance_id=context.world.ids.uuid7(), name=name, now_ms=now_ms)
     handover.drop_rebuild(entry)
+    entry.ClearField("private_cards")
     if takes_addresses:
         await networks.adopt(transaction, entry)
     else:

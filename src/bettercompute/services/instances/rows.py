@@ -15,7 +15,7 @@ from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import metering, networks
 from bettercompute.services.secrets import instances as instance_secrets
-from bettercompute.store import instances, outbox
+from bettercompute.store import instances, outbox, private_networks
 from bettercompute.store.database import Transaction
 from bettercompute.store.instances import Instance
 
@@ -74,6 +74,7 @@ async def write(
             await room.set_state(transaction, entry.allocation_id, _ALLOCATION_STATES.get(state, "active"))
         if state is State.DELETED:
             await networks.release(transaction, entry.instance_id)
+            await private_networks.leave(transaction, entry.instance_id)
             await instance_secrets.delete(transaction, instance_id=entry.instance_id)
             if old is not None and old.given_up:
                 await instances.set_given_up(transaction, [entry.allocation_id], given_up=False)

@@ -1,4 +1,4 @@
-"""The port `Link` by WireGuard. The interface, its rules and any process exist only while a guest moves."""
+"""The port `Link` by WireGuard. The interface, its rules and any process exist only while they are needed."""
 
 from __future__ import annotations
 
@@ -6,15 +6,28 @@ import asyncio
 import base64
 import contextlib
 import pwd
+import time
 from asyncio.subprocess import DEVNULL, Process
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.instance_settings import LINK_PORT, parse_endpoint
-from bettercompute.daemon.instances.link_identity import private_key
+from bettercompute.daemon.instances.link_identity import private_key, public_key
 from bettercompute.daemon.instances.moving.libvirt_migration import DISK_PORTS
-from bettercompute.daemon.instances.moving_ports import INNER_NETWORK, MEMORY_PORT, WORDS_PORT, Ends, Streams, ends_of
+from bettercompute.daemon.instances.moving_ports import (
+    HOSTS_NETWORK,
+    INNER_NETWORK,
+    MEMORY_PORT,
+    VXLAN_PORT,
+    WORDS_PORT,
+    Ends,
+    Streams,
+    address_of,
+    ends_of,
+)
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.protocol import messages
@@ -26,6 +39,8 @@ _TABLE: Final = "inet better_compute_link"
 _NO_TABLE: Final = f"table {_TABLE}\ndelete table {_TABLE}\n"
 _QEMU_USERS: Final = ("libvirt-qemu", "qemu")
 _START_S: Final = 10
+# WireGuard shakes hands every 2 minutes, and uses no keys that are older than this.
+_SESSION_S: Final = 180
 
 
 class WireGuardLink:
@@ -34,8 +49,9 @@ class WireGuardLink:
     def __init__(self, key_file: Path) -> None:
         self._key_file = key_file
         self._moves: dict[str, messages.LiveMove] = {}
+        self._peers: Collection[messages.HostLink] | None = None
+        """The other hosts of its private networks. None: it has no such network."""
         self._lock = asyncio.Lock()
-        self._is_up = False
         self._process: Process | None = None
 
     @contextlib.asynccontextmanager
@@ -53,7 +69,23 @@ class WireGuardLink:
                 with contextlib.suppress(ProgramFailed):
                     await run_program("ip", "address", "delete", address, "dev", _INTERFACE)
                 with contextlib.suppress(ProgramFailed):
-                    await (self._configure() if self._moves else self._remove())
+                    await self._follow()
+
+    async def keep(self, peers: Collection[messages.HostLink] | None) -> IPv6Address:
+        """Let these hosts send VXLAN until the next call, or with None end that. Return this host's address."""
+        own = address_of(await asyncio.to_thread(public_key, self._key_file))
+        async with self._lock:
+            self._peers = peers
+            await self._follow()
+            if peers is not None:
+                await run_program("ip", "address", "replace", f"{own}/32", "dev", _INTERFACE, "nodad")
+        return own
+
+    async def silent_keys(self) -> set[bytes]:
+        """Return the peers with which there is no valid session."""
+        listed = await run_program("wg", "show", _INTERFACE, "latest-handshakes")
+        shaken = (line.split() for line in listed.splitlines())
+        return {base64.b64decode(key) for key, at_s in shaken if time.time() - int(at_s) > _SESSION_S}
 
     async def listen(
         self, ends: Ends, port: int, serve: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -65,20 +97,23 @@ class WireGuardLink:
         """Connect to the other host."""
         return await asyncio.open_connection(str(ends.peer), port, local_addr=(str(ends.own), 0))
 
+    async def _follow(self) -> None:
+        await (self._configure() if self._moves or self._peers is not None else self._remove())
+
     async def _configure(self) -> None:
         moves = list(self._moves.values())
-        if not self._is_up:
-            await self._remove()  # what a killed daemon has left
-        await run_program("nft", "-f", "-", stdin=_ruleset(moves).encode())
-        if not self._is_up:
+        await run_program("nft", "-f", "-", stdin=_ruleset(moves, with_vxlan=self._peers is not None).encode())
+        # That of an earlier daemon stays, because private networks go on through it.
+        if not await _answers(_INTERFACE):
+            await remove_interface(_INTERFACE, self._process)
             self._process = await add_interface(_INTERFACE)
-            self._is_up = True
         await run_program("ip", "link", "set", _INTERFACE, "up")
-        text = configuration(await asyncio.to_thread(private_key, self._key_file), moves, port=LINK_PORT)
+        key = await asyncio.to_thread(private_key, self._key_file)
+        text = configuration(key, moves, self._peers or (), port=LINK_PORT)
         await run_program("wg", "syncconf", _INTERFACE, "/dev/stdin", stdin=text.encode())
 
     async def _remove(self) -> None:
-        self._is_up, process, self._process = False, self._process, None
+        process, self._process = self._process, None
         await remove_interface(_INTERFACE, process)
         await run_program("nft", "-f", "-", stdin=_NO_TABLE.encode())
 
@@ -122,23 +157,31 @@ async def _answers(name: str) -> bool:
     return False
 
 
-def configuration(key: bytes, moves: Collection[messages.LiveMove], *, port: int) -> str:
-    """Return the file for `wg` that admits the other hosts of these moves."""
+def configuration(
+    key: bytes, moves: Collection[messages.LiveMove], peers: Collection[messages.HostLink] = (), *, port: int
+) -> str:
+    """Return the file for `wg` that admits these peers, and the other hosts of these moves."""
     lines = ["[Interface]", f"PrivateKey = {base64.b64encode(key).decode()}", f"ListenPort = {port}"]
-    for public_key, endpoint in {move.peer.public_key: move.peer.endpoint for move in moves}.items():
-        addresses = (str(ends_of(move).peer) for move in moves if move.peer.public_key == public_key)
+    admitted = [
+        *((one, address_of(one.public_key)) for one in peers),
+        *((one.peer, ends_of(one).peer) for one in moves),
+    ]
+    by_key = defaultdict[bytes, list[str]](list)
+    for link, address in admitted:
+        by_key[link.public_key].append(str(address))
+    for link in {link.public_key: link for link, _ in admitted}.values():
         lines += [
             "[Peer]",
-            f"PublicKey = {base64.b64encode(public_key).decode()}",
-            f"Endpoint = {parse_endpoint(endpoint)}",
-            f"AllowedIPs = {', '.join(addresses)}",
+            f"PublicKey = {base64.b64encode(link.public_key).decode()}",
+            f"Endpoint = {parse_endpoint(link.endpoint)}",
+            f"AllowedIPs = {', '.join(by_key[link.public_key])}",
             # Both hosts dial, so that a firewall on the uplink need admit only replies.
             "PersistentKeepalive = 5",
         ]
     return "\n".join(lines) + "\n"
 
 
-def _ruleset(moves: Collection[messages.LiveMove]) -> str:
+def _ruleset(moves: Collection[messages.LiveMove], *, with_vxlan: bool) -> str:
     """Keep a move's ports from third hosts, guests and local users, and all other ports from the move's peer."""
     disks, link = f"{DISK_PORTS[0]}-{DISK_PORTS[-1]}", f'"{_INTERFACE}"'
     admitted = [
@@ -147,11 +190,18 @@ def _ruleset(moves: Collection[messages.LiveMove]) -> str:
         for move in moves
         if move.incoming
     ]
+    # The rules of private networks say who may send into which.
+    admitted += [f"iifname {link} ip6 daddr {HOSTS_NETWORK} udp dport {VXLAN_PORT} accept"] if with_vxlan else []
     # QEMU connects to the other host's disks itself.
     for_qemu = [f"oifname {link} meta skuid {user_id} tcp dport {disks} accept" for user_id in _qemu_user_ids()]
     known = "ct state established, related accept"
     chains = {
-        "input": [f"iifname {link} {known}", *admitted, f"iifname {link} drop", f"ip6 daddr {INNER_NETWORK} drop"],
+        "input": [
+            f"iifname {link} {known}",
+            *admitted,
+            f"iifname {link} drop",
+            f"ip6 daddr {{ {INNER_NETWORK}, {HOSTS_NETWORK} }} drop",
+        ],
         "forward": [f"iifname {link} drop", f"oifname {link} drop"],
         "output": [f"oifname {link} {known}", *for_qemu, f"oifname {link} meta skuid != 0 drop"],
     }

@@ -28,11 +28,14 @@ __all__ = [
     "TAPS",
     "Ruleset",
     "Surroundings",
+    "bandwidth_limit",
+    "chain",
     "may_resolve_at",
     "probe_table",
     "removal",
     "ruleset",
     "strangers",
+    "verdict_map",
 ]
 
 TABLE: Final = "bettercompute"
@@ -114,7 +117,7 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
         *_sending(ordered, around),
         *_receiving(ordered),
         *_bandwidth(ordered),
-        *_chain(
+        *chain(
             "nat_guests",
             [f"iifname @nat_taps oifname != {TAPS} masquerade"],
             hook="nat hook postrouting priority srcnat",
@@ -124,7 +127,7 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
     arp = [
         *_set("sources4", "ifname . ipv4_addr", _sources_of(ordered, 4)),
         *_set("gateways", "ipv4_addr . ipv4_addr", _gateways(ordered)),
-        *_chain(
+        *chain(
             "sources",
             [
                 f"iifname != {TAPS} accept",
@@ -133,7 +136,7 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
             ],
             hook="filter hook input priority filter",
         ),
-        *_chain(
+        *chain(
             "gateways",
             [f"oifname {TAPS} arp operation reply arp saddr ip {ANY_GATEWAY} arp saddr ip set arp daddr ip ^ 0.0.0.1"],
             hook="filter hook output priority filter",
@@ -155,13 +158,13 @@ def probe_table(far: Mapping[int, Address], guard: Sequence[str]) -> str:
     matches = [f"{_HEADER[version]} {side} {each}" for version, each in far.items() for side in ("saddr", "daddr")]
     traced = [f"{match} meta nftrace set 1 accept" for match in matches]
     chains = [
-        *_chain("trace", traced, hook="filter hook prerouting priority -10000"),
-        *_chain(
+        *chain("trace", traced, hook="filter hook prerouting priority -10000"),
+        *chain(
             "guard",
             [*(f"{match} accept" for match in matches), *guard],
             hook=f"filter hook forward priority {_FORWARD}",
         ),
-        *_chain("catch", [f"{match} drop" for match in matches], hook=f"filter hook postrouting priority {_LAST - 1}"),
+        *chain("catch", [f"{match} drop" for match in matches], hook=f"filter hook postrouting priority {_LAST - 1}"),
     ]
     return removal(PROBE_TABLE) + "\n".join([f"table inet {PROBE_TABLE} {{", *chains, "}", ""])
 
@@ -174,6 +177,12 @@ def strangers(around: Surroundings) -> list[str]:
     # br_netfilter shows bridged frames to this hook too. A frame that is to be routed is addressed to the bridge.
     routed = "".join(f" ether daddr != {address}" for address in around.bridges)
     return ["ct status dnat accept", f'meta iifkind "bridge" meta oifkind "bridge"{routed} accept', *drops]
+
+
+def bandwidth_limit(bits_per_second: int) -> str:
+    """Return the rule that drops what is above a rate."""
+    rate = min(max(bits_per_second // 8, 1), _BYTES_PER_SECOND_MAX)
+    return f"limit rate over {rate} bytes/second burst {_BURST_BYTES} bytes drop"
 
 
 def may_resolve_at(server: Address, closed_networks: Sequence[Prefix]) -> bool:
@@ -212,7 +221,7 @@ def _gateways(cards: Sequence[Card]) -> list[str]:
 
 def _sources() -> Iterator[str]:
     """Drop false source addresses before connection tracking sees them."""
-    yield from _chain(
+    yield from chain(
         "sources",
         [
             f'iifname != {TAPS} accept comment "MARK"',
@@ -240,14 +249,14 @@ def _input(around: Surroundings) -> Iterator[str]:
         address, port = around.metadata
         only = "" if address.is_unspecified else f"{_HEADER[address.version]} daddr {address} "
         rules.append(f"{only}tcp dport {port} accept")
-    yield from _chain("to_host", [*rules, "drop"], hook="filter hook input priority filter")
+    yield from chain("to_host", [*rules, "drop"], hook="filter hook input priority filter")
 
 
 def _sending(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Say which interfaces a packet may cross, and then apply the sender's egress rules."""
     rules = [f"iifname {TAPS} goto from_tap", f"oifname {TAPS} goto to_tap", *strangers(around)]
-    yield from _chain("crossing", rules, hook=f"filter hook forward priority {_FORWARD}")
-    yield from _chain(
+    yield from chain("crossing", rules, hook=f"filter hook forward priority {_FORWARD}")
+    yield from chain(
         "from_tap",
         [
             f"oifname {TAPS} goto egress",
@@ -263,7 +272,7 @@ def _sending(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
             "drop",
         ],
     )
-    yield from _chain(
+    yield from chain(
         "to_tap",
         [
             # A sender outside claims the address of a guest of this host, which another guest's rules may trust.
@@ -276,13 +285,13 @@ def _sending(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
         ],
     )
     ruled = [card for card in cards if card.egress]
-    yield from _map("egress", {card.tap: f"goto egress_{card.tap}" for card in ruled})
+    yield from verdict_map("egress", {card.tap: f"goto egress_{card.tap}" for card in ruled})
     # An invalid packet passes NAT unchanged, and would leave with a private address.
-    yield from _chain(
+    yield from chain(
         "egress", ["ct state established, related accept", "ct state invalid drop", "iifname vmap @egress"]
     )
     for card in ruled:
-        yield from _chain(f"egress_{card.tap}", [*_rules(card.egress, peer="daddr"), "drop"])
+        yield from chain(f"egress_{card.tap}", [*_rules(card.egress, peer="daddr"), "drop"])
 
 
 def _receiving(cards: Sequence[Card]) -> Iterator[str]:
@@ -297,9 +306,9 @@ def _receiving(cards: Sequence[Card]) -> Iterator[str]:
             verdicts[card.tap] = "accept"
         elif rules:
             verdicts[card.tap] = f"jump ingress_{card.tap}"
-            yield from _chain(f"ingress_{card.tap}", rules)
-    yield from _map("ingress", verdicts)
-    yield from _chain(
+            yield from chain(f"ingress_{card.tap}", rules)
+    yield from verdict_map("ingress", verdicts)
+    yield from chain(
         "ingress",
         [f"oifname != {TAPS} accept", "ct state established, related accept", "oifname vmap @ingress", "drop"],
         hook=f"filter hook forward priority {_FORWARD + 1}",
@@ -310,14 +319,12 @@ def _bandwidth(cards: Sequence[Card]) -> Iterator[str]:
     """Limit what the rules have let through, so that packets to a closed port cost a guest nothing."""
     limited = [card for card in cards if card.bandwidth_bits_per_second]
     for direction in ("sent", "received"):
-        yield from _map(direction, {card.tap: f"jump {direction}_{card.tap}" for card in limited})
+        yield from verdict_map(direction, {card.tap: f"jump {direction}_{card.tap}" for card in limited})
         for card in limited:
-            rate = min(max(card.bandwidth_bits_per_second // 8, 1), _BYTES_PER_SECOND_MAX)
-            limit = f"limit rate over {rate} bytes/second burst {_BURST_BYTES} bytes drop"
-            yield from _chain(f"{direction}_{card.tap}", [limit])
+            yield from chain(f"{direction}_{card.tap}", [bandwidth_limit(card.bandwidth_bits_per_second)])
     # A guest assumes an MTU of 1500, which the uplink may not have.
     clamp = f"{TAPS} tcp flags syn tcp option maxseg size set rt mtu"
-    yield from _chain(
+    yield from chain(
         "bandwidth",
         ["iifname vmap @sent", "oifname vmap @received", f"iifname {clamp}", f"oifname {clamp}"],
         hook=f"filter hook forward priority {_FORWARD + 2}",
@@ -336,21 +343,21 @@ def _ledger(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     yield f"  set lists {{ typeof iifname . numgen random mod 2; flags dynamic; size {1 << 24}; }}"
     yield from _set("rates", "ifname; flags dynamic, timeout; timeout 1m", [])
     for side in ("iifname", "oifname"):
-        yield from _map(f"by_{side}", {})
+        yield from verdict_map(f"by_{side}", {})
     yield "}"
     yield f"flush table inet {_LEDGER}"
     yield f"flush set inet {_LEDGER} rates"
     yield from (f"flush map inet {_LEDGER} by_{side}" for side in ("iifname", "oifname"))
     yield f"table inet {_LEDGER} {{"
     for side in ("iifname", "oifname"):
-        yield from _map(f"by_{side}", {tap: f"jump {side}_{bound}" for tap, bound in bounds.items()})
+        yield from verdict_map(f"by_{side}", {tap: f"jump {side}_{bound}" for tap, bound in bounds.items()})
         for bound in sorted(set(bounds.values())):
-            yield from _chain(f"{side}_{bound}", _bounding(side, bound))
+            yield from chain(f"{side}_{bound}", _bounding(side, bound))
     # The host's own connections to a guest, such as tunnels, get through a flood.
-    yield from _chain("opening", ["iif 0 return", "iifname vmap @by_iifname", "oifname vmap @by_oifname"])
+    yield from chain("opening", ["iif 0 return", "iifname vmap @by_iifname", "oifname vmap @by_oifname"])
     passing = ["ct status ! confirmed jump opening", "iifname @sent"]
-    yield from _chain("leaving", passing, hook=f"filter hook postrouting priority {_LAST}")
-    yield from _chain(
+    yield from chain("leaving", passing, hook=f"filter hook postrouting priority {_LAST}")
+    yield from chain(
         "to_host", [f'iifname != {TAPS} accept comment "MARK"', *passing], hook=f"filter hook input priority {_LAST}"
     )
     yield "}"
@@ -394,11 +401,13 @@ def _set(name: str, kind: str, elements: Sequence[str], *, word: str = "set") ->
     yield f"  {word} {name} {{ type {kind};{listed} }}"
 
 
-def _map(name: str, verdicts: Mapping[str, str]) -> Iterator[str]:
+def verdict_map(name: str, verdicts: Mapping[str, str]) -> Iterator[str]:
+    """Yield the lines of a map from interfaces to verdicts."""
     return _set(name, "ifname : verdict", [f'"{tap}" : {verdict}' for tap, verdict in verdicts.items()], word="map")
 
 
-def _chain(name: str, rules: Sequence[str], *, hook: str = "") -> Iterator[str]:
+def chain(name: str, rules: Sequence[str], *, hook: str = "") -> Iterator[str]:
+    """Yield the lines of a chain, which with `hook` is a base chain."""
     yield f"  chain {name} {{"
     if hook:
         yield f"    type {hook}; policy accept;"

@@ -1871,25 +1871,137 @@ class InstancesSection(_message.Message):
 
     INSTANCES_FIELD_NUMBER: _builtins.int
     CPU_MODEL_FIELD_NUMBER: _builtins.int
+    SEGMENTS_FIELD_NUMBER: _builtins.int
+    PEERS_FIELD_NUMBER: _builtins.int
     cpu_model: _builtins.str
     """The processor that guests get when they boot, as libvirt names it; empty: the host's own."""
     @_builtins.property
     def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceSpec]:
         """By instance id."""
 
+    @_builtins.property
+    def segments(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrivateSegment]:
+        """The private networks that its guests are in, by id."""
+
+    @_builtins.property
+    def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrivatePeer]:
+        """The other hosts of those networks."""
+
     def __init__(
         self,
         *,
         instances: _abc.Iterable[Global___InstanceSpec] | None = ...,
         cpu_model: _builtins.str = ...,
+        segments: _abc.Iterable[Global___PrivateSegment] | None = ...,
+        peers: _abc.Iterable[Global___PrivatePeer] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_model", b"cpu_model", "instances", b"instances"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_model", b"cpu_model", "instances", b"instances", "peers", b"peers", "segments", b"segments"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InstancesSection: _TypeAlias = InstancesSection  # noqa: Y015
+
+@_typing.final
+class PrivateSegment(_message.Message):
+    """A private network, as one host needs to know it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_ID_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    ALLOCATION_IDS_FIELD_NUMBER: _builtins.int
+    PEERS_FIELD_NUMBER: _builtins.int
+    network_id: _builtins.str
+    """The network."""
+    number: _builtins.int
+    """What tells its packets from those of others: a VXLAN network identifier."""
+    @_builtins.property
+    def allocation_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The guests of this host that are admitted. A card in an entry is not enough, because a host can make entries up."""
+
+    @_builtins.property
+    def peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Its other hosts, by their places in `peers`."""
+
+    def __init__(
+        self,
+        *,
+        network_id: _builtins.str = ...,
+        number: _builtins.int = ...,
+        allocation_ids: _abc.Iterable[_builtins.str] | None = ...,
+        peers: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_ids", b"allocation_ids", "network_id", b"network_id", "number", b"number", "peers", b"peers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrivateSegment: _TypeAlias = PrivateSegment  # noqa: Y015
+
+@_typing.final
+class PrivatePeer(_message.Message):
+    """Another host with which a host shares a private network."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The host."""
+    @_builtins.property
+    def link(self) -> Global___HostLink:
+        """As that host has signed it."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        link: Global___HostLink | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["link", b"link"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["link", b"link", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrivatePeer: _TypeAlias = PrivatePeer  # noqa: Y015
+
+@_typing.final
+class PrivateCard(_message.Message):
+    """A further network card of a guest, in a private network."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    network_id: _builtins.str
+    """The network."""
+    name: _builtins.str
+    """The network's name."""
+    address: _builtins.str
+    """The guest's IPv4 address with the length of the network's range. Its hardware address follows from it."""
+    slot: _builtins.int
+    """Its place among the guest's devices, from 0 to 3."""
+    def __init__(
+        self,
+        *,
+        network_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        address: _builtins.str = ...,
+        slot: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "name", b"name", "network_id", b"network_id", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrivateCard: _TypeAlias = PrivateCard  # noqa: Y015
 
 @_typing.final
 class InstanceSpec(_message.Message):
@@ -1944,6 +2056,7 @@ class InstanceSpec(_message.Message):
     RESIZING_FIELD_NUMBER: _builtins.int
     MOVE_FIELD_NUMBER: _builtins.int
     TOOK_OVER_FIELD_NUMBER: _builtins.int
+    PRIVATE_CARDS_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Names the instance."""
     allocation_id: _builtins.str
@@ -2062,6 +2175,10 @@ class InstanceSpec(_message.Message):
     def move(self) -> Global___LiveMove:
         """The live move that this allocation is an end of; absent: none. Needs `instance.live-move`."""
 
+    @_builtins.property
+    def private_cards(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrivateCard]:
+        """Its cards in private networks. They change only with a boot."""
+
     def __init__(
         self,
         *,
@@ -2112,10 +2229,11 @@ class InstanceSpec(_message.Message):
         resizing: _builtins.bool = ...,
         move: Global___LiveMove | None = ...,
         took_over: _builtins.str = ...,
+        private_cards: _abc.Iterable[Global___PrivateCard] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "limits", b"limits", "move", b"move", "network_policy", b"network_policy", "placement", b"placement", "rescue_image", b"rescue_image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "erases_for", b"erases_for", "forced_at_ms", b"forced_at_ms", "hostname", b"hostname", "image", b"image", "instance_id", b"instance_id", "left_over", b"left_over", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "move", b"move", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "protected", b"protected", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "snapshots", b"snapshots", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "took_over", b"took_over", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "erases_for", b"erases_for", "forced_at_ms", b"forced_at_ms", "hostname", b"hostname", "image", b"image", "instance_id", b"instance_id", "left_over", b"left_over", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "move", b"move", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "private_cards", b"private_cards", "protected", b"protected", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "snapshots", b"snapshots", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "took_over", b"took_over", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,96 @@
+"""`/v1/private-networks`: Ethernet segments of one owner. See docs/vms/private-networks.md."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from fastapi import APIRouter, Depends, Path, Query
+
+from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.idempotent import Once
+from bettercompute.api.networks import check_name
+from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
+from bettercompute.capacity import private_cards
+from bettercompute.models.fields import Body, Id, Text
+from bettercompute.models.networks import MemberShape, PrivateNetworkShape
+from bettercompute.services.instances import private_networks
+from bettercompute.store import private_networks as stored
+from bettercompute.store.database import Transaction
+from bettercompute.store.private_networks import PrivateNetwork
+
+__all__ = ["router"]
+
+router = APIRouter(prefix="/v1/private-networks", tags=["networks"])
+
+_Name = Annotated[Id, Path(description="The name that the network was added with.")]
+_Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
+_Viewer = Annotated[Principal, Depends(require(Role.VIEWER))]
+_Operator = Annotated[Principal, Depends(require(Role.OPERATOR))]
+
+
+class PrivateNetworkRequest(Body):
+    """A new private network."""
+
+    name: Text
+    """Up to 63 lower-case letters, digits and inner hyphens."""
+    range: Text
+    """Private IPv4 addresses as CIDR, from /16 to /29. Other networks may have the same."""
+    owner: Text = ""
+    """The customer whose instances can join it. Empty: those without an owner."""
+
+
+@router.get("")
+async def list_private_networks(
+    context: Context, _: _Viewer, owner: _Owner = None, after: AfterId = None, limit: Limit = PAGE_ROWS
+) -> Page[PrivateNetworkShape]:
+    """List private networks, the oldest first."""
+    page = await stored.page(context.database, owner=owner, after=after or "", page_size=limit)
+    used = await stored.count_members(context.database, [one.network_id for one in page])
+    items = [_shape(one, used=used.get(one.network_id, 0)) for one in page]
+    return Page(items=items, next=page[-1].network_id if len(page) == limit else None)
+
+
+@router.post("", status_code=201)
+async def add_private_network(
+    request: PrivateNetworkRequest, context: Context, caller: _Operator, once: Once
+) -> PrivateNetworkShape:
+    """Add a private network. No host gets anything before an instance joins it."""
+    check_name(request.name)
+    within = private_cards.parse_range(request.range)
+
+    async def work(transaction: Transaction) -> PrivateNetworkShape:
+        added = await private_networks.add(
+            context, transaction, request.name, owner=request.owner, within=within, added_by=caller.name
+        )
+        return _shape(added, used=0)
+
+    return await once(PrivateNetworkShape, work)
+
+
+@router.get("/{name}")
+async def get_private_network(name: _Name, context: Context, _: _Viewer, owner: _Owner = None) -> PrivateNetworkShape:
+    """Show a private network with its members."""
+    network = await private_networks.find(context.database, name, owner=owner)
+    members = [MemberShape(**one._asdict()) for one in await stored.members(context.database, network.network_id)]
+    return _shape(network, used=len(members)).model_copy(update={"members": members})
+
+
+@router.delete("/{name}", status_code=204)
+async def remove_private_network(name: _Name, context: Context, caller: _Operator, owner: _Owner = None) -> None:
+    """Remove a private network that has no member."""
+    network = await private_networks.find(context.database, name, owner=owner)
+    async with context.database.transaction() as transaction:
+        await private_networks.remove(context, transaction, network, removed_by=caller.name)
+
+
+def _shape(network: PrivateNetwork, *, used: int) -> PrivateNetworkShape:
+    return PrivateNetworkShape(
+        network_id=network.network_id,
+        name=network.name,
+        owner=network.owner,
+        range=str(network.range),
+        mtu=private_cards.MTU,
+        addresses_total=network.range.num_addresses - 2,
+        addresses_used=used,
+    )

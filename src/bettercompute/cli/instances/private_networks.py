@@ -1,0 +1,78 @@
+"""What `better-compute networks` does with `--private`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any
+from urllib.parse import urlencode
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.instances.changes import post, send_each
+from bettercompute.cli.instances.options import given
+
+__all__ = ["Owner", "Private", "add", "print_list", "remove", "show"]
+
+Private = Annotated[bool, typer.Option("--private", help="A private network of one owner, not a pool of addresses.")]
+Owner = Annotated[str | None, typer.Option(help="The customer whose private network it is.")]
+
+_PATH = "private-networks"
+
+
+def add(client: ApiClient, name: str, ranges: Sequence[str], *, owner: str | None, json: bool) -> None:
+    """Add a private network."""
+    if len(ranges) != 1:
+        raise typer.BadParameter("a private network has one range: give --range once, as in --range 10.0.0.0/24")
+    network = post(client, path_of(_PATH), given({"name": name, "range": ranges[0], "owner": owner}))
+    if json:
+        output.print_json(network)
+        return
+    output.console.print(f"{name}: {network['range']}; addresses for {network['addresses_total']:,} instances")
+    whose = f" --owner {owner}" if owner else ""
+    output.note(f"next: better-compute instances create NAME --image IMAGE{whose} --join {name}")
+
+
+def print_list(client: ApiClient, *, owner: str | None, json: bool, wide: bool) -> None:
+    """List private networks."""
+    found = client.pages(path_of(_PATH), **given({"owner": owner}))
+    if json:
+        for network in found:
+            output.print_json(network)
+        return
+    output.print_table(
+        ("name", "owner", "used", "total", "range"),
+        ((one["name"], one["owner"], one["addresses_used"], one["addresses_total"], one["range"]) for one in found),
+        wide=wide,
+        empty="no private networks: `better-compute networks add NAME --private --range 10.0.0.0/24` adds one",
+    )
+
+
+def show(client: ApiClient, name: str, *, owner: str | None, json: bool) -> None:
+    """Show a private network."""
+    network: dict[str, Any] = client.get(path_of(_PATH, name), **given({"owner": owner}))
+    if json:
+        output.print_json(network)
+        return
+    output.print_facts(
+        {
+            **{fact: network[fact] for fact in ("name", "owner", "range", "mtu")},
+            "addresses": f"{network['addresses_used']:,} of {network['addresses_total']:,} in use",
+            "members": "\n".join(f"{one['address']}  {one['name']}" for one in network["members"]),
+        }
+    )
+
+
+def remove(client: ApiClient, names: Sequence[str], *, owner: str | None, json: bool) -> None:
+    """Remove private networks."""
+
+    def remove_one(name: str) -> None:
+        client.delete(path_of(_PATH, name) + ("" if owner is None else "?" + urlencode({"owner": owner})))
+        if json:
+            output.print_json({"name": name, "removed": True})
+        else:
+            output.console.print(f"{name}: removed")
+
+    if exit_code := send_each(names, remove_one)[1]:
+        raise typer.Exit(exit_code)

@@ -1,0 +1,45 @@
+"""`client.private_networks`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+
+from bettercompute.client.area import Area, call, listing
+from bettercompute.client.session import Transport, path_of, target_of
+from bettercompute.models.networks import PrivateNetworkShape
+
+__all__ = ["PrivateNetworks"]
+
+_PATH = "private-networks"
+
+
+class PrivateNetworks(Area[Transport]):
+    """Ethernet segments of one owner. An instance enters one by `join`."""
+
+    @call
+    async def add(
+        self,
+        name: str,
+        *,
+        range: str,  # noqa: A002 - the field's name
+        owner: str = "",
+        idempotency_key: str | None = None,
+    ) -> PrivateNetworkShape:
+        """Add a private network."""
+        body = {"name": name, "range": range, "owner": owner}
+        return await self._session.once(PrivateNetworkShape, path_of(_PATH), body, key=idempotency_key)
+
+    @listing
+    def list(self, *, owner: str | None = None) -> AsyncGenerator[PrivateNetworkShape]:
+        """List private networks, the oldest first."""
+        return self._session.pages(PrivateNetworkShape, path_of(_PATH), owner=owner)
+
+    @call
+    async def get(self, name: str, *, owner: str | None = None) -> PrivateNetworkShape:
+        """Return a private network with its members."""
+        return await self._session.get(PrivateNetworkShape, target_of(path_of(_PATH, name), {"owner": owner}))
+
+    @call
+    async def remove(self, name: str, *, owner: str | None = None) -> None:
+        """Remove a private network, if there is one of this name."""
+        await self._session.remove(target_of(path_of(_PATH, name), {"owner": owner}))

@@ -1,0 +1,134 @@
+"""What a host needs for its private networks, and their firewall. These are pure functions.
+
+`ip`, `nft` and `wg` get only what is printed from parsed values, never a text of the spec.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from bettercompute.capacity import private_cards
+from bettercompute.daemon.instance_settings import parse_endpoint
+from bettercompute.daemon.instances.moving_ports import VXLAN_PORT, address_of
+from bettercompute.daemon.instances.network import nftables
+from bettercompute.daemon.instances.network.nftables import Ruleset
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import LINK_KEY_BYTES
+
+__all__ = ["PREFIXES", "REMOVAL", "TABLE", "Port", "Wiring", "bridge_name", "ruleset", "vxlan_name", "wiring_of"]
+
+TABLE: Final = "bettercompute_private"
+REMOVAL: Final = "".join(f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "bridge"))
+_BRIDGE_PREFIX, _VXLAN_PREFIX = "bcbr", "bcvx"
+PREFIXES: Final = (private_cards.TAP_PREFIX, _BRIDGE_PREFIX, _VXLAN_PREFIX)
+_BROADCASTS: Final = "limit rate over 200/second burst 400 packets"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Port:
+    """The host's end of a card."""
+
+    mac_address: str
+    number: int | None
+    """Its network. None: it is admitted to none, and leads nowhere."""
+    bandwidth_bits_per_second: int
+
+
+@dataclass(frozen=True, slots=True)
+class Wiring:
+    """The ports by their taps, and the other hosts of each network by its number."""
+
+    ports: Mapping[str, Port]
+    peers: Mapping[int, Sequence[messages.PrivatePeer]]
+
+
+def bridge_name(number: int) -> str:
+    """Return the name of a network's bridge."""
+    return f"{_BRIDGE_PREFIX}{number:06x}"
+
+
+def vxlan_name(number: int) -> str:
+    """Return the name of the device that leads from that bridge to the other hosts."""
+    return f"{_VXLAN_PREFIX}{number:06x}"
+
+
+def wiring_of(entries: Iterable[messages.InstanceSpec], section: messages.InstancesSection) -> Wiring:
+    """Return what these entries need, as far as the signed section admits them."""
+    segments = [one for one in section.segments if 0 < one.number < 1 << 24]
+    numbers = {(one.network_id, key): one.number for one in segments for key in one.allocation_ids}
+    ports = {
+        private_cards.tap_name(entry.allocation_id, card): Port(
+            mac_address=private_cards.mac_address(card),
+            number=numbers.get((card.network_id, entry.allocation_id)),
+            bandwidth_bits_per_second=entry.limits.bandwidth_bits_per_second,
+        )
+        for entry in entries
+        for card in entry.private_cards
+    }
+    usable = {index: peer for index, peer in enumerate(section.peers) if _is_usable(peer.link)}
+    used = {port.number for port in ports.values()}
+    return Wiring(
+        ports, {one.number: [usable[at] for at in one.peers if at in usable] for one in segments if one.number in used}
+    )
+
+
+def ruleset(wiring: Wiring) -> Ruleset:
+    """Return the script that replaces the rules. They name devices, so they hold before those exist."""
+    script = REMOVAL + _table("inet", _between_hosts(wiring)) + _table("bridge", _on_bridges(wiring.ports))
+    mark = hashlib.sha256(script.encode()).hexdigest()[:32]
+    return Ruleset(script=script.replace('comment "MARK"', f'comment "{mark}"'), mark=mark)
+
+
+def _between_hosts(wiring: Wiring) -> Iterable[str]:
+    """VXLAN listens on all addresses, and believes any sender. Only WireGuard proves who that is."""
+    linked = {number: peers for number, peers in wiring.peers.items() if peers}
+    for number, peers in linked.items():
+        senders = ", ".join(sorted({str(address_of(peer.link.public_key)) for peer in peers}))
+        yield from nftables.chain(f"from_{number}", [f"ip6 saddr {{ {senders} }} accept"])
+    by_number = ", ".join(f"{number} : jump from_{number}" for number in linked)
+    admitted = [f'iifname "bclink" @th,96,24 vmap {{ {by_number} }}'] if linked else []
+    rules = [
+        'meta l4proto != udp accept comment "MARK"',
+        f"udp dport != {VXLAN_PORT} accept",
+        "meta nfproto ipv4 accept",
+    ]
+    yield from nftables.chain("to_host", [*rules, *admitted, "drop"], hook="filter hook input priority filter")
+
+
+def _on_bridges(ports: Mapping[str, Port]) -> Iterable[str]:
+    taps, tunnels = f'"{private_cards.TAP_PREFIX}*"', f'"{_VXLAN_PREFIX}*"'
+    for tap, port in ports.items():
+        limit = [nftables.bandwidth_limit(port.bandwidth_bits_per_second)] if port.bandwidth_bits_per_second else []
+        broadcasts = f"ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 {_BROADCASTS} drop"
+        yield from nftables.chain(
+            f"from_{tap}", [f"ether saddr != {port.mac_address} drop", broadcasts, *limit, "accept"]
+        )
+        yield from nftables.chain(f"to_{tap}", limit)
+    for way in ("from", "to"):
+        yield from nftables.verdict_map(f"{way}_taps", {tap: f"jump {way}_{tap}" for tap in ports})
+    # Ranges overlap, so br_netfilter must neither track these packets nor translate their addresses.
+    entering = [f"iifname {tunnels} notrack accept", f"iifname {taps} notrack", "iifname vmap @from_taps"]
+    yield from nftables.chain(
+        "entering", [*entering, f"iifname {taps} drop"], hook="filter hook prerouting priority -300"
+    )
+    yield from nftables.chain("crossing", ["oifname vmap @to_taps"], hook="filter hook forward priority filter")
+    # A bridge without an address still hands frames to its host.
+    to_host = [f'iifname {taps} drop comment "MARK"', f"iifname {tunnels} drop"]
+    yield from nftables.chain("to_host", to_host, hook="filter hook input priority filter")
+    from_host = [f"oifname {taps} drop", f"oifname {tunnels} drop"]
+    yield from nftables.chain("from_host", from_host, hook="filter hook output priority filter")
+
+
+def _table(family: str, lines: Iterable[str]) -> str:
+    return "\n".join([f"table {family} {TABLE} {{", *lines, "}", ""])
+
+
+def _is_usable(link: messages.HostLink) -> bool:
+    """Another host has stated it, and must not break the link to all."""
+    with contextlib.suppress(ValueError):
+        return bool(parse_endpoint(link.endpoint)) and len(link.public_key) == LINK_KEY_BYTES
+    return False

@@ -1,0 +1,170 @@
+"""Add and remove private networks, admit instances, and tell hosts of each other. See docs/vms/private-networks.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from ipaddress import IPv4Network
+from typing import Final
+
+from bettercompute.capacity import entries, private_cards
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_PRIVATE_CARDS
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import owners
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import networks, private_networks
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.private_networks import PrivateNetwork
+from bettercompute.text.quoting import shown
+
+__all__ = ["RUNTIME", "add", "check_hosts", "find", "join", "leave", "remove", "spread_news", "write_into"]
+
+RUNTIME: Final = "libvirt-kvm"
+"""The only one that gives a guest further cards."""
+
+_NEWS_MAX: Final = 50
+_NUMBERS: Final = 2**24 - 1
+
+
+async def add(
+    context: ServiceContext, transaction: Transaction, name: str, *, owner: str, within: IPv4Network, added_by: str
+) -> PrivateNetwork:
+    """Store a network. Its range may be that of any other."""
+    entries.check_owner(owner)
+    await owners.admit(transaction, owner)
+    ids = context.world.ids
+    while not await private_networks.named(transaction, name, owner=owner) and not await networks.get(
+        transaction, name
+    ):
+        number = int.from_bytes(ids.random_bytes(4)) % _NUMBERS + 1
+        network = PrivateNetwork(network_id=ids.uuid7(), owner=owner, name=name, range=within, number=number)
+        if await private_networks.insert(transaction, network, created_by=added_by):
+            await _record(context, transaction, network, actor=added_by, action="network.add")
+            return network
+    raise refuse(Reason.CONFLICT, f"there is a network {name} already: choose another name, or remove it first")
+
+
+async def remove(
+    context: ServiceContext, transaction: Transaction, network: PrivateNetwork, *, removed_by: str
+) -> None:
+    """Remove a network that has no member."""
+    if not await private_networks.lock(transaction, [network.network_id]):
+        return
+    if members := await private_networks.members(transaction, network.network_id):
+        cure = f"run `better-compute instances set NAME --leave {network.name}`, or delete them"
+        more = f" and {len(members) - 1} more" if members[1:] else ""
+        raise refuse(Reason.CONFLICT, f"the private network {network.name} has {members[0].name}{more}: {cure}")
+    await private_networks.delete(transaction, network.network_id)
+    await _record(context, transaction, network, actor=removed_by, action="network.remove")
+
+
+async def find(queries: Queries, name: str, *, owner: str | None) -> PrivateNetwork:
+    """Return an owner's network, or without an owner the only one of this name."""
+    found = await private_networks.named(queries, name, owner=owner)
+    if found[1:]:
+        raise refuse(Reason.CONFLICT, f"several owners have a private network {name}: add --owner")
+    if not found:
+        whose = "there is" if owner is None else f"{shown(owner)} has" if owner else "instances without an owner have"
+        option = f" --owner {owner}" if owner else ""
+        cure = f"`better-compute networks add NAME --private{option} --range 10.0.0.0/24` adds one"
+        raise refuse(Reason.NOT_FOUND, f"{whose} no private network {shown(name)}: {cure}")
+    return found[0]
+
+
+async def join(transaction: Transaction, entry: messages.InstanceSpec, wishes: Sequence[str], *, node_id: str) -> None:
+    """Give an entry a card for each `NAME` or `NAME=ADDRESS`, under its host's lock.
+
+    A card that it has already is admitted again, as is needed after a restore.
+    """
+    if entry.runtime != RUNTIME:
+        raise refuse(Reason.CONFLICT, f"the runtime {entry.runtime} has no private networks: use {RUNTIME}")
+    asked = [wish.partition("=")[::2] for wish in wishes]
+    wanted = [(await find(transaction, name.strip().lower(), owner=entry.owner), ip.strip()) for name, ip in asked]
+    existing = await private_networks.lock(transaction, [network.network_id for network, _ in wanted])
+    for network, address in wanted:
+        if network.network_id not in existing:
+            raise refuse(Reason.NOT_FOUND, f"the private network {network.name} has just been removed: add it again")
+        await _join(transaction, entry, network, address)
+    await check_hosts(transaction, entry, node_id=node_id)
+
+
+async def leave(transaction: Transaction, entry: messages.InstanceSpec, names: Sequence[str]) -> None:
+    """Take the cards in these networks from an entry. It need not have one, if the network exists."""
+    for name in map(str.lower, names):
+        if (card := next((one for one in entry.private_cards if one.name == name), None)) is None:
+            await find(transaction, name, owner=entry.owner)
+            continue
+        await private_networks.leave(transaction, entry.instance_id, network_id=card.network_id)
+        entry.private_cards.remove(card)
+
+
+async def check_hosts(transaction: Transaction, entry: messages.InstanceSpec, *, node_id: str) -> None:
+    """Refuse a locked host that would be one too many for a network of the entry."""
+    if not entry.private_cards:
+        return
+    await private_networks.lock(transaction, [card.network_id for card in entry.private_cards])
+    for card in entry.private_cards:
+        if (
+            len(others := await private_networks.member_hosts(transaction, card.network_id) - {node_id})
+            >= private_cards.HOSTS_MAX
+        ):
+            raise refuse(
+                Reason.CONFLICT,
+                f"the private network {card.name} spans {private_cards.HOSTS_MAX} hosts, which is the limit: with "
+                f"--node, choose one that has a member, such as {min(others)}",
+            )
+
+
+async def write_into(
+    section: messages.InstancesSection, transaction: Transaction, node_id: str, *, link: messages.HostLink | None
+) -> None:
+    """Add the networks of its entries to a locked host's section. With a link, the host is a peer of their others."""
+    living = [one for one in section.instances if one.private_cards and one.state != messages.INSTANCE_STATE_DELETED]
+    section.segments.extend(await private_networks.admitted(transaction, [one.allocation_id for one in living]))
+    segments = {} if link is None else {one.network_id: one for one in section.segments}
+    stated = b"" if link is None else link.SerializeToString()
+    await private_networks.set_host(transaction, node_id, network_ids=list(segments), link=stated)
+    for network_id, peer in await private_networks.hosts(transaction, list(segments)):
+        if peer.node_id != node_id:
+            if peer not in section.peers[-1:]:
+                section.peers.append(peer)
+            segments[network_id].peers.append(len(section.peers) - 1)
+
+
+async def spread_news(transaction: Transaction) -> None:
+    """Mark the hosts of some networks whose hosts have changed."""
+    changed = await private_networks.take_news(transaction, page_size=_NEWS_MAX)
+    await room.mark(
+        transaction, sorted({peer.node_id for _, peer in await private_networks.hosts(transaction, changed)})
+    )
+
+
+async def _join(transaction: Transaction, entry: messages.InstanceSpec, network: PrivateNetwork, asked: str) -> None:
+    cards, name = entry.private_cards, network.name
+    # By name: a network that a restored database has forgotten is added again under another id.
+    before = next((one for one in cards if one.name == name), None)
+    if before is not None:
+        await private_networks.leave(transaction, entry.instance_id, network_id=before.network_id)
+        asked, slot = asked or before.address.partition("/")[0], before.slot
+        cards.remove(before)
+    elif (slot := min(set(range(MAX_PRIVATE_CARDS + 1)) - {one.slot for one in cards})) == MAX_PRIVATE_CARDS:
+        raise refuse(Reason.CONFLICT, f"an instance can be in {MAX_PRIVATE_CARDS} private networks: leave one first")
+    private_cards.check_apart(entry, network.range, name=name)
+    taken = {one.address for one in await private_networks.members(transaction, network.network_id)}
+    address = private_cards.choose_address(network.range, asked, taken=taken, name=name)
+    await private_networks.join(transaction, network.network_id, instance_id=entry.instance_id, address=address)
+    cards.add(network_id=network.network_id, name=name, address=f"{address}/{network.range.prefixlen}", slot=slot)
+    cards.sort(key=lambda one: one.slot)
+
+
+async def _record(
+    context: ServiceContext, queries: Queries, network: PrivateNetwork, *, actor: str, action: str
+) -> None:
+    details = {
+        "private": True,
+        "network_id": network.network_id,
+        "owner": network.owner,
+        "ranges": [str(network.range)],
+    }
+    await context.record(queries, actor=actor, action=action, target=f"network/{network.name}", details=details)

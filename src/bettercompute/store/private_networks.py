@@ -1,0 +1,144 @@
+"""Private networks, their members, and the hosts that carry them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Network
+from typing import NamedTuple
+
+from bettercompute.protocol import messages
+from bettercompute.store.database import Queries, Row, Transaction
+
+__all__ = [
+    "Member",
+    "PrivateNetwork",
+    "admitted",
+    "count_members",
+    "delete",
+    "has_news",
+    "hosts",
+    "insert",
+    "join",
+    "leave",
+    "lock",
+    "member_hosts",
+    "members",
+    "named",
+    "page",
+    "set_host",
+    "take_news",
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivateNetwork:
+    """An Ethernet segment of one owner."""
+
+    network_id: str
+    owner: str
+    name: str
+    range: IPv4Network
+    number: int
+
+
+class Member(NamedTuple):
+    """An instance in a network."""
+
+    instance_id: str
+    name: str
+    address: str
+
+
+async def insert(transaction: Transaction, network: PrivateNetwork, *, created_by: str) -> bool:
+    """Store a network. False: its name or its number is taken."""
+    values = {name: getattr(network, name) for name in ("network_id", "owner", "name", "number")}
+    return bool(
+        await transaction.fetch("private_networks.insert", **values, range=str(network.range), created_by=created_by)
+    )
+
+
+async def named(queries: Queries, name: str, *, owner: str | None) -> list[PrivateNetwork]:
+    """Return an owner's network of a name. Without an owner, return up to two of anybody."""
+    return list(map(_network, await queries.fetch("private_networks.named", name=name, owner=owner)))
+
+
+async def page(queries: Queries, *, owner: str | None, after: str, page_size: int) -> list[PrivateNetwork]:
+    """Return networks, the oldest first."""
+    return list(
+        map(_network, await queries.fetch("private_networks.page", owner=owner, after=after, page_size=page_size))
+    )
+
+
+async def lock(transaction: Transaction, network_ids: Sequence[str]) -> set[str]:
+    """Lock networks, after any host. Return those that exist."""
+    return {
+        row["network_id"] for row in await transaction.fetch("private_networks.lock", network_ids=list(network_ids))
+    }
+
+
+async def delete(transaction: Transaction, network_id: str) -> None:
+    """Remove a locked network that has no member."""
+    await transaction.execute("private_networks.delete", network_id=network_id)
+
+
+async def count_members(queries: Queries, network_ids: Sequence[str]) -> dict[str, int]:
+    """Return how many members those of the networks have that have any."""
+    rows = await queries.fetch("private_networks.count_members", network_ids=list(network_ids))
+    return {row["network_id"]: row["members"] for row in rows}
+
+
+async def members(queries: Queries, network_id: str) -> list[Member]:
+    """Return a network's members, by address."""
+    return [Member(**dict(row)) for row in await queries.fetch("private_networks.members", network_id=network_id)]
+
+
+async def member_hosts(queries: Queries, network_id: str) -> set[str]:
+    """Return the hosts that have a member of a network, or are getting one."""
+    return {row["node_id"] for row in await queries.fetch("private_networks.member_hosts", network_id=network_id)}
+
+
+async def join(transaction: Transaction, network_id: str, *, instance_id: str, address: str) -> None:
+    """Admit an instance to a locked network."""
+    await transaction.execute("private_networks.join", network_id=network_id, instance_id=instance_id, address=address)
+
+
+async def leave(transaction: Transaction, instance_id: str, *, network_id: str | None = None) -> None:
+    """Take an instance out of a network, or out of all."""
+    await transaction.execute("private_networks.leave", instance_id=instance_id, network_id=network_id)
+
+
+async def admitted(queries: Queries, allocation_ids: Sequence[str]) -> list[messages.PrivateSegment]:
+    """Return the networks to which some of a host's allocations are admitted, without their peers."""
+    rows = await queries.fetch("private_networks.admitted", allocation_ids=list(allocation_ids))
+    return [messages.PrivateSegment(**dict(row)) for row in rows]
+
+
+async def set_host(transaction: Transaction, node_id: str, *, network_ids: Sequence[str], link: bytes = b"") -> None:
+    """Let a host be a peer in exactly these networks, and note those that this changes."""
+    await transaction.execute("private_networks.set_host", node_id=node_id, network_ids=list(network_ids), link=link)
+
+
+async def hosts(queries: Queries, network_ids: Sequence[str]) -> list[tuple[str, messages.PrivatePeer]]:
+    """Return each host of each of these networks with the network's id, by host."""
+    return [
+        (
+            row["network_id"],
+            messages.PrivatePeer(node_id=row["node_id"], link=messages.HostLink.FromString(row["link"])),
+        )
+        for row in await queries.fetch("private_networks.hosts", network_ids=list(network_ids))
+    ]
+
+
+async def has_news(queries: Queries) -> bool:
+    """Return whether the hosts of any network have changed."""
+    return bool(await queries.fetch("private_networks.has_news"))
+
+
+async def take_news(transaction: Transaction, *, page_size: int) -> list[str]:
+    """Return networks whose hosts have changed, and forget that."""
+    return [row["network_id"] for row in await transaction.fetch("private_networks.take_news", page_size=page_size)]
+
+
+def _network(row: Row) -> PrivateNetwork:
+    return PrivateNetwork(**dict(row) | {"range": IPv4Network(row["range"])})

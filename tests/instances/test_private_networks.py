@@ -1,0 +1,148 @@
+"""Private networks in the control plane: who is admitted, and what each host is told. The test plays the hosts."""
+
+import pytest
+
+from bettercompute.capacity import private_cards
+from bettercompute.controllers.instances import InstancesController
+from bettercompute.daemon.instances.handover import RELEASED
+from bettercompute.protocol import capabilities, messages
+from bettercompute.store import nodes, specs
+from tests.instances.shop import CLAIMS, api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.test_live_moves import Hosts
+
+# ruff: noqa: F811 - fixtures
+
+
+class Site(Hosts):
+    async def add(self, name="backend", owner="acme", within="10.0.0.0/24"):
+        return await self.shop.ask("POST", "private-networks", {"name": name, "owner": owner, "range": within})
+
+    async def order(self, name, node_id, *join, owner="acme"):
+        await self.shop.order(name, owner=owner, node_id=node_id, join=list(join), runs=False)
+        await self.sign(node_id)
+        return await self.shop.ask("GET", f"instances/{name}")
+
+    async def spec(self, node_id):
+        for _ in range(2):
+            await InstancesController(self.shop.context).reconcile()
+        async with self.shop.database.transaction() as transaction:
+            return (await specs.lock(transaction, node_id=node_id)).body
+
+    async def told(self, node_id):
+        """Return for each of a host's networks how many guests are admitted, and its other hosts."""
+        section = (await self.spec(node_id)).full.instances
+        return [(len(one.allocation_ids), [section.peers[at].node_id for at in one.peers]) for one in section.segments]
+
+    async def refused(self, name="web", **body):
+        return await self.shop.refused("PATCH", f"instances/{name}", {"restart": True, **body})
+
+
+@pytest.fixture
+async def site(shop):
+    made, more = Site(shop), (capabilities.INSTANCE_LIVE_MOVE, capabilities.INSTANCE_PRIVATE_NETWORKS)
+    for node_id in ("h1", "h2"):
+        async with shop.database.transaction() as transaction:
+            wanted = capabilities.labels([*CLAIMS, *more])
+            await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=wanted)
+        await made.sign(node_id)
+    await made.add()
+    await made.order("web", "h1", "backend")
+    return made
+
+
+async def test_hosts_hear_of_each_other_only_while_they_share_a_network(shop, site):
+    assert (await site.told("h1"), await site.told("h2")) == ([(1, [])], [])
+    await site.add(owner="zeta")
+    generation = (await site.spec("h1")).generation
+    await site.order("other", "h2", "backend", owner="zeta")
+    assert (await site.spec("h1")).generation == generation
+    [card] = (await site.order("db", "h2", "Backend"))["private_networks"]
+    assert card == {"name": "backend", "address": "10.0.0.2/24", "mac_address": "52:55:0a:00:00:02"}
+    assert (await site.told("h1"), await site.told("h2")) == ([(1, ["h2"])], [(1, ["h1"]), (1, [])])
+    generation = (await site.spec("h1")).generation
+    await site.order("cache", "h2", "backend=10.0.0.9")
+    assert (await site.spec("h1")).generation == generation, "it knows that host already"
+    await shop.ask("DELETE", "instances/db")
+    await shop.ask("PATCH", "instances/cache", {"leave": ["backend"], "restart": True})
+    await site.sign("h2")
+    assert (await site.told("h1"), await site.told("h2")) == ([(1, [])], [(1, [])])
+    shown = await shop.ask("GET", "private-networks/backend", owner="acme")
+    assert [(one["name"], one["address"]) for one in shown["members"]] == [("web", "10.0.0.1")]
+
+
+async def test_both_hosts_of_a_live_move_are_in_the_network(shop, site):
+    await shop.ask("POST", "instances/web/move", {"live": True})
+    assert (await site.told("h1"), await site.told("h2")) == ([(1, ["h2"])], [(1, ["h1"])])
+    await site.sign("h1", RELEASED)
+    for node_id in ("h2", "h1"):
+        await site.sign(node_id)
+    assert (await site.told("h1"), await site.told("h2")) == ([], [(1, [])])
+
+
+@pytest.mark.parametrize("path", ["nodes/h2/revoke", "capacity/h2/lost"])
+async def test_its_peers_drop_a_host_that_is_revoked_or_lost(shop, site, path):
+    await site.order("db", "h2", "backend")
+    assert await site.told("h1") == [(1, ["h2"])]
+    await site.vanish("h2")
+    await shop.ask("POST", path, {"why": "stolen"} if "lost" in path else {})
+    assert await site.told("h1") == [(1, [])]
+
+
+async def test_a_membership_that_only_a_host_knows_waits_for_an_operator(shop, site):
+    put_back = await shop.copy_database()
+    await site.order("db", "h2", "backend=10.0.0.7")
+    held = await site.entries("h2")
+    await put_back()
+    await site.sign("h2", entries=held)
+    await site.sign("h2")
+    assert (await site.told("h1"), await site.told("h2")) == ([(1, [])], [])
+    confirmed = await shop.ask("PATCH", "instances/db", {"join": ["backend"]})
+    assert (confirmed["state"], confirmed["private_networks"][0]["address"]) == ("running", "10.0.0.7/24")
+    assert await site.told("h1") == [(1, ["h2"])]
+
+
+async def test_what_cannot_work_is_refused_with_its_cure(shop, site, monkeypatch):
+    for name, within in (("same", "10.0.0.0/16"), ("first", "10.213.0.0/24"), ("small", "10.1.0.0/29")):
+        await site.add(name, within=within)
+    await site.add("theirs", owner="zeta")
+    await site.order("db", "h2")
+    for body, said in (
+        ({"join": ["same"]}, "10.0.0.1/24 in backend, which overlaps"),
+        ({"join": ["first"]}, "in nat, which overlaps"),
+        ({"join": ["theirs"]}, "'acme' has no private network 'theirs'"),
+        ({"leave": ["typo"]}, "no private network 'typo'"),
+        ({"join": ["small=10.1.0.7"]}, "give one from 10.1.0.1 to 10.1.0.6"),
+        ({"join": ["small"], "restart": False}, "add --restart"),
+        ({"name": "db", "join": ["backend=10.0.0.1"]}, "another instance has 10.0.0.1"),
+    ):
+        assert said in await site.refused(**body)
+    assert "has web" in await shop.refused("DELETE", "private-networks/backend")
+    assert "there is a network" in await shop.refused(
+        "POST", "private-networks", {"name": "nat", "range": "10.0.0.0/24"}
+    )
+    monkeypatch.setattr(private_cards, "HOSTS_MAX", 1)
+    assert "such as h1" in await site.refused("db", join=["backend"])
+    await shop.database.query("DELETE FROM node_labels WHERE node_id = 'h2' AND key LIKE '%private-networks'")
+    assert "wireguard-tools" in await site.refused("db", join=["small"])
+    assert (await shop.ask("GET", "private-networks/small"))["addresses_used"] == 0
+
+
+async def test_an_instance_has_four_cards_which_keep_their_places(shop, site):
+    for number in range(1, 5):
+        await site.add(f"n{number}", within=f"10.{number}.0.0/24")
+    await shop.ask("PATCH", "instances/web", {"join": ["n1", "n2", "n3"], "restart": True})
+    assert "can be in 4" in await site.refused(join=["n4"])
+    await shop.ask("PATCH", "instances/web", {"leave": ["n1"], "join": ["n4"], "restart": True})
+    [entry] = await site.entries("h1")
+    assert [(card.slot, card.name) for card in entry.private_cards] == list(enumerate(["backend", "n4", "n2", "n3"]))
+    assert entry.state == messages.INSTANCE_STATE_RUNNING
+
+
+async def test_neither_a_customer_nor_a_token_with_a_scope_joins(shop, site):
+    await shop.ask("PATCH", "nodes/h2/labels", {"set": {"rack": "7"}})
+    await shop.add_token("rack", labels={"rack": "7"})
+    await site.order("db", "h2")
+    for who in ("rack", "acme"):
+        body = {"join": ["backend"], "restart": True}
+        assert "access-denied" in await shop.refused("PATCH", "instances/db", body, who=who)
+        assert "access-denied" in await shop.refused("GET", "private-networks", who=who)
