@@ -45,6 +45,7 @@ def test_a_driver_lists_its_runtime_itself_and_pins_no_processors(monkeypatch):
         "instance.cpu-limit",
         "instance.snapshots",
         "instance.live-move",
+        "instance.private-networks",
     }
 
 
