@@ -146,6 +146,25 @@ def test_an_instance_moves_with_its_address_and_its_volume_and_moves_back(provid
 
 
 @pytest.mark.long
+def test_after_a_live_move_a_backup_is_whole_and_the_next_is_an_increment(provider, machine_site):
+    def is_increment(name):
+        provider.run("instances", "backup", "app-1", "--name", name, *WAIT)
+        return provider.json("images", "show", name)["backup"]["incremental"]
+
+    need("wg", "wireguard-go", "ss")
+    provider.run("networks", "add", "moving", "--range", "192.0.2.111-192.0.2.120")
+    options = ("--image", "sector", "--network", "moving", "--node", provider.node_id, *SMALL)
+    until_boots(provider, provider.json("instances", "create", "app-1", *options, *WAIT), "1")
+    assert [is_increment("first"), is_increment("second")] == [False, True]
+    with provider.second_host(machine_site, "host-3") as second:
+        provider.run("instances", "move", "app-1", "--live", "--node", second.node_id, *WAIT)
+        assert [is_increment("moved"), is_increment("later")] == [False, True]
+        restored = provider.json("instances", "rebuild", "app-1", "--image", "later", *WAIT)
+        until_boots(second, restored, "2")
+        provider.run("instances", "delete", "app-1", *WAIT)
+
+
+@pytest.mark.long
 def test_a_backup_outlives_kill_9_and_says_why_a_store_refuses_it(provider, store, images, tmp_path):
     (tmp_path / "image").write_bytes(sector.SECTOR + b"x" * (256 << 20))
     provider.run("images", "add", "large", "--url", images.add(tmp_path / "image").url)

@@ -6,9 +6,10 @@ import pytest
 
 from bettercompute.daemon.instances.handover import DROPPED, KEPT, RECEIVED, RECEIVING, RELEASED, SENDING, TAKEN
 from bettercompute.protocol import capabilities, messages
-from bettercompute.store import instances, nodes
+from bettercompute.store import backup_plans, instances, nodes
 from tests.instances.made_up_hosts import host_room
 from tests.instances.shop import CLAIMS, api_context, context, folder, shop, store  # noqa: F401 - fixtures
+from tests.instances.test_backup_plans import NIGHTLY
 from tests.instances.test_host_reports import status
 
 # ruff: noqa: F811 - fixtures
@@ -70,6 +71,29 @@ async def test_either_hosts_word_of_the_release_outweighs_a_cancel(shop, hosts, 
     await hosts.sign("h2")
     assert await hosts.shown() == ("h2", "succeeded", "")
     assert [one.state for one in await hosts.entries("h1")] == [messages.INSTANCE_STATE_DELETED]
+
+
+async def test_a_backup_that_falls_due_in_a_move_is_made_on_the_new_host(shop, hosts):
+    async def night():
+        member = (await backup_plans.members(shop.database, [web.instance_id]))[web.instance_id]
+        await shop.turn_to(member.due_at_ms)
+        await shop.work()
+
+    shop.web = web = await instances.get(shop.database, (await shop.ask("GET", "instances/web"))["instance_id"])
+    await shop.follow(NIGHTLY)
+    await night()
+    await hosts.begin()
+    await night()
+    assert len(await shop.listed()) == 1
+    await hosts.sign("h1", RELEASED)
+    await hosts.sign("h2")
+    await hosts.sign("h1")
+    await shop.turn_to(shop.now_ms + 300_000)
+    await shop.work()
+    await night()
+    made_on = "SELECT c.node_id FROM backups b JOIN commands c ON c.id = b.command_id ORDER BY c.finished_at"
+    assert [node_id for (node_id,) in await shop.database.query(made_on)] == ["h1", "h2", "h2"]
+    assert len(await shop.listed()) == 3
 
 
 @pytest.mark.parametrize(("node_id", "stage"), [("h1", KEPT), ("h2", DROPPED)])
