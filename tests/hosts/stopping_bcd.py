@@ -12,7 +12,7 @@ from pathlib import Path
 from bettercompute.daemon.instances.records import FileRecords
 from bettercompute.protocol import messages
 
-order, write = Path(sys.argv.pop(1)), FileRecords.write
+write = FileRecords.write
 
 
 def stop_if_told(when, record):
@@ -28,5 +28,6 @@ async def write_between_stops(self, record):
     stop_if_told("after", record)
 
 
-FileRecords.write = write_between_stops
-runpy.run_module("bettercompute.cli.bcd", run_name="__main__")
+if __name__ == "__main__":
+    order, FileRecords.write = Path(sys.argv.pop(1)), write_between_stops
+    runpy.run_module("bettercompute.cli.bcd", run_name="__main__")

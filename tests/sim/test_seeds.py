@@ -76,8 +76,9 @@ def test_equal_seeds_are_equal_runs(simulate: Run, monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize("name", ["all", "short"])
 def test_every_fault_there_is_befalls_the_shipped_scenarios(name: str) -> None:
     """But a worker that stands still, which says something only where another one goes on: `outages` has two."""
-    needs_two_workers = {"worker-pause"}
-    assert {plan.kind for plan in scenarios.load(name).faults} == set(FAULTS) - needs_two_workers
+    needs_two_workers, needs_live_moves = {"worker-pause"}, {"gateway-lies", "handover-hit", "link-cut"}
+    assert {plan.kind for plan in scenarios.load(name).faults} == set(FAULTS) - needs_two_workers - needs_live_moves
+    assert {plan.kind for plan in scenarios.load("live-moves").faults} >= needs_live_moves
     assert {plan.kind for plan in scenarios.load("outages").faults} >= needs_two_workers
 
 

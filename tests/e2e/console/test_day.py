@@ -102,7 +102,8 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
     more(page, "Drain…")
     submit(page, "Drain", {"Type host-1 to confirm": "host-1"})
     until(lambda: stack.client.get("/v1/instances/shop")["node_id"] == "host-2", what="the move")
-    until(lambda: stack.client.get("/v1/instances/shop")["state"] == "running" and has_shown("boot 2"), what="the boot")
+    until(lambda: stack.client.get("/v1/instances/shop")["workflow"]["state"] == "succeeded", what="its end")
+    assert (stack.client.get("/v1/instances/shop")["workflow"]["live"], has_shown("boot 2")) == (True, False)
     screen.wait_for_function("() => window.hasEnded")
     expect(screen.get_by_role("status")).to_have_text("live")
     screen.keyboard.type("again")
@@ -112,5 +113,8 @@ def test_from_a_joined_node_to_a_guests_screen_and_through_a_drain(provider, ima
     assert stack.client.get("/v1/capacity/host-1")["enabled"]
     show(page, "")
     expect(headline(page)).to_have_text("Sold: 1 instance")
+    stack.client.post("/v1/instances/shop/move", {"live": False})
+    until(lambda: stack.client.get("/v1/instances/shop")["node_id"] == "host-1", what="the move back")
+    until(lambda: stack.client.get("/v1/instances/shop")["state"] == "running" and has_shown("boot 2"), what="the boot")
     show(page, "runs")
     expect(link(page, "move of instance shop")).to_be_visible()
