@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from functools import partial
 
 from bettercompute.services.capacity import hosts
 from bettercompute.services.instances import backups, drains, live_moves, lookup, losses, moves, repairs
 from bettercompute.services.instances.hosts import OUT_OF_STEP
 from bettercompute.services.instances.relocation import Destination
-from bettercompute.store import doctor
+from bettercompute.store import conditions, doctor
 from bettercompute.store.database import Transaction
 from bettercompute.testing.sim import booking_work
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
@@ -42,6 +43,20 @@ async def cancel_stuck_moves(context: SimulationContext) -> None:
     if any("entry-refused" in host.about for host in apart):
         for instance_id in _moving(context):
             await _ask(context, "cancel", instance_id)
+    # A live move is so quick that a restored database may have forgotten all of it. The refusal names the cure.
+    for node_id in sorted(context.instances.hosts) if apart and context.scenario.work.live_moves else ():
+        said = " ".join(one.message for one in await conditions.of_node(context.operator, node_id=node_id))
+        for instance_id in re.findall(r"instances repair (\S+) --node", said):
+            request = partial(_take_forgotten, context, instance_id=instance_id, node_id=node_id)
+            await context.ask("instance-repair", instance_id, request)
+
+
+async def _take_forgotten(
+    context: SimulationContext, transaction: Transaction, *, instance_id: str, node_id: str
+) -> None:
+    instance = await lookup.find(transaction, instance_id)
+    planned = await repairs.plan(context.services, transaction, instance, Destination(node_id=node_id))
+    await repairs.carry_out(context.services, transaction, instance, planned, asked_by=OPERATOR)
 
 
 def _smallest(context: SimulationContext, node_id: str) -> list[str]:
