@@ -346,6 +346,8 @@ def test_an_instance_with_a_gpu_is_backed_up_restored_cloned_moved_and_drained(s
     expect(button(dialog, "Restore")).to_be_disabled()
     submit(page, "Restore", {"Type web to confirm": "web"})
     settled("web", image="monday")
+    page.reload()  # the dialog goes by the state that the page shows, which may still be that of the restore
+    expect(headline(page)).to_contain_text("web running")
     more(page, "Move…")
     expect(dialog).to_contain_text("It does not move live: it has GPUs")
     run_as_command(stack, dialog)
@@ -361,7 +363,7 @@ def test_an_instance_with_a_gpu_is_backed_up_restored_cloned_moved_and_drained(s
 
     show(page, "nodes/node-2")
     more(page, "Drain…")
-    expect(dialog).to_contain_text("This interrupts 2 instances and copies up to 20 GiB.")
+    expect(dialog).to_contain_text("This interrupts 1 instance and copies up to 20 GiB. 1 guest will move live.")
     assert_accessible(page)
     submit(page, "Drain", {"Type node-2 to confirm": "node-2"})
     for name in ("web", "twin"):
