@@ -69,7 +69,10 @@ class InstanceRules:
             for allocation_id in sorted(host.running()):
                 line = b"line %d" % next(self._numbers)
                 host.contents[allocation_id][""] += line + b"\n"
-                self._lines[line] = {host.records[allocation_id].entry.instance_id, allocation_id}
+                entry = host.records[allocation_id].entry
+                self._lines[line] = {entry.instance_id, allocation_id}
+                if entry.move.incoming:  # it still has the id of the move's second row, which no operator deletes
+                    self._lines[line].add(host.guests[allocation_id].instance_id)
 
     def look(self) -> None:
         """Check what the hosts have done so far."""
