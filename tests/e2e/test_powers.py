@@ -60,6 +60,14 @@ BMC_KINDS = {
     BMC_ROTATE_KIND: ("rotate", {}),
     BMC_CONSOLE_KIND: ("console", {}),
 }
+# Only entries carry them, and the host of the instance `guest` is one that approvers have let run instances.
+WITHIN_HOSTING = {
+    "instances.live-move": ("POST", "/v1/instances/guest/move", {"live": True}),
+    "instances.private-networks": ("PATCH", "/v1/instances/guest", {"join": ["absent"]}),
+    "instances.addresses": ("POST", "/v1/addresses/absent/assign", {"instance": "guest"}),
+    "instances.ports": ("PATCH", "/v1/instances/guest", {"publish": ["tcp/22"]}),
+    "instances.dhcp": ("PATCH", "/v1/instances/guest", {"dhcp": False}),
+}
 
 
 @dataclass(frozen=True)
@@ -196,6 +204,9 @@ class Thief:
             return await self.host_instances()
         if name == "devices":
             return await self.book()
+        if name in WITHIN_HOSTING:
+            answer = await self.fleet.call(*WITHIN_HOSTING[name], token=self.token)
+            return answer.status_code != 403 and self.approved.running[0].node.spec.instances_refusal() is None
         if name == "site":
             return await self.lease()
         number = next(self.numbers)

@@ -10,13 +10,15 @@ import uuid
 import pytest
 
 from bettercompute.capacity import private_cards
+from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.daemon.instances import link_identity
 from bettercompute.daemon.instances.moving.wireguard import WireGuardLink
 from bettercompute.daemon.instances.moving_ports import VXLAN_PORT, address_of
+from bettercompute.daemon.instances.network import HostNetwork
 from bettercompute.daemon.instances.network.segments import HostSegments
 from bettercompute.daemon.instances.runtime import Tap
 from bettercompute.protocol import messages
-from tests.hosts import namespaces
+from tests.hosts import namespaces, pretended_guests
 from tests.hosts.machine import Machine, need
 from tests.hosts.pretended_guests import PATIENCE_S, PretendedGuest, passes
 
@@ -238,6 +240,28 @@ async def test_a_network_outlives_its_daemon_and_a_flush_and_leaves_nothing_behi
     assert a.network.run("sh", "-c", "ip -brief link; nft list ruleset") == before
     with a.machine.entered():
         await first.keep(None)
+
+
+async def test_a_firewall_that_drops_bridged_frames_is_named_with_a_cure_that_works(rack, tmp_path):
+    host = rack.hosts[0]
+    web, db = await rack.start(host, "acme", "10.0.0.1"), await rack.start(host, "acme", "10.0.0.2")
+    try:
+        host.network.set("bridge/bridge-nf-call-iptables", 1)
+    except FileNotFoundError:
+        pytest.skip("the module br_netfilter is not loaded")
+    network = HostNetwork(InstancesSettings(folder=tmp_path), metadata_listen="")
+    with host.network.entered():
+        await network.apply([pretended_guests.entry("10.213.0.2", nat=True)])
+        assert not await network.forwarding_blocked()
+        rules = 'type filter hook forward priority 0; policy drop; iifname "bcvm*" accept; oifname "bcvm*" accept;'
+        host.network.run("nft", f"table ip other {{ chain forward {{ {rules} }}; }}")
+        assert not arrivals({"web": web}, {"db": db}, to_each(db.address))
+        problem, _, cure = (await network.forwarding_blocked()).partition("; on the host, run: ")
+        assert "other forward drops what the host forwards in the private networks" in problem
+        host.network.run("sh", "-c", cure)
+        assert not await network.forwarding_blocked()
+    passes(web, db, db.address)
+    assert "probe" not in host.network.run("ip", "link")
 
 
 async def test_a_host_without_cards_gets_nothing(rack, monkeypatch):

@@ -45,6 +45,8 @@ async def site(shop):
             wanted = capabilities.labels([*CLAIMS, *more])
             await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=wanted)
         await made.sign(node_id)
+    for name in ("acme", "zeta"):
+        await shop.allow(name, networks=10)
     await made.add()
     await made.order("web", "h1", "backend")
     return made
@@ -138,11 +140,32 @@ async def test_an_instance_has_four_cards_which_keep_their_places(shop, site):
     assert entry.state == messages.INSTANCE_STATE_RUNNING
 
 
-async def test_neither_a_customer_nor_a_token_with_a_scope_joins(shop, site):
+async def test_placement_takes_no_host_too_many_into_a_network(shop, site, monkeypatch):
+    monkeypatch.setattr(private_cards, "HOSTS_MAX", 1)
+    assert (await site.order("db", "h1", "backend"))["node_id"] == "h1"
+    body = {"name": "cache", "image": "demo", "owner": "acme", "join": ["backend"]}
+    assert "64 hosts at most" in await shop.refused("POST", "instances", body | {"node_id": "h2"})
+    assert (await shop.ask("POST", "instances", body))["node_id"] == "h1"
+    assert "private-network 1" in await shop.refused("POST", "instances/web/move", {"live": True})
+
+
+async def test_a_token_with_a_scope_joins_nothing(shop, site):
     await shop.ask("PATCH", "nodes/h2/labels", {"set": {"rack": "7"}})
     await shop.add_token("rack", labels={"rack": "7"})
     await site.order("db", "h2")
-    for who in ("rack", "acme"):
-        body = {"join": ["backend"], "restart": True}
-        assert "access-denied" in await shop.refused("PATCH", "instances/db", body, who=who)
-        assert "access-denied" in await shop.refused("GET", "private-networks", who=who)
+    body = {"join": ["backend"], "restart": True}
+    assert "access-denied" in await shop.refused("PATCH", "instances/db", body, who="rack")
+    assert "access-denied" in await shop.refused("GET", "private-networks", who="rack")
+
+
+async def test_a_customer_has_its_own_networks_within_its_quota(shop, site):
+    await shop.allow("zeta", networks=1)
+    body = {"name": "backend", "range": "10.0.0.0/24"}
+    assert "not-found" in await shop.refused("GET", "private-networks/backend", who="zeta")
+    assert (await shop.ask("POST", "private-networks", body, who="zeta"))["owner"] == "zeta"
+    assert "ask your provider to raise" in await shop.refused("POST", "private-networks", body, who="zeta")
+    assert "access-denied" in await shop.refused("DELETE", "private-networks/backend", who="zeta", owner="acme")
+    assert [one["owner"] for one in (await shop.ask("GET", "private-networks", who="zeta"))["items"]] == ["zeta"]
+    order = {"name": "db", "image": "demo", "plan": "small", "join": ["backend"]}
+    assert (await shop.ask("POST", "instances", order, who="zeta"))["private_networks"][0]["address"] == "10.0.0.1/24"
+    assert "networks (1)" in await shop.refused("DELETE", "customers/zeta")

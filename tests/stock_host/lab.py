@@ -20,7 +20,8 @@ WAIT = ("--wait", f"{WAIT_S}s")
 PUBLIC = "public"
 """The network whose addresses are on the router's segment."""
 
-KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 net.ifnames=0 mitigations=off no_timer_check"
+# Now and then an emulated processor runs code that the other is patching, and the kernel panics early in its boot.
+KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 net.ifnames=0 mitigations=off no_timer_check panic=3"
 SSH_OPTIONS = (
     *("BatchMode=yes", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR"),
     *("ControlMaster=auto", "ControlPersist=yes", "ServerAliveInterval=20"),
@@ -51,9 +52,9 @@ class Lab:
             yield await_boot
 
     @contextlib.contextmanager
-    def second_host(self):
+    def second_host(self, name=SECOND_NAME, address=SECOND_ADDRESS):
         """Yield the view of another host, with the bcd of this checkout, and remove it afterwards."""
-        second = Lab(self.folder, web=self._server, router=self._router, name=SECOND_NAME, address=SECOND_ADDRESS)
+        second = Lab(self.folder, web=self._server, router=self._router, name=name, address=address)
         with second.powered() as await_boot:
             await_boot()
             second.paste_line()

@@ -16,8 +16,8 @@ from bettercompute import __version__
 from bettercompute.daemon.instances.runtime import cpu_weight
 from tests import minio_store
 from tests.stock_host import builds, gpus, small_linux
-from tests.stock_host.lab import PUBLIC, WAIT, until
-from tests.stock_host.system import NAME, ROUTER
+from tests.stock_host.lab import PUBLIC, WAIT, Guest, until
+from tests.stock_host.system import ADDRESS, NAME, ROUTER
 
 UUID = "cat /sys/class/dmi/id/product_uuid"
 FIREWALLS = {
@@ -25,6 +25,11 @@ FIREWALLS = {
     "ufw": ("ufw allow ssh; ufw --force enable", "ufw reload"),
 }
 """How each is turned on, and how it loads its stored rules again."""
+# As docs/vms/private-networks.md has it.
+FOR_THE_LINK = (
+    "firewall-cmd --permanent --add-port=51871/udp; firewall-cmd --permanent --zone=trusted --add-interface=bclink; "
+    "firewall-cmd --reload"
+)
 
 
 @pytest.fixture
@@ -205,6 +210,48 @@ def test_backups_of_a_frozen_guest_form_a_chain_that_restores(lab, tmp_path):
 
 def test_firewalld_is_found_and_cured(lab, public, private):
     find_and_cure("firewalld", lab, public=public, private=private)
+
+
+def test_networks_and_addresses_work_between_two_hosts_with_firewalld(lab):
+    def fetch(address, port=80):
+        with contextlib.suppress(OSError), socket.create_connection((address, port), timeout=10) as line:
+            line.sendall(f"POST {small_linux.SHELL} HTTP/1.0\r\nContent-Length: 9\r\n\r\ncat /name".encode())
+            return line.makefile().read().split()[-1]
+
+    lab.run("networks", "add", "backend", "--private", "--range", "10.0.0.0/24")
+    [shop] = lab.read("addresses", "add", "shop")
+    lab.run("capacity", "ports", NAME, "--address", ADDRESS, "--range", "20000-20009")
+    db = lab.order("db", "--node", NAME, "--join", "backend=10.0.0.1", "--publish", "tcp/80", "--dhcp")
+    with lab.second_host("host-3", "192.0.2.13") as second:
+        lab.order("web", "--node", second.name, "--network", PUBLIC, "--join", "backend=10.0.0.2")
+        web = Guest(second, "web")
+        for host in (lab, second):
+            if host.ssh("systemctl is-active firewalld", check=False) != "active":
+                host.ssh(FIREWALLS["firewalld"][0])
+                host.ssh(until(host.forwarding_blocked, what="the condition").partition("on the host, run: ")[2])
+            host.ssh(FOR_THE_LINK)
+        for guest in (db, web):
+            guest.await_boot()
+            [card] = guest.show()["private_networks"]
+            setup = f"ip address add {card['address']} dev eth1; ip link set eth1 up; {shop['guest_command']}"
+            assert guest.run(f"echo {guest.name} >/name; {setup}; cat /sys/class/net/eth1/mtu") == "1350"
+
+        ask = (
+            f"timeout 20 wget -q -O - --post-data 'head -c 300000 /dev/zero' http://10.0.0.1{small_linux.SHELL} | wc -c"
+        )
+        until(lambda: web.run(ask) == "300000", what="the private network")
+        assert fetch(ADDRESS, db.show()["ports"][0]["port"]) == "db"
+        assert f"lease of {db.address} obtained" in db.run("udhcpc -n -q -s /bin/true")
+        for guest in (web, db):
+            lab.run("addresses", "assign", "shop", guest.name, *WAIT)
+            assert fetch(shop["address"]) == guest.name
+        lab.ssh("systemctl stop bcd")
+        assert (fetch(shop["address"]), web.run(ask)) == ("db", "300000")
+        assert "obtained" in db.run("udhcpc -n -q -s /bin/true")
+        lab.ssh("systemctl start bcd")
+        assert second.denials() == []
+        lab.run("instances", "delete", "db", "web", *WAIT)
+    until(lambda: "bcbr" not in lab.ssh("ip link"), what="the end of the network")
 
 
 def test_ufw_is_found_and_cured(lab, public, private):

@@ -12,6 +12,7 @@ from starlette.routing import BaseRoute
 
 import bettercompute
 from bettercompute.api import (
+    addresses,
     approvals,
     approvers,
     audit,
@@ -191,6 +192,7 @@ def create_app(context: ApiContext) -> FastAPI:
         images.router,
         networks.router,
         private_networks.router,
+        addresses.router,
         bookings.router,
         bookings.usage_router,
         booking_table.router,

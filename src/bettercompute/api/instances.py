@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from datetime import date
 from functools import partial
+from ipaddress import ip_network
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from fastapi import APIRouter, Depends, Path, Query
@@ -27,7 +28,7 @@ from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.billing.charges import start_ms
 from bettercompute.billing.meters import Kind
-from bettercompute.capacity import entries, private_cards, rules
+from bettercompute.capacity import entries, floating, private_cards, rules
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.deliveries import DAY_MS
 from bettercompute.capacity.placement import Demand
@@ -37,12 +38,14 @@ from bettercompute.delivery import selectors
 from bettercompute.errors import ToldToCustomers
 from bettercompute.models.fields import AnyCase, Id, LowerText, NodeId, Text
 from bettercompute.models.instances import (
+    FloatingAddressShape,
     InstanceRequest,
     InstanceShape,
     PasswordRequest,
     PasswordShape,
     PlacingRequest,
     PrivateCardShape,
+    PublishedPortShape,
     RebuildRequest,
     RescueRequest,
     ReservedShape,
@@ -63,7 +66,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import recovery, selector_keys
 from bettercompute.services.backups import plans
 from bettercompute.services.bookings import lifecycle as bookings
-from bettercompute.services.instances import backups, copies, lifecycle, lookup
+from bettercompute.services.instances import backups, connections, copies, lifecycle, lookup
 from bettercompute.services.instances.lifecycle import Asker, Placing
 from bettercompute.services.instances.sales import Order
 from bettercompute.store import backup_plans, catalog, instance_workflows, instances, intervals
@@ -74,10 +77,12 @@ from bettercompute.store.instances import DayOfUsage, Instance, Scope
 
 __all__ = [
     "VisibleInstance",
+    "asker_of",
     "instance_demand",
     "instance_shape",
     "narrowed",
     "owner_for",
+    "owner_named",
     "router",
     "scope_of",
     "shape_of",
@@ -91,6 +96,8 @@ usage_router = APIRouter(prefix="/v1/usage", tags=["instances"])
 _FOR_CUSTOMERS: Final = {
     POWER_CUT: "the guest did not shut down in time, so its power was cut: your provider can give it more time",
     DISK_FULL: "the guest is paused, and goes on by itself without losing data when your provider has freed space",
+    "port-in-use": "its host uses one of its public ports: unpublish that, and publish it again",
+    "no-dhcp": "its host cannot serve DHCP at the moment: ask your provider",
 }
 
 
@@ -183,7 +190,7 @@ async def create_instance(request: InstanceRequest, context: Context, caller: _C
     password = request.password and chosen_password(request.password, context.world.ids.random_bytes)
     work = partial(
         lifecycle.create,
-        _asker(context, caller, over_quota=request.over_quota),
+        asker_of(context, caller, over_quota=request.over_quota),
         name=request.name,
         image=request.image,
         owner=owner_for(caller, request.owner),
@@ -192,6 +199,7 @@ async def create_instance(request: InstanceRequest, context: Context, caller: _C
         settings=_settings(request, sized_by_plan=bool(request.plan)),
         placing=placing,
         join=request.join,
+        publish=request.publish,
         order=Order(
             plan=request.plan or "",
             hostname=request.hostname or "",
@@ -216,7 +224,7 @@ async def update_instance(
 ) -> InstanceShape:
     """Change the plan, sizes, volumes, rules, limits, protection, suspension or the backup plan."""
     settings = Settings(**request.model_dump(include=set(Settings.__dataclass_fields__)))
-    asker = _asker(context, caller, why=why, over_quota=request.over_quota)
+    asker = asker_of(context, caller, why=why, over_quota=request.over_quota)
     plan = await catalog.plan(context.database, request.plan) if request.plan else None
     backup_plan = ((plan and plan.backup_plan) or None) if request.backup_plan is None else request.backup_plan
 
@@ -225,8 +233,12 @@ async def update_instance(
             asker, transaction, instance, settings, plan=request.plan, restart=request.restart
         )
         if request.join or request.leave:
-            changed = await lifecycle.connect(
+            changed = await connections.connect(
                 asker, transaction, changed, join=request.join, leave=request.leave, restart=request.restart
+            )
+        if request.publish or request.unpublish:
+            changed = await connections.publish(
+                asker, transaction, changed, add=request.publish, remove=request.unpublish
             )
         return await lifecycle.change(asker, transaction, changed, "start") if request.start else changed
 
@@ -236,7 +248,7 @@ async def update_instance(
 @router.delete("/{instance_id}")
 async def delete_instance(context: Context, caller: _Buyer, instance: VisibleInstance, why: _Why = "") -> InstanceShape:
     """Delete an instance with its disks. Its room and addresses are free when its host has signed that it is gone."""
-    work = partial(lifecycle.change, _asker(context, caller, why=why), instance=instance, verb="delete", force=False)
+    work = partial(lifecycle.change, asker_of(context, caller, why=why), instance=instance, verb="delete", force=False)
     return await context.database.retrying(_shaped(work, caller))
 
 
@@ -270,7 +282,7 @@ async def rebuild_instance(
     asked = request or RebuildRequest()
     work = partial(
         lifecycle.rebuild,
-        _asker(context, caller),
+        asker_of(context, caller),
         instance=instance,
         image=asked.image,
         ssh_keys=asked.ssh_keys,
@@ -286,7 +298,7 @@ async def cancel_instance_rebuild(
     context: Context, caller: _Operator, instance: VisibleInstance, once: Once
 ) -> InstanceShape:
     """Take back a rebuild that has failed before the old disk was touched, as for an altered image."""
-    work = partial(lifecycle.cancel_rebuild, _asker(context, caller), instance=instance)
+    work = partial(lifecycle.cancel_rebuild, asker_of(context, caller), instance=instance)
     return await once(InstanceShape, _shaped(work, caller))
 
 
@@ -297,7 +309,7 @@ async def take_instance_snapshot(
     """Take a snapshot of all disks, without memory. It reserves their size on the host."""
     asked = request or SnapshotRequest()
     work = partial(
-        lifecycle.snapshot, _asker(context, caller, over_quota=asked.over_quota), instance=instance, name=asked.name
+        lifecycle.snapshot, asker_of(context, caller, over_quota=asked.over_quota), instance=instance, name=asked.name
     )
     return await once(InstanceShape, _shaped(work, caller))
 
@@ -310,7 +322,7 @@ async def remove_instance_snapshot(
     instance: VisibleInstance,
 ) -> InstanceShape:
     """Remove a snapshot. Its room is free when the host has signed that it is gone."""
-    work = partial(lifecycle.remove_snapshot, _asker(context, caller), instance=instance, name=name)
+    work = partial(lifecycle.remove_snapshot, asker_of(context, caller), instance=instance, name=name)
     return await context.database.retrying(_shaped(work, caller))
 
 
@@ -319,7 +331,7 @@ async def revert_instance(
     request: RevertRequest, context: Context, caller: _Operator, instance: VisibleInstance, once: Once
 ) -> InstanceShape:
     """Let the disks return to a snapshot, which stays. A guest that runs is restarted."""
-    work = partial(lifecycle.revert, _asker(context, caller), instance=instance, name=request.snapshot)
+    work = partial(lifecycle.revert, asker_of(context, caller), instance=instance, name=request.snapshot)
     return await once(InstanceShape, _shaped(work, caller))
 
 
@@ -328,7 +340,7 @@ async def set_instance_password(
     context: Context, caller: _Operator, instance: VisibleInstance, once: Once, request: PasswordRequest | None = None
 ) -> PasswordShape:
     """Give root a new password, by default a random one, and restart the guest."""
-    work = partial(lifecycle.set_password, _asker(context, caller), instance=instance)
+    work = partial(lifecycle.set_password, asker_of(context, caller), instance=instance)
     return await _with_password(work, context, caller, once, chosen=None if request is None else request.password)
 
 
@@ -339,7 +351,7 @@ async def rescue_instance(
     """Boot another image with the instance's keys and a new password, and its own disks behind it; or return."""
     if request.off == (request.image is not None):
         raise refuse(Reason.BAD_REQUEST, "give either an image to boot, or `off` to return to the instance's own")
-    work = partial(lifecycle.rescue, _asker(context, caller), instance=instance, image=request.image)
+    work = partial(lifecycle.rescue, asker_of(context, caller), instance=instance, image=request.image)
     if request.off:
         return PasswordShape(**dict(await once(InstanceShape, _shaped(work, caller))))
     return await _with_password(work, context, caller, once)
@@ -468,6 +480,11 @@ def instance_shape(
             PrivateCardShape(name=card.name, address=card.address, mac_address=private_cards.mac_address(card))
             for card in entry.private_cards
         ],
+        floating_addresses=[
+            FloatingAddressShape(name=one.name, address=str(floating.address_in(ip_network(one.prefix))))
+            for one in entry.floating_addresses
+        ],
+        ports=[PublishedPortShape.model_validate(one, from_attributes=True) for one in entry.ports],
         left_over=entry.left_over,
     )
 
@@ -523,7 +540,13 @@ def owner_for(caller: Principal, asked: str | None) -> str:
     return caller.owner or asked or ""
 
 
-def _asker(context: ApiContext, caller: Principal, *, why: str = "", over_quota: bool = False) -> Asker:
+def owner_named(caller: Principal, asked: str | None) -> str | None:
+    """Return the owner of something that is looked up by name. None: whoever has one of that name."""
+    return asked if caller.owner is None else owner_for(caller, asked)
+
+
+def asker_of(context: ApiContext, caller: Principal, *, why: str = "", over_quota: bool = False) -> Asker:
+    """Return the caller as the services take it."""
     return Asker(
         context=context,
         name=caller.name,
@@ -569,7 +592,7 @@ def _simply(
 ) -> Callable[[Transaction], Awaitable[InstanceShape]]:
     force = request is not None and request.force
     return _shaped(
-        partial(lifecycle.change, _asker(context, caller), instance=instance, verb=verb, force=force), caller
+        partial(lifecycle.change, asker_of(context, caller), instance=instance, verb=verb, force=force), caller
     )
 
 

@@ -64,7 +64,7 @@ async def move_instance(
 ) -> InstanceShape:
     """Bring an instance to another host, live or with a restart. Its `workflow` shows how far that is."""
     asked = _checked(request)
-    destination = await _destination(context, caller, asked)
+    destination = await _destination(context, caller, asked, new_ports=asked.new_ports)
     store_fault = "" if skip_store_check or asked.live or not instance.entry.made else await _store_fault(context)
     is_live = asked.live or (store_fault and (await _foresee(context, instance, destination, asked)).is_live)
 
@@ -89,7 +89,8 @@ async def preview_instance_move(
 ) -> LeavingShape:
     """Say where an instance would go, and whether live. Nothing is changed or held."""
     asked = _checked(request)
-    return _leaving_shape(await _foresee(context, instance, await _destination(context, caller, asked), asked))
+    destination = await _destination(context, caller, asked, new_ports=asked.new_ports)
+    return _leaving_shape(await _foresee(context, instance, destination, asked))
 
 
 @router.post("/instances/{instance_id}/move/cancel", status_code=202)
@@ -171,6 +172,7 @@ async def drain_host(
             scope=scope,
             live=live,
             leaves_stopped=request.leave_stopped,
+            new_ports=request.new_ports,
         )
         return shape.model_copy(update={"draining": True})
 
@@ -188,7 +190,11 @@ async def get_drain(
         return await _drain_shape(context, caller, DrainRequest(node_id=node_id), since_ms=None)
     # Not validated: with the scope of its token, the selector may be longer than a request's.
     request = DrainRequest.model_construct(
-        node_id=node_id, selector=drain.selector, live=drain.live, leave_stopped=drain.leaves_stopped
+        node_id=node_id,
+        selector=drain.selector,
+        live=drain.live,
+        leave_stopped=drain.leaves_stopped,
+        new_ports=drain.new_ports,
     )
     return await _drain_shape(context, caller, request, since_ms=drain.since_ms)
 
@@ -208,6 +214,7 @@ async def _drain_shape(
         since_ms=since_ms,
         live=request.live,
         leaves_stopped=request.leave_stopped,
+        new_ports=request.new_ports,
     )
     leaving = list(map(_leaving_shape, found))
     booked = await bookings.search(database, bookings.Filter(node_id=node_id), page_size=_BOOKINGS_MAX)
@@ -284,9 +291,12 @@ async def _store_fault(context: ApiContext) -> str:
     return ""
 
 
-async def _destination(context: ApiContext, caller: Principal, request: Whereabouts) -> Destination:
+async def _destination(
+    context: ApiContext, caller: Principal, request: Whereabouts, *, new_ports: bool = False
+) -> Destination:
     await label_scopes.check_nodes(context.database, caller, [request.node_id] if request.node_id else [])
     return Destination(
+        new_ports=new_ports,
         node_id=request.node_id,
         selector=await selector_keys.parse_for_nodes(context.database, request.selector or None),
         scope=label_scopes.requirements(caller),

@@ -148,12 +148,12 @@ async def remove_network(
     await networks.remove(context, name, removed_by=caller.name)
 
 
-def check_name(name: str) -> None:
-    """Refuse what is no name for a network."""
+def check_name(name: str, *, what: str = "a network") -> None:
+    """Refuse what is no name for a network, or for an address."""
     if not _NAME.fullmatch(name):
         raise refuse(
             Reason.BAD_REQUEST,
-            f"{shown(name)} is not a name for a network: use up to 63 lower-case letters, digits and hyphens, "
+            f"{shown(name)} is not a name for {what}: use up to 63 lower-case letters, digits and hyphens, "
             "beginning and ending with a letter or digit",
         )
 

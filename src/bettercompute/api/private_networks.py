@@ -6,14 +6,15 @@ from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query
 
-from bettercompute.api.auth import Principal, Role, require
+from bettercompute.api.auth import Customers, Principal, Role, require
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
+from bettercompute.api.instances import narrowed, owner_for, owner_named
 from bettercompute.api.networks import check_name
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page
 from bettercompute.capacity import private_cards
-from bettercompute.models.fields import Body, Id, Text
-from bettercompute.models.networks import MemberShape, PrivateNetworkShape
+from bettercompute.models.fields import Id, Text
+from bettercompute.models.networks import MemberShape, PrivateNetworkRequest, PrivateNetworkShape
 from bettercompute.services.instances import private_networks
 from bettercompute.store import private_networks as stored
 from bettercompute.store.database import Transaction
@@ -25,27 +26,18 @@ router = APIRouter(prefix="/v1/private-networks", tags=["networks"])
 
 _Name = Annotated[Id, Path(description="The name that the network was added with.")]
 _Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
-_Viewer = Annotated[Principal, Depends(require(Role.VIEWER))]
-_Operator = Annotated[Principal, Depends(require(Role.OPERATOR))]
-
-
-class PrivateNetworkRequest(Body):
-    """A new private network."""
-
-    name: Text
-    """Up to 63 lower-case letters, digits and inner hyphens."""
-    range: Text
-    """Private IPv4 addresses as CIDR, from /16 to /29. Other networks may have the same."""
-    owner: Text = ""
-    """The customer whose instances can join it. Empty: those without an owner."""
+_Viewer = Annotated[Principal, Depends(require(Role.VIEWER, customers=Customers.ALL))]
+_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, customers=Customers.SELF_SERVICE))]
 
 
 @router.get("")
 async def list_private_networks(
-    context: Context, _: _Viewer, owner: _Owner = None, after: AfterId = None, limit: Limit = PAGE_ROWS
+    context: Context, caller: _Viewer, owner: _Owner = None, after: AfterId = None, limit: Limit = PAGE_ROWS
 ) -> Page[PrivateNetworkShape]:
     """List private networks, the oldest first."""
-    page = await stored.page(context.database, owner=owner, after=after or "", page_size=limit)
+    if (scope := narrowed(caller, owner)) is None:
+        return Page(items=[], next=None)
+    page = await stored.page(context.database, owner=scope.owner, after=after or "", page_size=limit)
     used = await stored.count_members(context.database, [one.network_id for one in page])
     items = [_shape(one, used=used.get(one.network_id, 0)) for one in page]
     return Page(items=items, next=page[-1].network_id if len(page) == limit else None)
@@ -57,11 +49,17 @@ async def add_private_network(
 ) -> PrivateNetworkShape:
     """Add a private network. No host gets anything before an instance joins it."""
     check_name(request.name)
-    within = private_cards.parse_range(request.range)
+    within, owner = private_cards.parse_range(request.range), owner_for(caller, request.owner or None)
 
     async def work(transaction: Transaction) -> PrivateNetworkShape:
         added = await private_networks.add(
-            context, transaction, request.name, owner=request.owner, within=within, added_by=caller.name
+            context,
+            transaction,
+            request.name,
+            owner=owner,
+            within=within,
+            added_by=caller.name,
+            over_quota=request.over_quota,
         )
         return _shape(added, used=0)
 
@@ -69,9 +67,11 @@ async def add_private_network(
 
 
 @router.get("/{name}")
-async def get_private_network(name: _Name, context: Context, _: _Viewer, owner: _Owner = None) -> PrivateNetworkShape:
+async def get_private_network(
+    name: _Name, context: Context, caller: _Viewer, owner: _Owner = None
+) -> PrivateNetworkShape:
     """Show a private network with its members."""
-    network = await private_networks.find(context.database, name, owner=owner)
+    network = await private_networks.find(context.database, name, owner=owner_named(caller, owner))
     members = [MemberShape(**one._asdict()) for one in await stored.members(context.database, network.network_id)]
     return _shape(network, used=len(members)).model_copy(update={"members": members})
 
@@ -79,7 +79,7 @@ async def get_private_network(name: _Name, context: Context, _: _Viewer, owner: 
 @router.delete("/{name}", status_code=204)
 async def remove_private_network(name: _Name, context: Context, caller: _Operator, owner: _Owner = None) -> None:
     """Remove a private network that has no member."""
-    network = await private_networks.find(context.database, name, owner=owner)
+    network = await private_networks.find(context.database, name, owner=owner_named(caller, owner))
     async with context.database.transaction() as transaction:
         await private_networks.remove(context, transaction, network, removed_by=caller.name)
 

@@ -12,15 +12,16 @@ from pydantic import BaseModel
 from starlette.requests import HTTPConnection, Request
 
 from bettercompute.errors import BetterComputeError, Refused
-from bettercompute.models import api_tokens, bookings, customers, instances
+from bettercompute.models import addresses, api_tokens, bookings, customers, instances, networks
 from bettercompute.protocol.statuses import Reason, refuse
 
 __all__ = ["FIELDS", "PARAMETERS", "body_of", "check", "redacted"]
 
 FIELDS: Final[Mapping[type[BaseModel], str]] = {
     instances.InstanceRequest: "name image plan owner booking_id volumes ssh_keys user_data allow ssh_host_only "
-    "hostname password ssh_password reference",
-    instances.SettingsRequest: "plan restart start add_volumes grow_volumes remove_volumes allow ssh_host_only",
+    "hostname password ssh_password reference join publish dhcp",
+    instances.SettingsRequest: "plan restart start add_volumes grow_volumes remove_volumes allow ssh_host_only "
+    "join leave publish unpublish dhcp",
     instances.StopRequest: "force",
     instances.RebuildRequest: "image ssh_keys user_data volumes erase_first",
     instances.RescueRequest: "image off",
@@ -29,6 +30,9 @@ FIELDS: Final[Mapping[type[BaseModel], str]] = {
     instances.RevertRequest: "snapshot",
     # The names of images are shared by all customers, so a refusal would tell of another's.
     instances.BackupRequest: "keep",
+    networks.PrivateNetworkRequest: "name range owner",
+    addresses.AddressRequest: "name network owner version",
+    addresses.AssignRequest: "instance force",
     bookings.BookingRequest: "gpus model nodes starts_at ends_at duration_ms owner",
     bookings.ExtendRequest: "ends_at",
     api_tokens.ApiTokenRequest: "name role ttl_ms owner self_service",

@@ -41,7 +41,7 @@ _INCLUDED: Final = "included"
 _IN_BYTES: Final = (Kind.VOLUME, Kind.SNAPSHOT, Kind.BACKUP)
 
 UNITS: Final[Mapping[str, str]] = {
-    **dict.fromkeys((Kind.INSTANCE, Kind.MACHINE, Kind.ADDRESS), "hours"),
+    **dict.fromkeys((Kind.INSTANCE, Kind.MACHINE, Kind.ADDRESS, Kind.PREFIX, Kind.PORT, Kind.NETWORK), "hours"),
     **dict.fromkeys(_IN_BYTES, "GiB-hours"),
     **dict.fromkeys((Kind.GPU, Kind.BOOKING), "GPU-hours"),
     Kind.TRAFFIC: "GB",

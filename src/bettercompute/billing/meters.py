@@ -19,6 +19,9 @@ class Kind(StrEnum):
     VOLUME = "volume"
     SNAPSHOT = "snapshot"
     ADDRESS = "address"
+    PREFIX = "prefix"
+    PORT = "port"
+    NETWORK = "network"
     GPU = "gpu"
     BACKUP = "backup"
     TRAFFIC = "traffic"
@@ -67,6 +70,7 @@ def holding_of(entry: messages.InstanceSpec) -> Holding:
         addresses=sum(":" not in address for card in entry.networks if not card.nat for address in card.addresses),
         gpus=0 if entry.booking_id else len(entry.device_ids),
         snapshots=len(snapshots.kept(entry)),
+        ports=len(entry.ports),
     )
 
 
@@ -80,6 +84,7 @@ def meters_of(entry: messages.InstanceSpec, *, gpu_model: str) -> set[Meter]:
         Meter(Kind.VOLUME, size=held.disk_bytes - entry.root_disk_bytes),
         Meter(Kind.SNAPSHOT, size=sum(one.size_bytes for one in snapshots.kept(entry) if one.taken)),
         Meter(Kind.ADDRESS, size=held.addresses),
+        Meter(Kind.PORT, size=held.ports),
         Meter(Kind.GPU, gpu_model, held.gpus, entry.plan_version),
     ]
     return {meter for meter in meters if meter.size}

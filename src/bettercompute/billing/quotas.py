@@ -26,13 +26,18 @@ class Holding(NamedTuple):
     gpus: int = 0
     snapshots: int = 0
     backups: int = 0
+    networks: int = 0
+    floating: int = 0
+    ports: int = 0
 
     def less(self, other: Holding) -> Holding:
         """Return the difference."""
         return Holding(*(mine - theirs for mine, theirs in zip(self, other, strict=True)))
 
 
-DEFAULTS: Final[Quotas] = dict.fromkeys(Holding._fields) | {"gpus": 0, "snapshots": 0, "backups": 0}
+DEFAULTS: Final[Quotas] = dict.fromkeys(Holding._fields) | dict.fromkeys(
+    ("gpus", "snapshots", "backups", "networks", "floating", "ports"), 0
+)
 
 # A smaller limit of a size is a number whose unit was forgotten.
 _BYTES_MIN: Final = 1 << 20

@@ -15,7 +15,19 @@ __all__ = ["ANY", "GIB", "GPU", "ITEMS", "MACHINE", "UNPRICED", "Per", "PriceLis
 
 GIB: Final = 1 << 30
 
-ITEMS: Final = ("vcpu", "memory_gib", "disk_gib", "volume_gib", "snapshot_gib", "backup_gib", "address", "traffic_tb")
+ITEMS: Final = (
+    "vcpu",
+    "memory_gib",
+    "disk_gib",
+    "volume_gib",
+    "snapshot_gib",
+    "backup_gib",
+    "address",
+    "traffic_tb",
+    "ipv6_prefix",
+    "port",
+    "private_network",
+)
 """The keys of a price list, besides those that begin with `GPU` or `MACHINE`."""
 GPU: Final = "gpu:"
 MACHINE: Final = "machine:"
@@ -27,6 +39,9 @@ _MONTHLY: Final[Mapping[str, str]] = {
     Kind.SNAPSHOT: "snapshot_gib",
     Kind.BACKUP: "backup_gib",
     Kind.ADDRESS: "address",
+    Kind.PREFIX: "ipv6_prefix",
+    Kind.PORT: "port",
+    Kind.NETWORK: "private_network",
 }
 
 

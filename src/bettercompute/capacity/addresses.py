@@ -24,6 +24,7 @@ __all__ = [
     "check_apart",
     "guest_address",
     "lease_of",
+    "leases_around",
     "parse_nameserver",
     "parse_range",
 ]
@@ -84,6 +85,11 @@ class Range:
     def index(self, lease: Lease) -> int:
         """Return the number of the lease that begins at or before this one."""
         return (int(lease.network_address) >> self._bits) - self._start
+
+    def gives(self, lease: Lease) -> bool:
+        """Return whether a lease is one of this range's."""
+        is_within = lease.version == self.version and 0 <= self.index(lease) < self.count
+        return is_within and self.lease(self.index(lease)) == lease
 
     def overlaps(self, other: Range) -> bool:
         """Return whether an address is in both."""
@@ -176,6 +182,15 @@ def lease_of(text: str) -> Lease | None:
     if address is None or length not in (("31",) if address.version == 4 else ("64", "112")):
         return None
     return ipaddress.ip_network((address, 32 if address.version == 4 else int(length)), strict=False)
+
+
+def leases_around(text: str) -> list[Lease]:
+    """Return each lease in which an address could lie, or refuse the text. A prefix length in it says nothing."""
+    address = _address(text.partition("/")[0].strip().strip("[]"))
+    if address is None:
+        raise _bad(f"{shown(text)} is not an address: write it like 203.0.113.9 or 2001:db8:1::1")
+    address = getattr(address, "ipv4_mapped", None) or address
+    return [ipaddress.ip_network((address, n), strict=False) for n in ((32,) if address.version == 4 else (64, 112))]
 
 
 def _address(text: str) -> _Address | None:

@@ -24,6 +24,7 @@ __all__ = [
     "apply",
     "cancel_rebuild",
     "change_cards",
+    "check_usable",
     "could_not_rebuild",
     "cut_power",
     "delete",
@@ -36,6 +37,7 @@ __all__ = [
     "restore_volumes",
     "resume_with_owner",
     "revert",
+    "rewire",
     "start",
     "stop",
     "suspend_with_owner",
@@ -68,6 +70,7 @@ class Settings:
     cpu_percent: int | None = None
     connections: int | None = None
     shutdown_timeout_ms: int | None = None
+    dhcp: bool | None = None
 
 
 def start(entry: messages.InstanceSpec, state: State) -> None:
@@ -78,7 +81,7 @@ def start(entry: messages.InstanceSpec, state: State) -> None:
 
 def restart(entry: messages.InstanceSpec, state: State) -> None:
     """Boot a guest, and stop it first if it runs."""
-    _check_usable(entry, state)
+    check_usable(entry, state)
     if entry.suspended:
         lift = f"instances set {entry.name} --no-suspended"
         cure = f"customers resume {entry.owner}" if entry.suspended_with_owner else lift
@@ -89,7 +92,7 @@ def restart(entry: messages.InstanceSpec, state: State) -> None:
 
 def stop(entry: messages.InstanceSpec, state: State) -> None:
     """Stop a guest, and keep it off when its host boots."""
-    _check_usable(entry, state)
+    check_usable(entry, state)
     entry.state = messages.INSTANCE_STATE_STOPPED
 
 
@@ -138,7 +141,7 @@ def rebuild(
     entry: messages.InstanceSpec, state: State, *, image: messages.InstanceImage | None, ssh_keys: Sequence[str] | None
 ) -> None:
     """Make the root disk again. A stopped guest stays stopped, and the old system's password is not set again."""
-    _check_usable(entry, state)
+    check_usable(entry, state)
     _check_unprotected(entry)
     if image is not None:
         entry.image.CopyFrom(image)
@@ -155,7 +158,7 @@ def rebuild(
 
 def revert(entry: messages.InstanceSpec, state: State, *, snapshot: str) -> None:
     """Let the disks return to a snapshot. A guest that runs is restarted, and any other stays off."""
-    _check_usable(entry, state)
+    check_usable(entry, state)
     _check_unprotected(entry)
     snapshots.revert(entry, name=snapshot)
     if state is State.OFF:
@@ -177,7 +180,7 @@ def cancel_rebuild(
     entry: messages.InstanceSpec, state: State, *, reason: str, before: messages.InstanceSpec | None
 ) -> None:
     """Take back a rebuild that has failed, so that the guest boots from its old disk again."""
-    _check_usable(entry, state)
+    check_usable(entry, state)
     if not (entry.made and could_not_rebuild(entry, state, reason=reason)) or (
         before is None or before.rebuilds >= entry.rebuilds
     ):
@@ -218,7 +221,7 @@ def rescue(entry: messages.InstanceSpec, state: State, *, image: messages.Instan
 
 def end_rescue(entry: messages.InstanceSpec, state: State) -> None:
     """Return to the instance's own system, which keeps its own password. A stopped guest stays stopped."""
-    _check_usable(entry, state)
+    check_usable(entry, state)
     if entry.HasField("rescue_image"):
         entry.ClearField("rescue_image")
         entry.password_ref = ""
@@ -235,7 +238,7 @@ def apply(
 ) -> None:
     """Set sizes, rules, limits and marks. `volume_id` draws the id of a new volume."""
     if state in {State.DELETING, State.DELETED}:
-        _check_usable(entry, state)
+        check_usable(entry, state)
     before = entry.SerializeToString(deterministic=True)
     _resize(entry, state, settings, volume_id=volume_id, may_restart=may_restart)
     if settings.suspended is not None:
@@ -255,7 +258,7 @@ def apply(
 
 def change_cards(entry: messages.InstanceSpec, state: State, *, may_restart: bool) -> None:
     """Let a guest whose private cards change boot with them."""
-    _check_usable(entry, state)
+    check_usable(entry, state)
     if state is State.OFF:
         entry.state = messages.INSTANCE_STATE_STOPPED
     if entry.state == messages.INSTANCE_STATE_STOPPED:
@@ -263,6 +266,14 @@ def change_cards(entry: messages.InstanceSpec, state: State, *, may_restart: boo
     if not may_restart:
         raise _conflict(entry, f"is {state}, and joins or leaves a private network only with a boot: add --restart")
     restart(entry, state)
+
+
+def rewire(entry: messages.InstanceSpec, state: State) -> None:
+    """Let a guest whose floating addresses or ports change stay as it is. One that is lost can still give them up."""
+    if state is not State.LOST:
+        check_usable(entry, state)
+    if state is State.OFF:
+        entry.state = messages.INSTANCE_STATE_STOPPED
 
 
 def _resize(
@@ -278,7 +289,7 @@ def _resize(
     # The room that is given up is sold at once, so the host must have signed that the guest is off.
     shrinks = vcpus < entry.vcpus or memory_bytes < entry.memory_bytes or bool(settings.remove_volumes)
     if state not in {State.STOPPED, State.OFF} and (shrinks or entry.state != messages.INSTANCE_STATE_STOPPED):
-        _check_usable(entry, state)
+        check_usable(entry, state)
         can_restart = entry.state == messages.INSTANCE_STATE_RUNNING and not settings.remove_volumes
         if not (may_restart and can_restart):
             raise _conflict(
@@ -341,7 +352,8 @@ def _or(value: int | None, otherwise: int) -> int:
     return otherwise if value is None else value
 
 
-def _check_usable(entry: messages.InstanceSpec, state: State) -> None:
+def check_usable(entry: messages.InstanceSpec, state: State) -> None:
+    """Refuse an instance that is deleted or lost."""
     if state in {State.DELETING, State.DELETED}:
         raise _conflict(entry, "was deleted, which cannot be undone: create another")
     if state is State.LOST:

@@ -43,6 +43,7 @@ def aside(entry: messages.InstanceSpec, *, instance_id: str, name: str, now_ms: 
     # The machine's UUID leaves with the instance, and libvirt runs no two guests with the same one.
     kept.machine_uuid = hardware.first_uuid(instance_id)
     kept.user_data_ref = kept.password_ref = ""
+    del kept.floating_addresses[:], kept.ports[:]
     kept.ClearField("rescue_image")
     kept.ClearField("move")
     if kept.booking_id:
@@ -99,6 +100,8 @@ def losses(repaired: messages.InstanceSpec, *, backup_at_ms: int | None, keeps_a
         for volume in repaired.volumes
         if not volume.HasField("image")
     ]
+    if repaired.ports:
+        lost.append("its public ports: it gets others if its new host gives some out")
     if not keeps_address:
         addresses = " and ".join(plain_addresses(repaired))
         lost.append(f"{addresses}, which the old guest may still use (--host-is-off keeps it)")

@@ -48,6 +48,8 @@ RUNTIME: Final = "runtime"
 UNFIT: Final = "unfit"
 CAPABILITY: Final = "capability:"
 NETWORK: Final = "network"
+NO_PORTS: Final = "no-ports"
+PRIVATE_NETWORK: Final = "private-network"
 BOOKED: Final = "booked"
 NO_DEVICES: Final = "no-devices"
 NO_MEMORY: Final = "no-memory"
@@ -59,6 +61,8 @@ _CURES: Final = {
     DISABLED: "`better-compute capacity enable NODE` lets a node host instances",
     NOT_REPORTED: "a host states its room within seconds, unless it is closed or waits for approvers",
     RUNTIME: "install libvirt and a current bcd on a host, or ask for another runtime",
+    NO_PORTS: "`better-compute capacity ports NODE --address ADDRESS --range 20000-29999` gives a host public ports",
+    PRIVATE_NETWORK: "a private network spans 64 hosts at most: make room on one that has a member",
 }
 _INTEGER_MAX: Final = 2**31 - 1
 
@@ -95,6 +99,8 @@ class Demand:
     """Its image, or that of its rescue, boots by UEFI."""
     booking_id: str = ""
     """It gets the GPUs of this booking, and none of its own."""
+    only: tuple[tuple[str, frozenset[str]], ...] = ()
+    """Sets of nodes to which it is limited, each after the reason against the others."""
 
     @property
     def emulator_bytes(self) -> int:
@@ -194,6 +200,7 @@ def demand_of(entry: messages.InstanceSpec) -> Demand:
         **dict.fromkeys(settings.capabilities_of(entry), True),
         capabilities.INSTANCE_VOLUMES: bool(volumes),
         capabilities.INSTANCE_PRIVATE_NETWORKS: bool(entry.private_cards),
+        capabilities.INSTANCE_ADDRESSES: bool(entry.floating_addresses),
         capabilities.INSTANCE_SEED_OPTIONS: bool(entry.hostname or entry.ssh_password),
         capabilities.INSTANCE_BACKUP_CHAINS: not entry.made and bool(backup_chains.id_in(entry.image.url)),
     }
@@ -414,7 +421,8 @@ def _why_unsuited(host: Host, demand: Demand) -> str:
     names = demand.capabilities
     if demand.dedicated or demand.huge_pages or host.terms.vcpu_factor == 1:
         names = (*names, capabilities.INSTANCE_PLACEMENT)
-    return missing_capability(host, names) or ("" if meets(host, demand.network) else NETWORK)
+    outside = next((reason for reason, node_ids in demand.only if host.node_id not in node_ids), "")
+    return missing_capability(host, names) or (outside if meets(host, demand.network) else NETWORK)
 
 
 def missing_capability(host: Host, names: Iterable[str]) -> str:

@@ -86,6 +86,7 @@ SETTINGS: Final[Mapping[str, Setting]] = {
         capabilities.INSTANCE_SHUTDOWN,
     ),
     "ssh_host_only": Setting("--ssh-host-only", "ssh_host_only", capability=capabilities.INSTANCE_SSH_HOST_ONLY),
+    "dhcp": Setting("--dhcp", "dhcp", capability=capabilities.INSTANCE_DHCP),
     "protected": Setting("--protected", "protected"),
     "suspended": Setting("--suspended", "suspended"),
 }

@@ -53,6 +53,9 @@ _JOBS: Final = {
         "networks": LazyCommand(
             f"{_CLI}.instances.networks:app", "The address pools of instances, and private networks."
         ),
+        "addresses": LazyCommand(
+            f"{_CLI}.instances.addresses:app", "Public addresses that belong to an owner, and outlive instances."
+        ),
         "backup-plans": LazyCommand(f"{_CLI}.instances.backup_plans:app", "Daily backups, and how long they stay."),
         "stores": LazyCommand(f"{_CLI}.instances.stores:app", "The buckets and web servers that hold backups."),
     },

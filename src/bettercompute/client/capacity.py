@@ -7,6 +7,7 @@ from typing import Any
 
 from bettercompute.client.area import Area, call, listing
 from bettercompute.client.session import Transport, given, parse, path_of, target_of
+from bettercompute.models.addresses import PortRangeShape
 from bettercompute.models.capacity import CapacityShape, ChangedGpus, ChangedHosts, CpuModels, PlacementPreview
 from bettercompute.models.moves import DrainShape
 
@@ -54,6 +55,26 @@ class Capacity(Area[Transport]):
         """Give the guests of hosts one processor model, or list the models. `fields` are `node_ids` or `selector`."""
         body = given(model=model, **fields)
         return await self._session.once(CpuModels, "/v1/capacity/cpu-model", body, key=idempotency_key)
+
+    @call
+    async def ports(self, node_id: str) -> PortRangeShape:
+        """Return which ports a host gives to guests behind NAT."""
+        return await self._session.get(PortRangeShape, path_of("capacity", node_id, "ports"))
+
+    @call
+    async def set_ports(
+        self, node_id: str, *, address: str, first: int, last: int, idempotency_key: str | None = None
+    ) -> PortRangeShape:
+        """Let a host give out these ports from now on."""
+        body = {"address": address, "range": f"{first}-{last}"}
+        return await self._session.once(
+            PortRangeShape, path_of("capacity", node_id, "ports"), body, key=idempotency_key
+        )
+
+    @call
+    async def remove_ports(self, node_id: str) -> None:
+        """Let a host give out no more ports."""
+        await self._session.remove(path_of("capacity", node_id, "ports"))
 
     @call
     async def enable_gpus(

@@ -24,6 +24,7 @@ from bettercompute.protocol import tokens
 from bettercompute.system import environment
 
 if TYPE_CHECKING:
+    from bettercompute.client.addresses import Addresses
     from bettercompute.client.api_tokens import ApiTokens
     from bettercompute.client.backups import BackupPlans, Stores
     from bettercompute.client.billing import Ledger, Plans, Prices
@@ -190,6 +191,13 @@ class _Client(Area[Transport]):
         from bettercompute.client.private_networks import PrivateNetworks
 
         return PrivateNetworks(self._session)
+
+    @cached_property
+    def addresses(self) -> Addresses[Transport]:
+        """Floating addresses, and who had an address when."""
+        from bettercompute.client.addresses import Addresses
+
+        return Addresses(self._session)
 
     @cached_property
     def nodes(self) -> Nodes[Transport]:

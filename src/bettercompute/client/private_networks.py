@@ -24,9 +24,10 @@ class PrivateNetworks(Area[Transport]):
         range: str,  # noqa: A002 - the field's name
         owner: str = "",
         idempotency_key: str | None = None,
+        over_quota: bool = False,
     ) -> PrivateNetworkShape:
         """Add a private network."""
-        body = {"name": name, "range": range, "owner": owner}
+        body = {"name": name, "range": range, "owner": owner, "over_quota": over_quota}
         return await self._session.once(PrivateNetworkShape, path_of(_PATH), body, key=idempotency_key)
 
     @listing

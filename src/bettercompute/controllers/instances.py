@@ -6,13 +6,15 @@ A step takes everything that has changed on a host at once, so a burst of reques
 from __future__ import annotations
 
 from functools import partial
+from ipaddress import ip_network
 from typing import Final
 
 from bettercompute.controllers.subjects import SubjectLoop
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import hosts, private_networks
+from bettercompute.services.instances import floating_addresses, hosts, private_networks
 from bettercompute.store import bookings
+from bettercompute.store import floating_addresses as stored_addresses
 from bettercompute.store.private_networks import has_news
 
 __all__ = ["NAME", "InstancesController"]
@@ -34,14 +36,26 @@ class InstancesController:
         self._context = context
         report = partial(hosts.report_failure, context.database)
         self._hosts = SubjectLoop(NAME, step=self._step, report=report, world=context.world)
+        self._addresses = SubjectLoop(NAME, step=self._step_address, report=_only_log, world=context.world)
 
     async def reconcile(self) -> bool:
         """Take a step for each host that is marked, or on which a booking is due. Return whether some had to wait."""
         await bookings.mark_due(self._context.database)
         if await has_news(self._context.database):
             await self._context.database.retrying(private_networks.spread_news)
-        return await self._hosts.run(await room.marked(self._context.database, limit=_HOSTS_MAX))
+        more = await self._hosts.run(await room.marked(self._context.database, limit=_HOSTS_MAX))
+        # After the hosts, one of which may just have let go of an address.
+        due = await stored_addresses.due(self._context.database, page_size=_HOSTS_MAX)
+        return await self._addresses.run(list(map(str, due))) or more
+
+    async def _step_address(self, prefix: str) -> bool:
+        await floating_addresses.take_step(self._context, ip_network(prefix))
+        return False
 
     async def _step(self, node_id: str) -> bool:
         await self._context.database.retrying(partial(hosts.reconcile, self._context, node_id=node_id))
         return False
+
+
+async def _only_log(_subject: str, _error: str) -> None:
+    """The loop has logged it, and the address shows that it is waiting."""

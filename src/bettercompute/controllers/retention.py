@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import structlog
 
 from bettercompute.store import (
+    address_uses,
     api_sessions,
     bookings,
     idempotency,
@@ -94,6 +95,7 @@ class RetentionController:
                 database, older_than_ms=keep.instances_ms, batch_size=INSTANCES_BATCH
             ),
             "intervals": await intervals.delete_old(database, older_than_ms=keep.instances_ms, batch_size=BATCH),
+            "address_uses": await address_uses.delete_old(database, older_than_ms=keep.instances_ms, batch_size=BATCH),
             "ledger": await ledger.delete_old(database, older_than_ms=keep.instances_ms, batch_size=BATCH),
             "leases": await leases.delete_retired(database, retired_for_ms=keep.leases_ms),
             "sessions": await api_sessions.delete_expired(database),

@@ -107,11 +107,16 @@ def check_power(settings: AccessSettings, name: str) -> None:
     consent = POWERS[name].consent if name in POWERS else Consent.OPEN_HOST
     if consent is Consent.OPEN_HOST and not settings.ops:
         raise _not_allowed(f"this host is closed: it allows nothing, not {name}", "add an entry to `ops`")
-    for entry in settings.deny if consent is not Consent.NONE else ():
-        if f"{name}.".startswith(f"{entry}."):
-            raise _not_allowed(f"this host denies {name}", f"remove {entry!r} from `deny`")
+    if consent is not Consent.NONE and (denial := denial_of(settings, name)):
+        raise denial
     if name in _AS_ANY_USER:
         _guard_bmc_passwords(settings, f"{name}, which can start programs as root")
+
+
+def denial_of(settings: AccessSettings, name: str) -> Refused | None:
+    """Return the refusal of a power that `deny` names."""
+    entry = next((entry for entry in settings.deny if f"{name}.".startswith(f"{entry}.")), None)
+    return None if entry is None else _not_allowed(f"this host denies {name}", f"remove {entry!r} from `deny`")
 
 
 def check_op(settings: AccessSettings, op: str) -> None:

@@ -222,6 +222,9 @@ _SENTENCES: Final[Mapping[str, Callable[[str, Payload], str]]] = {
         f"{_booking(node, payload)} ends at {payload.get('after', '?')}, not at {payload.get('before', '?')}"
     ),
     telemetry.EVENT_INSTANCE_SETTINGS_CHANGED: _settings_changed,
+    telemetry.EVENT_ADDRESS_MOVED: lambda node, payload: (
+        f"address {payload.get('prefix', '?')} went to instance {payload.get('instanceName', '?')} on {node}"
+    ),
     telemetry.EVENT_MACHINE_HANDED_OVER: lambda _, payload: (
         f"machine {payload.get('name', '?')} was handed over to {payload.get('owner', '?')}"
     ),

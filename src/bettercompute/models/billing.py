@@ -167,6 +167,12 @@ class PricesChange(Body):
     """A GiB of backups in a store, for a month."""
     address: _Amount | None = None
     """A public IPv4 address, for a month."""
+    ipv6_prefix: _Amount | None = None
+    """A floating IPv6 prefix, for a month."""
+    port: _Amount | None = None
+    """A published port, for a month."""
+    private_network: _Amount | None = None
+    """A private network, for a month."""
     traffic_tb: _Amount | None = None
     """A TB of outgoing traffic beyond the plan."""
     gpus: Annotated[dict[Id, _Amount | None], Field(max_length=_LIST_MAX, default_factory=dict)]
@@ -194,6 +200,12 @@ class PricesShape(Model):
     """A GiB of backups in a store, for a month."""
     address: Exact | None = None
     """A public IPv4 address, for a month."""
+    ipv6_prefix: Exact | None = None
+    """A floating IPv6 prefix, for a month."""
+    port: Exact | None = None
+    """A published port, for a month."""
+    private_network: Exact | None = None
+    """A private network, for a month."""
     traffic_tb: Exact | None = None
     """A TB of outgoing traffic beyond the plan."""
     gpus: dict[str, Exact]
@@ -287,7 +299,7 @@ class AdoptedShape(Model):
 
     resource_id: str
     """Its id."""
-    kind: Annotated[str, OneOf(("instance", "booking"))]
+    kind: Annotated[str, OneOf(("instance", "booking", "address"))]
     """What it is."""
     owner: str
     """The customer who would be billed."""

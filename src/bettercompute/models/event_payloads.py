@@ -377,6 +377,23 @@ class InstanceSettingsChangedPayload(_Difference, _OfNode):
     """The reason that was given. May be empty."""
 
 
+class AddressMovedPayload(_OfNode):
+    """A floating address was given to an instance, or has moved with it. An upstream must route it to this node."""
+
+    name: str
+    """For `GET /v1/addresses/NAME`."""
+    prefix: str
+    """In CIDR form, such as `203.0.113.9/32`."""
+    network: str
+    """The network that it is from."""
+    owner: str
+    """The customer. Empty if it has none."""
+    instance_id: str
+    """The instance that has it."""
+    instance_name: str
+    """That instance's name."""
+
+
 class MachineHandedOverPayload(_Payload):
     """A customer's system is on a machine, and its rental has begun."""
 
@@ -536,6 +553,7 @@ PAYLOADS: Final[Mapping[str, type[Model]]] = {
     telemetry.EVENT_BOOKING_GPUS_CHANGED: BookingGpusChangedPayload,
     telemetry.EVENT_BOOKING_END_CHANGED: BookingEndChangedPayload,
     telemetry.EVENT_INSTANCE_SETTINGS_CHANGED: InstanceSettingsChangedPayload,
+    telemetry.EVENT_ADDRESS_MOVED: AddressMovedPayload,
     telemetry.EVENT_MACHINE_HANDED_OVER: MachineHandedOverPayload,
     telemetry.EVENT_MACHINE_TAKEN_BACK: MachineTakenBackPayload,
     telemetry.EVENT_CUSTOMER_CHANGED: CustomerChangedPayload,

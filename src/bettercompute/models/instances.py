@@ -13,10 +13,11 @@ from bettercompute.capacity.defaults import DEFAULT_MEMORY_BYTES, DEFAULT_NETWOR
 from bettercompute.models.fields import Body, Id, LowerText, NodeId, Storable, Text
 from bettercompute.models.model import Model, OneOf, Time
 from bettercompute.models.nodes import Selector
-from bettercompute.protocol.limits import MAX_BIGINT, MAX_PRIVATE_CARDS
+from bettercompute.protocol.limits import MAX_BIGINT, MAX_PRIVATE_CARDS, MAX_PUBLISHED_PORTS
 
 __all__ = [
     "BackupRequest",
+    "FloatingAddressShape",
     "InstanceRequest",
     "InstanceShape",
     "InstanceStateName",
@@ -25,6 +26,7 @@ __all__ = [
     "PasswordShape",
     "PlacingRequest",
     "PrivateCardShape",
+    "PublishedPortShape",
     "RebuildRequest",
     "RescueRequest",
     "ReservedShape",
@@ -149,6 +151,10 @@ class InstanceRequest(PlacingRequest):
     """Do it even if the owner has no quota left. Not for customers."""
     join: list[Text] = Field(default_factory=list, max_length=MAX_PRIVATE_CARDS)
     """Private networks of its owner, each as `NAME` or `NAME=ADDRESS`."""
+    publish: list[Text] = Field(default_factory=list, max_length=MAX_PUBLISHED_PORTS)
+    """Behind NAT: ports of the guest that get a public port, each as `tcp/22`, or as `tcp/22=20022` to choose it."""
+    dhcp: bool = False
+    """Let its host offer it its first IPv4 address by DHCP, for a guest without cloud-init."""
 
 
 class SettingsRequest(Body):
@@ -196,6 +202,12 @@ class SettingsRequest(Body):
     """Private networks of its owner, each as `NAME` or `NAME=ADDRESS`. A running guest needs `restart`."""
     leave: list[Text] = Field(default_factory=list, max_length=MAX_PRIVATE_CARDS)
     """The names of private networks. A running guest needs `restart`."""
+    publish: list[Text] = Field(default_factory=list, max_length=MAX_PUBLISHED_PORTS)
+    """Behind NAT: ports of the guest that get a public port, each as `tcp/22`, or as `tcp/22=20022` to choose it."""
+    unpublish: list[Text] = Field(default_factory=list, max_length=MAX_PUBLISHED_PORTS)
+    """Ports of the guest, such as `tcp/22`. Their connections end."""
+    dhcp: bool | None = None
+    """Let its host offer it its first IPv4 address by DHCP, for a guest without cloud-init."""
     restart: bool = False
     """If the guest runs and its size or cards change, restart it. Without room on its host, it runs on untouched."""
     start: bool = False
@@ -249,6 +261,28 @@ class VolumeShape(Model):
     """Such as `vol-1a2b3c4d`. The guest sees it as the disk's serial."""
     size_bytes: int
     """The size that the guest sees."""
+
+
+class FloatingAddressShape(Model):
+    """A floating address that an instance has."""
+
+    name: str
+    """For `GET /v1/addresses/NAME`."""
+    address: str
+    """The address itself."""
+
+
+class PublishedPortShape(Model):
+    """A port of a host that leads to a guest behind NAT."""
+
+    protocol: str
+    """`tcp` or `udp`."""
+    guest_port: int
+    """Where the guest listens."""
+    address: str
+    """Where clients connect."""
+    port: int
+    """The port at that address."""
 
 
 class PrivateCardShape(Model):
@@ -421,6 +455,12 @@ class InstanceShape(Model):
     """A move or a repair has left it behind. Until it is started, it costs nothing and needs no quota."""
     private_networks: list[PrivateCardShape] = Field(default_factory=list)
     """Its further network cards."""
+    floating_addresses: list[FloatingAddressShape] = Field(default_factory=list)
+    """Its further public addresses."""
+    ports: list[PublishedPortShape] = Field(default_factory=list)
+    """Its public ports."""
+    dhcp: bool = False
+    """Its host offers it its first IPv4 address by DHCP."""
 
 
 class PasswordShape(InstanceShape):

@@ -43,6 +43,8 @@ class MoveRequest(Whereabouts):
     """True: without a restart, or not at all. False: with a restart. Null: live where that works."""
     bandwidth_bits_per_second: Annotated[int, Field(ge=0, le=1 << 50, strict=True)] = 0
     """With `live`: the most that the copy may take of the network. 0: no limit."""
+    new_ports: bool = False
+    """Move it although it has public ports. It gets others, at the address of its new host."""
 
 
 class CancelMoveRequest(Body):
@@ -99,6 +101,8 @@ class DrainRequest(Body):
     """True: guests that run move live, or stay. False: they are restarted. Null: each moves live where that works."""
     leave_stopped: bool = False
     """Move only the guests that run, as before a reboot of the host."""
+    new_ports: bool = False
+    """Move instances with public ports too. They get others, at the addresses of their new hosts."""
 
 
 class LeavingShape(Model):

@@ -1,10 +1,11 @@
-"""The answers of `/v1/networks` and `/v1/private-networks`."""
+"""The requests and answers of `/v1/networks` and `/v1/private-networks`."""
 
 from __future__ import annotations
 
+from bettercompute.models.fields import Body, Text
 from bettercompute.models.model import Model
 
-__all__ = ["MemberShape", "NetworkShape", "PrivateNetworkShape"]
+__all__ = ["MemberShape", "NetworkShape", "PrivateNetworkRequest", "PrivateNetworkShape"]
 
 
 class NetworkShape(Model):
@@ -24,6 +25,19 @@ class NetworkShape(Model):
     """How many instances it has addresses for. With both families, the scarcer one counts."""
     addresses_used: int
     """How many of `addresses_total` instances have."""
+
+
+class PrivateNetworkRequest(Body):
+    """A new private network."""
+
+    name: Text
+    """Up to 63 lower-case letters, digits and inner hyphens."""
+    range: Text
+    """Private IPv4 addresses as CIDR, from /16 to /29. Other networks may have the same."""
+    owner: Text = ""
+    """The customer whose instances can join it. Empty: those without an owner."""
+    over_quota: bool = False
+    """Do it even if the owner has no quota left. Not for customers."""
 
 
 class MemberShape(Model):

@@ -52,6 +52,9 @@ INSTANCE_SNAPSHOTS = "instance.snapshots"
 INSTANCE_SEED_OPTIONS = "instance.seed-options"
 INSTANCE_LIVE_MOVE = "instance.live-move"
 INSTANCE_PRIVATE_NETWORKS = "instance.private-networks"
+INSTANCE_ADDRESSES = "instance.addresses"
+INSTANCE_PORTS = "instance.ports"
+INSTANCE_DHCP = "instance.dhcp"
 
 
 @dataclass(frozen=True, slots=True)

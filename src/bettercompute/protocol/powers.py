@@ -38,6 +38,11 @@ from bettercompute.protocol.kinds import (
 __all__ = [
     "DENIABLE",
     "HOST_INSTANCES",
+    "INSTANCES_ADDRESSES",
+    "INSTANCES_DHCP",
+    "INSTANCES_LIVE_MOVE",
+    "INSTANCES_PORTS",
+    "INSTANCES_PRIVATE_NETWORKS",
     "POWERS",
     "Consent",
     "Power",
@@ -102,6 +107,11 @@ def _command(
 
 
 HOST_INSTANCES: Final = "instances.host"
+INSTANCES_LIVE_MOVE: Final = "instances.live-move"
+INSTANCES_PRIVATE_NETWORKS: Final = "instances.private-networks"
+INSTANCES_ADDRESSES: Final = "instances.addresses"
+INSTANCES_PORTS: Final = "instances.ports"
+INSTANCES_DHCP: Final = "instances.dhcp"
 
 _RELEASE_KEYS: Final = "`[update] release_keys`"
 _FLEET: Final = frozenset({messages.DESTRUCTIVE_TIER_FLEET})
@@ -184,6 +194,19 @@ POWERS: Mapping[str, Power] = MappingProxyType(
                 tiers=_FLEET,
                 restraint="sign it once for each node",
                 host_keys="`[instances] runtime`",
+            ),
+            *(
+                Power(name=name, way=Way.SPEC, does=f"where `instances.host` is allowed, {does}")
+                for name, does in (
+                    (INSTANCES_LIVE_MOVE, "sends a running guest to another host, or takes one from there"),
+                    (
+                        INSTANCES_PRIVATE_NETWORKS,
+                        "links the host to others, and admits guests to their owner's networks",
+                    ),
+                    (INSTANCES_ADDRESSES, "answers on the uplink for an address that a guest's owner has"),
+                    (INSTANCES_PORTS, "leads ports of the host to guests, within the range that an admin has set"),
+                    (INSTANCES_DHCP, "runs dnsmasq for guests"),
+                )
             ),
             Power(
                 name="devices",

@@ -128,7 +128,9 @@ async def not_off(queries: Queries, name: str, *, page_size: int) -> list[str]:
     return [row["name"] for row in await queries.fetch("customers.not_off", name=name, page_size=page_size)]
 
 
-async def holding(queries: Queries, name: str, *, with_bookings: bool = True, with_backups: bool = True) -> Holding:
+async def holding(
+    queries: Queries, name: str, *, with_bookings: bool = True, with_backups: bool = True, with_networking: bool = True
+) -> Holding:
     """Return what counts against a customer's quotas. Each of the options costs a statement."""
     [row] = await queries.fetch("customers.held_by_instances", name=name)
     held = {key: int(value or 0) for key, value in dict(row).items()}
@@ -136,11 +138,14 @@ async def holding(queries: Queries, name: str, *, with_bookings: bool = True, wi
         held["gpus"] += (await queries.fetch("customers.booked_gpus", name=name))[0]["gpus"]
     if with_backups:
         held["backups"] = (await queries.fetch("customers.backups", name=name))[0]["backups"]
+    if with_networking:
+        [row] = await queries.fetch("customers.networking", name=name)
+        held |= {key: held.get(key, 0) + count for key, count in dict(row).items()}
     return Holding(**held)
 
 
 async def belongings(queries: Queries, name: str) -> dict[str, int]:
-    """Return how many instances, bookings, backups, images and machines a customer has."""
+    """Return how many instances, bookings, backups, images, machines, networks and addresses a customer has."""
     [row] = await queries.fetch("customers.belongings", name=name)
     return dict(row)
 

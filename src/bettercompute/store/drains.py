@@ -25,6 +25,8 @@ class Drain:
     """Running guests move live, or stay. None: those that cannot are restarted."""
     leaves_stopped: bool = False
     """Guests that do not run stay."""
+    new_ports: bool = False
+    """Instances with public ports move too, and get others."""
     obstacle: str = field(default="", compare=False)
     """Why no further instance could move at the last look."""
 
@@ -37,10 +39,17 @@ async def begin(
     selector: str,
     live: bool | None = False,
     leaves_stopped: bool = False,
+    new_ports: bool = False,
 ) -> None:
     """Begin a drain, and wake the controller after the commit. The caller holds the host's lock."""
     await transaction.execute(
-        "drains.begin", node_id=node_id, asked_by=asked_by, selector=selector, live=live, leaves_stopped=leaves_stopped
+        "drains.begin",
+        node_id=node_id,
+        asked_by=asked_by,
+        selector=selector,
+        live=live,
+        leaves_stopped=leaves_stopped,
+        new_ports=new_ports,
     )
     notify_after_commit(transaction, {channels.OUTBOX: [""]})
 

@@ -136,6 +136,7 @@ class MemoryHost:
         """False: its guests are backed up only while stopped."""
         self.copies_fit = True
         """False: it has no room for a copy."""
+        self.troubles: dict[str, InstanceFailed] = {}
         self.blocked = ""
         self.failures: dict[str, Exception] = {}
         """A method of a port raises this, by the method's name."""
@@ -492,6 +493,10 @@ class MemoryHost:
         """Replace `rules`."""
         await self._call("apply")
         self.rules = {entry.allocation_id: entry for entry in entries}
+
+    def trouble_of(self, allocation_id: str) -> InstanceFailed | None:
+        """Return what `troubles` has."""
+        return self.troubles.get(allocation_id)
 
     async def attach(self, entry: messages.InstanceSpec) -> Tap:
         """Make the tap."""

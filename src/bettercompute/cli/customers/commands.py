@@ -44,7 +44,7 @@ _Quota = Annotated[
 def add(
     name: _Name, plans: _Plans = None, quota: _Quota = None, _wait: NoWait = None, api: Api = None, json: Json = False
 ) -> None:
-    """Give an owner a record. Its quotas of gpus, snapshots and backups are 0 unless you name them.
+    """Give an owner a record. Unless you name them, quotas of instances, sizes and addresses are unlimited, others 0.
 
     \b
     Example:

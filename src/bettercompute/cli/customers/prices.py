@@ -25,6 +25,9 @@ _UNITS: Final = {
     "backup_gib": "a GiB of backups in a store, for a month",
     "address": "a public IPv4 address, for a month",
     "traffic_tb": "a TB of outgoing traffic beyond the plan",
+    "ipv6_prefix": "a floating IPv6 prefix, for a month",
+    "port": "a published port, for a month",
+    "private_network": "a private network, for a month",
 }
 
 
@@ -55,6 +58,9 @@ def set_prices(
     _wait: NoWait = None,
     api: Api = None,
     json: Json = False,
+    ipv6_prefix: Annotated[str | None, _price("ipv6_prefix")] = None,
+    port: Annotated[str | None, _price("port")] = None,
+    private_network: Annotated[str | None, _price("private_network")] = None,
 ) -> None:
     """Change prices from now on, also for what customers have. The price `none` removes one.
 
@@ -64,8 +70,9 @@ def set_prices(
       better-compute prices set --gpu H100=2.50 --gpu 'A100 80GB=1.40' --machine epyc-64=199
     """
     typed = (vcpu, memory_gib, disk_gib, volume_gib, snapshot_gib, backup_gib, address, traffic_tb)
+    further = (ipv6_prefix, port, private_network)
     request: dict[str, Any] = {
-        name: _amount(text) for name, text in given(dict(zip(_UNITS, typed, strict=True))).items()
+        name: _amount(text) for name, text in given(dict(zip(_UNITS, (*typed, *further), strict=True))).items()
     }
     request |= given({"gpus": _by_name(gpu), "machines": _by_name(machine), "currency": currency})
     if not request:

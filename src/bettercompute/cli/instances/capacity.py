@@ -11,7 +11,7 @@ import typer
 from bettercompute.cli import node_names, output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
-from bettercompute.cli.instances import booking_options, moves, options
+from bettercompute.cli.instances import addresses, booking_options, moves, options
 from bettercompute.cli.instances.changes import polls, post
 from bettercompute.cli.instances.options import NoWait, expand, given
 from bettercompute.cli.options import Api, Json, Node, Selector, Wide
@@ -260,6 +260,7 @@ def disable(
 
 
 app.command()(moves.drain)
+app.command()(addresses.ports)
 
 
 @app.command("cpu-model")

@@ -119,7 +119,7 @@ def change(
             exit_code = exit_code or output.EXIT_FAILED
         elif instance["state"] in UNDER_WAY and instance["host_away_since"]:
             output.note(f"{instance['name']}: {_offline(instance)}; the change is carried out when it is back")
-        elif wait_ms is not None and instance["reason"] == "power-cut":
+        elif wait_ms is not None and instance["reason"] and instance["state"] in SETTLED:
             output.note(f"{instance['name']}: {views.cause(instance)}")
     if exit_code:
         raise typer.Exit(exit_code)

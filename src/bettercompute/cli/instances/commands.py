@@ -76,6 +76,8 @@ def create(
     reference: Annotated[str | None, typer.Option(help="What your shop calls the order.")] = None,
     over_quota: options.OverQuota = False,
     join: options.Join = None,
+    publish: options.Publish = None,
+    dhcp: options.Dhcp = None,
 ) -> None:
     """Create an instance on a host that has room, and start it.
 
@@ -123,6 +125,8 @@ def create(
             "ssh_password": ssh_password or None,
             "reference": reference,
             "join": split(join),
+            "publish": split(publish),
+            "dhcp": dhcp,
             "over_quota": over_quota or None,
         }
     )
@@ -335,6 +339,11 @@ def set_instance(
     over_quota: options.OverQuota = False,
     join: options.Join = None,
     leave: Annotated[list[str] | None, typer.Option(metavar="NETWORK", help="Leave a private network.")] = None,
+    publish: options.Publish = None,
+    unpublish: Annotated[
+        list[str] | None, typer.Option(metavar="tcp/PORT", help="Take a port's public one away.")
+    ] = None,
+    dhcp: options.Dhcp = None,
 ) -> None:
     """Change an instance's plan, sizes, volumes, rules, limits or backup plan.
 
@@ -370,6 +379,9 @@ def set_instance(
             "plan": options.plan_named(plan),
             "join": split(join),
             "leave": split(leave),
+            "publish": split(publish),
+            "unpublish": split(unpublish),
+            "dhcp": dhcp,
         }
     )
     if not request:

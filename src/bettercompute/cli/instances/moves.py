@@ -27,6 +27,7 @@ _SkipStoreCheck = Annotated[
     bool, typer.Option("--skip-store-check", help="Go on although the control plane cannot use the store.")
 ]
 _Live = Annotated[bool, typer.Option("--live", help="Never restart a guest: one that cannot move live stays.")]
+_NewPorts = Annotated[bool, typer.Option("--new-ports", help="Let public ports change to those of the new host.")]
 _NoLive = Annotated[bool, typer.Option("--no-live", help="Shut a guest down even if it could move live.")]
 _Answer = dict[str, Any]
 
@@ -52,6 +53,7 @@ def move(
         int | None, typer.Option(metavar="RATE", parser=options.bit_rate, help="With --live: a limit, from 10Mbit.")
     ] = None,
     dry_run: _DryRun = False,
+    new_ports: _NewPorts = False,
 ) -> None:
     """Move instances to other hosts, with their disks and addresses.
 
@@ -71,6 +73,7 @@ def move(
     client = ApiClient.from_environment(api)
     action = ("move", "cancel") if cancel else ("move",)
     wishes = given({"node_id": node, "selector": selector, "drop_snapshots": drop_snapshots or None})
+    wishes |= given({"new_ports": new_ports or None})
     wishes |= given({"live": _manner(live, no_live), "bandwidth_bits_per_second": bandwidth})
     if dry_run:
         _preview_moves(client, expand(instance), wishes, json=json)
@@ -261,6 +264,7 @@ def drain(
     live: _Live = False,
     no_live: _NoLive = False,
     leave_stopped: Annotated[bool, typer.Option("--leave-stopped", help="Move only the guests that run.")] = False,
+    new_ports: _NewPorts = False,
 ) -> None:
     """Disable a host, and move its instances away one after another.
 
@@ -281,6 +285,7 @@ def drain(
                 "selector": selector,
                 "live": _manner(live, no_live),
                 "leave_stopped": leave_stopped or None,
+                "new_ports": new_ports or None,
             }
         ),
     )

@@ -12,7 +12,7 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances import private_networks
 from bettercompute.cli.instances.changes import post, remove_each
-from bettercompute.cli.instances.options import NoWait, given, split
+from bettercompute.cli.instances.options import NoWait, OverQuota, given, split
 from bettercompute.cli.instances.private_networks import Owner, Private
 from bettercompute.cli.options import Api, Json, Wide
 
@@ -42,6 +42,7 @@ def add(
     json: Json = False,
     private: Private = False,
     owner: Owner = None,
+    over_quota: OverQuota = False,
 ) -> None:
     """Add a pool of addresses, or a private network.
 
@@ -54,7 +55,9 @@ def add(
     if private:
         if nat or selector is not None or nameservers:
             raise typer.BadParameter("a private network has no router: leave --nat, --selector and --nameserver out")
-        private_networks.add(ApiClient.from_environment(api), name, split(ranges) or (), owner=owner, json=json)
+        private_networks.add(
+            ApiClient.from_environment(api), name, split(ranges) or (), owner=owner, over_quota=over_quota, json=json
+        )
         return
     if owner is not None:
         raise typer.BadParameter("only a private network has an owner: add --private")

@@ -180,6 +180,14 @@ ShutdownTimeout = Annotated[
 BackupPlan = Annotated[
     str | None, typer.Option("--backup-plan", metavar="PLAN", help="Back it up by this plan, or by `none`.")
 ]
+Publish = Annotated[
+    list[str] | None,
+    typer.Option("--publish", metavar="tcp/PORT[=PUBLIC]", help="Behind NAT: give a port of the guest a public one."),
+]
+Dhcp = Annotated[
+    bool | None,
+    typer.Option("--dhcp/--no-dhcp", help="Offer its address by DHCP too, as to a guest without cloud-init."),
+]
 Join = Annotated[
     list[str] | None,
     typer.Option("--join", metavar="NETWORK[=ADDRESS]", help="A private network of its owner; may be repeated."),

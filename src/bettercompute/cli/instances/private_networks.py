@@ -21,11 +21,17 @@ Owner = Annotated[str | None, typer.Option(help="The customer whose private netw
 _PATH = "private-networks"
 
 
-def add(client: ApiClient, name: str, ranges: Sequence[str], *, owner: str | None, json: bool) -> None:
+def add(
+    client: ApiClient, name: str, ranges: Sequence[str], *, owner: str | None, over_quota: bool, json: bool
+) -> None:
     """Add a private network."""
     if len(ranges) != 1:
         raise typer.BadParameter("a private network has one range: give --range once, as in --range 10.0.0.0/24")
-    network = post(client, path_of(_PATH), given({"name": name, "range": ranges[0], "owner": owner}))
+    network = post(
+        client,
+        path_of(_PATH),
+        given({"name": name, "range": ranges[0], "owner": owner, "over_quota": over_quota or None}),
+    )
     if json:
         output.print_json(network)
         return

@@ -24,7 +24,12 @@ def summary(instance: Mapping[str, Any]) -> str:
     if instance["state"] == "deleted":
         return f"{instance['name']}: deleted"
     where = f" on {instance['node_id']}" if instance["node_id"] else ""
-    return ", ".join([f"{instance['name']}: {instance['state']}{where}", *instance["addresses"]])
+    return ", ".join([f"{instance['name']}: {instance['state']}{where}", *instance["addresses"], *ports_of(instance)])
+
+
+def ports_of(instance: Mapping[str, Any]) -> list[str]:
+    """Return `tcp/22 at 192.0.2.10:20000` for each public port."""
+    return ["{protocol}/{guest_port} at {address}:{port}".format_map(one) for one in instance.get("ports", ())]
 
 
 def plan_of(instance: Mapping[str, Any]) -> str:
@@ -131,13 +136,17 @@ def print_details(instance: Mapping[str, Any], workflows: Sequence[Mapping[str, 
             "backup plan": plan_of(instance),
             "network": instance["network"],
             "addresses": ", ".join(instance["addresses"]),
+            "floating addresses": "\n".join(
+                f"{one['name']}  {one['address']}" for one in instance.get("floating_addresses", ())
+            ),
+            "public ports": "\n".join(ports_of(instance)),
             "private networks": "\n".join(
                 f"{one['name']}  {one['address']}  {one['mac_address']}" for one in instance.get("private_networks", ())
             ),
             "allow": ", ".join(instance["allow"]),
             "deny out": ", ".join(instance["deny_out"]),
             "limits": ", ".join(limits),
-            "options": ", ".join(flag.replace("_", "-") for flag in flags if instance[flag]),
+            "options": ", ".join(flag.replace("_", "-") for flag in flags if instance.get(flag)),
             "runtime": instance["runtime"],
             "allocation": instance["allocation_id"],
             "created": f"{dated(instance['created_at'])}{f' by {creator}' if creator else ''}",

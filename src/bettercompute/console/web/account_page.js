@@ -26,6 +26,9 @@ export const QUOTAS = {
   gpus: "GPUs",
   snapshots: "Snapshots",
   backups: "Backups",
+  networks: "Private networks",
+  floating: "Floating addresses",
+  ports: "Public ports",
 };
 
 export function accountPage() {

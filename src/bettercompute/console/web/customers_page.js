@@ -10,6 +10,7 @@ import { bytes, whole } from "./inputs.js";
 import { mark, marked, missing, pages, query, quiet, table, tabs, top } from "./lists.js";
 import { money } from "./money.js";
 import { BUYER, orderDialog, readSalesPlans } from "./orders.js";
+import { ownerActs, ownerNetworks } from "./owner_networks.js";
 import { shellLine } from "./run_request.js";
 import { serversView } from "./servers.js";
 import { clock, exactSize, listed } from "./words.js";
@@ -85,6 +86,7 @@ function customerPage(name) {
     tabs({
       Cost: () => costView(name),
       Quotas: () => quotasView(account),
+      Networks: () => [h("div", { class: "acts" }, ownerActs(name)), ownerNetworks(name)],
       ...account.machines > 0 && { Servers: () => serversView(name) },
     }),
   ];
@@ -95,7 +97,8 @@ function termsDialog(account) {
   const names = Object.keys(QUOTAS), isSize = (/** @type {string} */ name) => name.endsWith("_bytes");
   /** @param {string} name @param {number | null} limit */
   const text = (name, limit) => limit === null ? "" : limit && isSize(name) ? exactSize(limit) : String(limit);
-  /** @type {Values} */ const before = account?.quotas ?? { instances: 10, gpus: 0, snapshots: 0, backups: 0 };
+  /** @type {Values} */ const before = account?.quotas ??
+    { instances: 10, gpus: 0, snapshots: 0, backups: 0, networks: 0, floating: 0, ports: 0 };
   /** @type {Values} */ const values = Object.fromEntries(
     names.map((name) => [name, text(name, before[name] ?? null)]),
   );

@@ -414,7 +414,8 @@ export function restoreDialog(instance, backup) {
 
 /** @param {Detail} instance */
 function moveDialog(instance) {
-  const values = { node_id: "", selector: "", drop_snapshots: false, live: true }, runs = instance.state === "running";
+  const values = { node_id: "", selector: "", drop_snapshots: false, new_ports: false, live: true };
+  const runs = instance.state === "running";
   const asked = () => ({ ...filled(values), live: runs && !values.live ? false : undefined });
   const plan = new Preview(asked, (body) => ask(`${pathOf(instance)}/move/preview`, { method: "POST", body }));
   /** @param {any} one */
@@ -442,6 +443,7 @@ function moveDialog(instance) {
         field("Only hosts with", values, "selector", { placeholder: "e.g. rack=7,site!=ams1" }),
       ),
       instance.snapshots.length > 0 && checkbox("Remove its snapshots, which cannot move", values, "drop_snapshots"),
+      instance.ports.length > 0 && checkbox("Give it other public ports there", values, "new_ports"),
     ],
     // What was shown as live is never done with a restart.
     body: () => JSON.parse(JSON.stringify({ ...asked(), ...plan.current?.live && { live: true } })),

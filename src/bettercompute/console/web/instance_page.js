@@ -24,6 +24,7 @@ import {
   top,
   withCode,
 } from "./lists.js";
+import { portText } from "./owner_networks.js";
 import { consoleRefusal, serialConsole } from "./serial_console.js";
 import { clock, counted, size } from "./words.js";
 
@@ -99,7 +100,13 @@ function overview(one) {
     { class: "halves" },
     facts({
       addresses: one.addresses.length > 0 &&
-        [one.addresses.join(", "), h("span", { class: "quiet" }, ` in ${one.network}`)],
+        [one.addresses.join(", "), h("span", { class: "quiet" }, ` in ${one.network}${one.dhcp ? ", with DHCP" : ""}`)],
+      "floating addresses": one.floating_addresses.length > 0 &&
+        one.floating_addresses.map((/** @type {any} */ { address, name }) =>
+          h("div", null, address, h("span", { class: "quiet" }, ` ${name}`))
+        ),
+      "public ports": one.ports.length > 0 &&
+        one.ports.map((/** @type {any} */ port) => h("div", null, portText(port))),
       "private networks": one.private_networks.length > 0 &&
         one.private_networks.map((/** @type {any} */ card) =>
           h("div", null, card.address, h("span", { class: "quiet" }, ` in ${card.name}, ${card.mac_address}`))

@@ -174,6 +174,9 @@ export function instanceCommand(route, instance, body = {}) {
     ...each("--grow-volume", Object.entries(body.grow_volumes ?? {}).map(([id, size]) => `${id}=${exactSize(size)}`)),
     ...each("--remove-volume", body.remove_volumes ?? []),
     ...RULES.flatMap((name) => each(option(name), body[name]?.length === 0 ? ["default"] : body[name] ?? [])),
+    ...["join", "leave", "publish", "unpublish"].flatMap((name) => each(option(name), body[name] ?? [])),
+    ..."dhcp" in body ? [option("dhcp", !body.dhcp)] : [],
+    ...body.new_ports ? ["--new-ports"] : [],
     ...each("--ssh-key", body.ssh_keys ?? []),
     ...[...SWITCHES, "off", "host_is_off", "force", "whole", "erase_first", "drop_snapshots", "restart", "start"]
       .flatMap((name) => name in body ? option(name, !body[name]) : []),

@@ -61,7 +61,7 @@ const VIEWS = new Map(Object.entries({
   customers: { name: "Customers", page: customersPage, whole: true },
   account: { name: "Account", page: accountPage, whole: true, buyer: true },
   images: { name: "Images", page: imagesPage, whole: true },
-  networks: { name: "Networks", page: networksPage, whole: true },
+  networks: { name: "Networks", page: networksPage, whole: true, buyer: true },
   backups: { name: "Backups", page: backupsPage, whole: true },
   nodes: { name: "Fleet", page: fleetPage, provider: true },
   "nodes/ID": { name: "", page: nodePage, provider: true, below: "nodes" },

@@ -1,11 +1,12 @@
 // @ts-check
-/** The pools from which instances get their addresses. */
-import { ask } from "./api.js";
+/** The pools from which instances get their addresses, and the way to each customer's networks. */
+import { ask, read } from "./api.js";
 import { checkbox, field, fields, formDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { offer } from "./frame.js";
+import { asked, customer, offer } from "./frame.js";
 import { entries } from "./inputs.js";
-import { mark, pages, quiet, table, top } from "./lists.js";
+import { mark, pages, quiet, section, table, top } from "./lists.js";
+import { ownerActs, ownerNetworks } from "./owner_networks.js";
 import { shellLine } from "./run_request.js";
 import { number } from "./words.js";
 
@@ -16,7 +17,33 @@ const SERVERS = { placeholder: "those of the host" };
 /** @param {string} option @param {string[]} values */
 const each = (option, values) => values.flatMap((value) => [option, value]);
 
-export const networksPage = () => [
+export function networksPage() {
+  if (customer()) return [top("Networks", ownerActs(customer())), ownerNetworks(customer())];
+  if (!new URLSearchParams(location.search).has("owner")) return [poolsView(), ownersView()];
+  const owner = asked("owner");
+  return [top(owner ? `Networks of ${owner}` : "Networks without an owner", ownerActs(owner)), ownerNetworks(owner)];
+}
+
+/** The owners that have a private network or a floating address. Any other is reached from its customer's page. */
+function ownersView() {
+  const [networks, addresses] = ["private-networks", "addresses"].map((
+    noun,
+  ) => /** @type {{owner: string, name: string}[]} */ (read(`/v1/${noun}?limit=500`).value?.items ?? []));
+  const owners = [...new Set(["", ...[...networks, ...addresses].map(({ owner }) => owner)])].sort();
+  /** @param {{owner: string, name: string}[]} all @param {string} whose */
+  const names = (all, whose) => all.filter(({ owner }) => owner === whose).map(({ name }) => name).join(", ");
+  return section(
+    "Private networks and floating addresses",
+    table(owners.map((owner) => ({ owner })), "owner", {
+      owner: ({ owner }) =>
+        h("a", { class: "link", href: `/console/networks?${new URLSearchParams({ owner })}` }, owner || "no owner"),
+      "private networks": ({ owner }) => names(networks, owner),
+      "floating addresses": ({ owner }) => names(addresses, owner),
+    }),
+  );
+}
+
+const poolsView = () => [
   top("Networks", offer("Add a network…", ADMIN, addNetworkDialog)),
   pages("/v1/networks?limit=100", "There is no network.", (networks) =>
     table(networks, "name", {

@@ -328,6 +328,9 @@ class _Network:
     async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
         pass
 
+    def trouble_of(self, allocation_id: str) -> InstanceFailed | None:  # noqa: ARG002 - it has none
+        return None
+
     async def attach(self, entry: messages.InstanceSpec) -> Tap:
         return Tap(name="pretended", mac_address=entry.networks[0].mac_address)
 

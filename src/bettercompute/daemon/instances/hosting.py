@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
+import shutil
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
+from bettercompute.daemon.access import denial_of
 from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, RUNTIME_KIND, runtimes_of
 from bettercompute.daemon.instances import link_identity
 from bettercompute.daemon.instances.checks import is_id
@@ -16,7 +18,7 @@ from bettercompute.daemon.instances.examination import Verdict, examine, lacking
 from bettercompute.daemon.instances.folders import TRIAL
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.inventory.room import host_room
-from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol import capabilities, messages, powers
 
 if TYPE_CHECKING:
     from bettercompute.daemon.config import DaemonConfig
@@ -43,7 +45,18 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_SNAPSHOTS,
     capabilities.INSTANCE_LIVE_MOVE,
     capabilities.INSTANCE_PRIVATE_NETWORKS,
+    capabilities.INSTANCE_ADDRESSES,
+    capabilities.INSTANCE_PORTS,
+    capabilities.INSTANCE_DHCP,
 )
+# A host does not claim what its owner denies, so that no instance is placed there which needs it.
+_POWERS: Final = {
+    capabilities.INSTANCE_LIVE_MOVE: powers.INSTANCES_LIVE_MOVE,
+    capabilities.INSTANCE_PRIVATE_NETWORKS: powers.INSTANCES_PRIVATE_NETWORKS,
+    capabilities.INSTANCE_ADDRESSES: powers.INSTANCES_ADDRESSES,
+    capabilities.INSTANCE_PORTS: powers.INSTANCES_PORTS,
+    capabilities.INSTANCE_DHCP: powers.INSTANCES_DHCP,
+}
 
 
 class Hosting(Protocol):
@@ -118,6 +131,9 @@ class LocalHosting:
             untold.append(capabilities.INSTANCE_SNAPSHOTS)
         if not (self._pretends or self._has_link):
             untold += [capabilities.INSTANCE_LIVE_MOVE, capabilities.INSTANCE_PRIVATE_NETWORKS]
+        if not (self._pretends or shutil.which("dnsmasq")):
+            untold.append(capabilities.INSTANCE_DHCP)
+        untold += [name for name, power in _POWERS.items() if self._denial(power)]
         return [name for name in CAPABILITIES if name not in untold]
 
     async def measure(self) -> tuple[messages.HostRoom, messages.VolumeStorage]:
@@ -162,7 +178,7 @@ class LocalHosting:
         disks = FileDisks(
             settings, downloads=lambda: means.config().logs, keeps_trash=means.keeps_trash, clock=means.world.clock
         )
-        network = HostNetwork(settings, metadata_listen=self._config.metadata_listen)
+        network = HostNetwork(settings, metadata_listen=self._config.metadata_listen, denial=self._denial)
         migration = migration_of(runtime)
         return Ports(
             runtime=runtime,
@@ -171,7 +187,7 @@ class LocalHosting:
             chains=FileChains(disks, settings=lambda: means.config().logs, with_libvirt=self._has_libvirt),
             snapshots=InternalSnapshots(disks) if self._has_libvirt else None,
             network=network,
-            segments=HostSegments(self._link),
+            segments=HostSegments(self._link, denial=self._denial),
             records=FileRecords(self._folder),
             other_runtimes=self._others,
             store=HttpStore(lambda: means.config().logs),
@@ -210,7 +226,12 @@ class LocalHosting:
         """Moves, private networks and the check share it."""
         from bettercompute.daemon.instances.moving.wireguard import WireGuardLink
 
-        return WireGuardLink(self._config.state_dir / link_identity.KEY_FILE)
+        return WireGuardLink(self._config.state_dir / link_identity.KEY_FILE, denial=self._denial)
+
+    def _denial(self, power: str) -> str:
+        """Only `deny` counts: the guests of a host that is closed keep what they have."""
+        denial = denial_of(self._means.config().access, power)
+        return "" if denial is None else denial.message
 
     async def _try_link(self) -> Verdict:
         from bettercompute.daemon.instances.moving.link_trial import try_link

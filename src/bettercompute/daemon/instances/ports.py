@@ -12,7 +12,7 @@ from typing import BinaryIO, Protocol, TypeAlias
 
 from bettercompute.daemon.instances.moving_ports import Moving
 from bettercompute.daemon.instances.rules import Record
-from bettercompute.daemon.instances.runtime import Disk, Runtime, Tap
+from bettercompute.daemon.instances.runtime import Disk, InstanceFailed, Runtime, Tap
 from bettercompute.protocol import messages
 
 __all__ = [
@@ -184,6 +184,10 @@ class Network(Protocol):
 
     async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
         """Make the rules those of these entries: all of the host that are not deleted. It precedes `attach`."""
+        ...
+
+    def trouble_of(self, allocation_id: str) -> InstanceFailed | None:
+        """Return why a guest lacks a floating address, a published port or DHCP."""
         ...
 
     async def attach(self, entry: messages.InstanceSpec) -> Tap:

@@ -132,6 +132,8 @@ class Worker:
             if situation.gone and not named_ms:
                 continue
             status = found[allocation_id] = rules.status_of(situation, runtime_down=self._runtime_down)
+            if status.state == messages.INSTANCE_STATE_RUNNING and (trouble := self._trouble_of(allocation_id)):
+                status.reason, status.message = trouble
             if named_ms < situation.entry.changed_at_ms:
                 status.spec.CopyFrom(situation.entry)
                 status.spec.made |= status.made
@@ -214,6 +216,10 @@ class Worker:
         except TimeoutError:
             _log.warning("the usage of some instances could not be stored in time")
 
+    def _trouble_of(self, allocation_id: str) -> tuple[str, str] | None:
+        trouble = self.ports.network.trouble_of(allocation_id)
+        return None if trouble is None else sentence_of(trouble)
+
     async def _instance(self, allocation_id: str) -> Instance:
         await self._began.wait()
         if (instance := self._instances.get(allocation_id)) is None:
@@ -276,12 +282,14 @@ class Worker:
         self._began.set()
 
     async def _look_regularly(self) -> None:
+        troubles: list[tuple[str, str]] = []
         while True:
             self._look_due.clear()
             down = await self._look()
             self._conditions.set(RUNTIME_DOWN, holds=bool(down), reason="runtime-down", message=down)
+            before, troubles = troubles, list(filter(None, map(self._trouble_of, self._instances)))
             # A look that fails counts too: the records say which room is in use.
-            if not self._looked or down != self._runtime_down:
+            if not self._looked or down != self._runtime_down or troubles != before:
                 self._looked, self._runtime_down = True, down
                 self._changed()
             await asyncio.sleep(_RETRY_S if down else _LOOK_GAP_S)

@@ -94,15 +94,24 @@ async def begin(
     scope: Sequence[Requirement] = (),
     live: bool | None = False,
     leaves_stopped: bool = False,
+    new_ports: bool = False,
 ) -> None:
-    """Disable a host and let the controller empty it. See `Drain` for the last two."""
+    """Disable a host and let the controller empty it. See `Drain` for the last three."""
     await check_host(transaction, node_id)
     text = selector_within(selector, scope)
     await hosts.disable(context, transaction, [node_id], asked_by=asked_by)
     staying = await residents_of(transaction, node_id, leaves_stopped=leaves_stopped)
     if live is not None and not all(_goes_live(one, live=live) for one in staying):
         await chains.store_named(context, transaction, None)
-    await drains.begin(transaction, node_id, asked_by=asked_by, selector=text, live=live, leaves_stopped=leaves_stopped)
+    await drains.begin(
+        transaction,
+        node_id,
+        asked_by=asked_by,
+        selector=text,
+        live=live,
+        leaves_stopped=leaves_stopped,
+        new_ports=new_ports,
+    )
     await context.record(
         transaction,
         actor=asked_by,
@@ -128,6 +137,7 @@ async def forecast(
     since_ms: int | None = None,
     live: bool | None = False,
     leaves_stopped: bool = False,
+    new_ports: bool = False,
 ) -> list[Leaving]:
     """Return a host's instances in the order in which they move, each with where it would go.
 
@@ -140,7 +150,7 @@ async def forecast(
     halt = _why_halted(node_id, latest.values(), since_ms=since_ms)
     found = [_by_last_move(one, latest.get(one.instance_id), since_ms=since_ms) for one in residents]
     found = [one if one.is_moving else replace(one, reason=one.reason or halt) for one in found]
-    destination = Destination(selector=_requirements(selector), scope=tuple(scope))
+    destination = Destination(selector=_requirements(selector), scope=tuple(scope), new_ports=new_ports)
     return await foresee(context, found, destination, live=live)
 
 
@@ -215,6 +225,7 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
         since_ms=drain.since_ms,
         live=drain.live,
         leaves_stopped=drain.leaves_stopped,
+        new_ports=drain.new_ports,
     )
     if any(leaving.is_restarting for leaving in left):
         return False
@@ -236,7 +247,7 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
 
 
 async def _move(context: ServiceContext, transaction: Transaction, *, instance: Instance, drain: Drain) -> None:
-    destination = Destination(selector=_requirements(drain.selector))
+    destination = Destination(selector=_requirements(drain.selector), new_ports=drain.new_ports)
     if drain.live is None:
         await live_moves.begin_either(context, transaction, instance, destination, asked_by=drain.asked_by)
     else:

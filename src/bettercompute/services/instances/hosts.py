@@ -22,7 +22,16 @@ from bettercompute.services.bookings import hosts as bookings
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import booked as booked_instances
-from bettercompute.services.instances import live_moves, losses, metering, networks, private_networks, rows
+from bettercompute.services.instances import (
+    floating_addresses,
+    live_moves,
+    losses,
+    metering,
+    networks,
+    private_networks,
+    rows,
+)
+from bettercompute.services.instances.rows import OUT_OF_STEP
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.store import capacity, conditions, instance_samples, instances
 from bettercompute.store import private_networks as stored_networks
@@ -31,9 +40,6 @@ from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Host, Instance
 
 __all__ = ["OUT_OF_STEP", "note_reports", "reconcile", "report_failure"]
-
-OUT_OF_STEP: Final = "InstancesOutOfStep"
-"""The condition of a host whose report cannot be taken whole, or whose section cannot be published."""
 
 _SHOWN_MAX: Final = 3
 
@@ -125,7 +131,9 @@ async def _take_report(
     live = [item.entry for item in reading.learned if not _has_ended(item)]
     # The second row of a move has the addresses of its instance, and never runs.
     parts = {key for key, one in before.items() if one.part_of is not None}
-    refused += await _hold_addresses(transaction, [entry for entry in live if entry.instance_id not in parts])
+    whole = [entry for entry in live if entry.instance_id not in parts]
+    refused += await _hold_addresses(transaction, whole)
+    refused += await floating_addresses.adopt(transaction, whole, node_id=node_id)
     await rows.write(
         context, transaction, reading.learned, node_id=node_id, before=before, created_by=f"node/{node_id}"
     )

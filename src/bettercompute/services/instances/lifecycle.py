@@ -6,56 +6,51 @@ Every function runs in the caller's transaction and may be repeated in another. 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
-from bettercompute import telemetry
 from bettercompute.billing import plans
 from bettercompute.billing.meters import holding_of
 from bettercompute.billing.plans import Plan
-from bettercompute.capacity import backup_chains, backup_store, changes, entries, sections, snapshots
+from bettercompute.capacity import backup_chains, backup_store, changes, entries, snapshots
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.placement import Demand, demand_of
-from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State, is_paused
-from bettercompute.delivery.differences import differences
 from bettercompute.delivery.selectors import Requirement
-from bettercompute.errors import Bug, Refused, Unavailable
+from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import owners
 from bettercompute.services.capacity import room
-from bettercompute.services.context import ServiceContext
 from bettercompute.services.customers import catalog
 from bettercompute.services.instances import (
     booked,
     chains,
+    connections,
+    editing,
     images,
-    moves,
     networks,
+    ports,
     private_networks,
     relocation,
-    rows,
     sales,
     workflows,
 )
+from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.sales import NO_ORDER, Order
 from bettercompute.services.secrets import instances as instance_secrets
-from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.store import controller_runs, customers, instance_workflows, instances, rebuilds
+from bettercompute.store import customers, instance_workflows, instances, rebuilds
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image
 from bettercompute.store.instances import Instance
-from bettercompute.workflows import sharing
 
 __all__ = [
     "Asker",
     "Placing",
     "cancel_rebuild",
     "change",
-    "connect",
     "create",
     "demand",
     "follow_owner",
@@ -74,27 +69,6 @@ _SIMPLE: Final[Mapping[str, Callable[[messages.InstanceSpec, State], None]]] = {
     "restart": changes.restart,
     "delete": changes.delete,
 }
-# A full spec must not keep anybody from starting, protecting or suspending an instance, which adds a few bytes.
-_GROWTH_BYTES_FREE: Final = 8
-# Creates, keys and rules leave this much of it, so that every customer of the host can still get into an instance.
-_KEPT_FOR_ACCESS_BYTES: Final = 128 << 10
-
-_Edit = Callable[[Transaction, messages.InstanceSpec, Instance], Awaitable[None]]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Asker:
-    """Who asks, and what serves the request."""
-
-    context: ServiceContext
-    name: str
-    is_customer: bool = False
-    secrets: SecretStore | None = None
-    labels: Sequence[Requirement] = ()
-    """The labels to which a token of the provider is limited."""
-    why: str = ""
-    """The reason, for the audit log."""
-    over_quota: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,6 +108,7 @@ async def create(
     placing: Placing,
     order: Order = NO_ORDER,
     join: Sequence[str] = (),
+    publish: Sequence[str] = (),
 ) -> Instance:
     """Find room for an instance and store it. Without a size, its disk is 10 GiB or as large as its image needs.
 
@@ -167,17 +142,15 @@ async def create(
     cure = "give" if plan is None else "choose a plan that has"
     entries.check_fits_image(disk_bytes=entry.root_disk_bytes, image=image, image_bytes=source.disk_bytes, cure=cure)
     needed = await _demand(transaction, entry, placing)
-    if join:
-        _check_unscoped(asker)
-        wanted = (*needed.capabilities, capabilities.INSTANCE_PRIVATE_NETWORKS)
-        needed = replace(needed, runtime=needed.runtime or private_networks.RUNTIME, capabilities=wanted)
+    if publish and not (await networks.find(transaction, placing.network)).nat:
+        raise ports.not_behind_nat(name)
+    needed = await connections.demand(asker, transaction, needed, owner=owner, join=join, publish=publish)
     if customer is not None and not asker.over_quota:
         addresses = (
             0 if customer.quotas["addresses"] is None else await networks.public_ipv4s(transaction, placing.network)
         )
-        await owners.check_quota(
-            transaction, customer, holding_of(entry)._replace(addresses=addresses, gpus=placing.gpus)
-        )
+        more = holding_of(entry)._replace(addresses=addresses, gpus=placing.gpus, ports=len(set(publish)))
+        await owners.check_quota(transaction, customer, more)
 
     entry.changed_at_ms = await instances.lock_name(transaction, name, owner=owner)
     for other, state in (await instances.named(transaction, name, owner=owner)).items():
@@ -192,9 +165,13 @@ async def create(
     await chains.admit(transaction, entry.image, node_id=placed.node_id)
     entry.device_ids.extend(placed.device_ids)
     _set_placement(entry, placed)
-    entry.networks.append(await networks.lease(transaction, placing.network, instance_id=entry.instance_id))
+    entry.networks.append(
+        await networks.lease(transaction, placing.network, instance_id=entry.instance_id, owner=owner)
+    )
     if join:
         await private_networks.join(transaction, entry, join, node_id=placed.node_id)
+    if publish:
+        await ports.publish(transaction, entry, publish, node_id=placed.node_id)
     if user_data:
         entry.user_data_ref = await _put_secret(asker, transaction, entry, "user-data", user_data)
     entry.password_ref = await _put_secret(asker, transaction, entry, "password", order.shadow_hash.encode())
@@ -205,10 +182,12 @@ async def create(
         "disk_bytes": entry.root_disk_bytes,
         "addresses": entries.plain_addresses(entry),
     } | ({"device_ids": list(entry.device_ids)} if entry.device_ids else {})
-    details |= {"join": list(join)} if join else {}
+    details |= {key: list(texts) for key, texts in (("join", join), ("publish", publish)) if texts}
     details |= {"booking_id": entry.booking_id} if entry.booking_id else {}
     details |= {key: value for key in ("plan", "hostname", "reference") if (value := getattr(entry, key))}
-    return await _store(asker, transaction, entry, node_id=placed.node_id, before=None, verb="create", details=details)
+    return await editing.store(
+        asker, transaction, entry, node_id=placed.node_id, before=None, verb="create", details=details
+    )
 
 
 async def change(
@@ -232,7 +211,7 @@ async def change(
                 f"a minute{cure}",
             )
 
-    return await _change(asker, transaction, instance, edit, verb=verb, details={"force": True} if force else {})
+    return await editing.change(asker, transaction, instance, edit, verb=verb, details={"force": True} if force else {})
 
 
 async def rebuild(
@@ -301,7 +280,7 @@ async def rebuild(
     details = {"image": image or instance.entry.image.name, "new_ssh_keys": ssh_keys is not None}
     details |= {"volumes": True} if volumes else {}
     details |= {"erase_first": True} if erase_first else {}
-    return await _change(asker, transaction, instance, edit, verb="rebuild", details=details)
+    return await editing.change(asker, transaction, instance, edit, verb="rebuild", details=details)
 
 
 async def cancel_rebuild(asker: Asker, transaction: Transaction, instance: Instance) -> Instance:
@@ -311,7 +290,7 @@ async def cancel_rebuild(asker: Asker, transaction: Transaction, instance: Insta
         before = await rebuilds.before(transaction, entry.instance_id)
         changes.cancel_rebuild(entry, held.state, reason=held.reason, before=before)
 
-    return await _change(asker, transaction, instance, edit, verb="rebuild-cancel")
+    return await editing.change(asker, transaction, instance, edit, verb="rebuild-cancel")
 
 
 async def snapshot(asker: Asker, transaction: Transaction, instance: Instance, *, name: str | None) -> Instance:
@@ -324,7 +303,7 @@ async def snapshot(asker: Asker, transaction: Transaction, instance: Instance, *
         await _check_host(asker, transaction, held, capabilities.INSTANCE_SNAPSHOTS, "take snapshots")
         await _resize(transaction, entry, held)
 
-    return await _change(asker, transaction, instance, edit, verb="snapshot", details={"snapshot": name})
+    return await editing.change(asker, transaction, instance, edit, verb="snapshot", details={"snapshot": name})
 
 
 async def remove_snapshot(asker: Asker, transaction: Transaction, instance: Instance, *, name: str) -> Instance:
@@ -334,7 +313,7 @@ async def remove_snapshot(asker: Asker, transaction: Transaction, instance: Inst
         snapshots.remove(entry, held.state, name=name)
         await _check_host(asker, transaction, held, capabilities.INSTANCE_SNAPSHOTS, "remove snapshots")
 
-    return await _change(asker, transaction, instance, edit, verb="snapshot-remove", details={"snapshot": name})
+    return await editing.change(asker, transaction, instance, edit, verb="snapshot-remove", details={"snapshot": name})
 
 
 async def revert(asker: Asker, transaction: Transaction, instance: Instance, *, name: str) -> Instance:
@@ -344,7 +323,7 @@ async def revert(asker: Asker, transaction: Transaction, instance: Instance, *, 
         changes.revert(entry, held.state, snapshot=name)
         await _check_host(asker, transaction, held, capabilities.INSTANCE_SNAPSHOTS, "revert")
 
-    return await _change(asker, transaction, instance, edit, verb="revert", details={"snapshot": name})
+    return await editing.change(asker, transaction, instance, edit, verb="revert", details={"snapshot": name})
 
 
 async def set_password(asker: Asker, transaction: Transaction, instance: Instance, *, shadow_hash: str) -> Instance:
@@ -354,7 +333,7 @@ async def set_password(asker: Asker, transaction: Transaction, instance: Instanc
         changes.restart(entry, held.state)
         entry.password_ref = await _put_secret(asker, transaction, entry, "password", shadow_hash.encode())
 
-    return await _change(asker, transaction, instance, edit, verb="password")
+    return await editing.change(asker, transaction, instance, edit, verb="password")
 
 
 async def rescue(
@@ -372,7 +351,7 @@ async def rescue(
             entry.password_ref = await _put_secret(asker, transaction, entry, "password", shadow_hash.encode())
 
     details = {"off": True} if image is None else {"image": image}
-    return await _change(asker, transaction, instance, edit, verb="rescue", details=details)
+    return await editing.change(asker, transaction, instance, edit, verb="rescue", details=details)
 
 
 async def update(
@@ -394,6 +373,9 @@ async def update(
             owners.check_active(await owners.hold(transaction, entry.owner))
         ordered_by = await customers.find(transaction, entry.owner) if asker.is_customer else None
         wanted = await sales.switch_plan(transaction, entry, held, plan, settings, ordered_by=ordered_by)
+        if wanted.dhcp and not entry.dhcp:
+            lack = "serves no DHCP"
+            await relocation.check_claims(transaction, held, capabilities.INSTANCE_DHCP, lack, package="dnsmasq")
         changes.apply(entry, held.state, wanted, volume_id=partial(_volume_id, asker), may_restart=restart)
         await _resize(transaction, entry, held)
 
@@ -401,45 +383,9 @@ async def update(
     values = {name: value for name, value in asked.items() if value or (value is not None and "volumes" not in name)}
     values |= {} if plan is None else {"plan": plan}
     counts_as = "suspend" if values.keys() == {"suspended"} else ""
-    return await _change(
+    return await editing.change(
         asker, transaction, instance, edit, verb="set", details={"values": values}, counts_as=counts_as
     )
-
-
-async def connect(
-    asker: Asker,
-    transaction: Transaction,
-    instance: Instance,
-    *,
-    join: Sequence[str],
-    leave: Sequence[str],
-    restart: bool,
-) -> Instance:
-    """Join and leave private networks. A running guest gets other cards only with `restart`."""
-
-    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        await private_networks.leave(transaction, entry, leave)
-        if join:
-            _check_unscoped(asker)
-            if not await relocation.claims(transaction, held.node_id, capabilities.INSTANCE_PRIVATE_NETWORKS):
-                cure = f"install wireguard-tools on {held.node_id}, and upgrade or restart its bcd"
-                raise refuse(Reason.CONFLICT, f"the host of instance {entry.name} has no private networks: {cure}")
-            await private_networks.join(transaction, entry, join, node_id=held.node_id)
-        before, after = ([(card.slot, card.address) for card in one.private_cards] for one in (held.entry, entry))
-        if before != after or held.state in (State.DELETING, State.DELETED):
-            changes.change_cards(entry, held.state, may_restart=restart)
-        elif entry.private_cards == held.entry.private_cards:  # only admitted again, so the entry is not written
-            await room.mark(transaction, [held.node_id])
-            await _record(asker, transaction, entry, node_id=held.node_id, verb="set", details=details)
-
-    details = {"values": {name: list(names) for name, names in (("join", join), ("leave", leave)) if names}}
-    return await _change(asker, transaction, instance, edit, verb="set", details=details)
-
-
-def _check_unscoped(asker: Asker) -> None:
-    if asker.labels:
-        problem = "a token that is limited by labels joins no private network, because that may reach beyond them"
-        raise refuse(Reason.ACCESS_DENIED, f"{problem}: use one without labels")
 
 
 async def follow_owner(asker: Asker, transaction: Transaction, instance: Instance, *, suspended: bool) -> Instance:
@@ -455,125 +401,8 @@ async def follow_owner(asker: Asker, transaction: Transaction, instance: Instanc
         changes.suspend_with_owner(entry, runs=runs)
 
     details = {"values": {"suspended": suspended}, "with_owner": True}
-    return await _change(
+    return await editing.change(
         asker, transaction, instance, edit, verb="set", details=details, counts_as="suspend" if suspended else ""
-    )
-
-
-async def _change(
-    asker: Asker,
-    transaction: Transaction,
-    instance: Instance,
-    edit: _Edit,
-    *,
-    verb: str,
-    details: Mapping[str, Any] | None = None,
-    counts_as: str = "",
-) -> Instance:
-    """Edit the entry under its host's lock. If nothing differs, nothing is written.
-
-    A running workflow judges the request by `counts_as`, if that is given, and else by its verb.
-    """
-    customer = await owners.hold(transaction, instance.entry.owner)
-    held = await rows.hold(transaction, instance)
-    if asker.is_customer and held.entry.suspended:
-        raise refuse(Reason.ACCESS_DENIED, f"instance {held.entry.name} is suspended: ask your provider why")
-    if asker.is_customer:
-        owners.check_active(customer)
-    workflow = await instance_workflows.running(transaction, held.instance_id)
-    if workflow is not None and not sharing.admits(workflow.type, counts_as or verb):
-        raise workflows.busy(held, workflow, is_customer=asker.is_customer)
-    entry = messages.InstanceSpec()
-    entry.CopyFrom(held.entry)
-    entry.changed_at_ms = max(await controller_runs.now_ms(transaction), held.entry.changed_at_ms + 1)
-    unchanged = entry.SerializeToString(deterministic=True)
-    await edit(transaction, entry, held)
-    if workflow is not None and sharing.changes_disks(held.entry, entry):
-        raise workflows.busy(held, workflow, is_customer=asker.is_customer)
-    is_unchanged = entry.SerializeToString(deterministic=True) == unchanged
-    if workflow is not None and verb == "stop" and not workflow.stays_stopped:
-        await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
-        if is_unchanged:  # a move has stopped the guest already, and would have started it
-            await _record(asker, transaction, entry, node_id=held.node_id, verb=verb, details={})
-    if is_unchanged:
-        return held
-    if not asker.over_quota:
-        await owners.check_quota(transaction, customer, holding_of(entry).less(holding_of(held.entry)))
-    is_forced_stop = verb == "stop" and entry.forced_at_ms != held.entry.forced_at_ms
-    if workflow is not None and (is_forced_stop or entry.suspended != held.entry.suspended):
-        informed = moves.with_entry(workflow, before=held.entry, after=entry)
-        await instance_workflows.update(transaction, replace(informed, stays_stopped=True))
-    if (entry.user_data_ref, entry.password_ref) != (held.entry.user_data_ref, held.entry.password_ref):
-        keep = [ref for ref in (entry.user_data_ref, entry.password_ref) if ref]
-        await instance_secrets.delete(transaction, instance_id=entry.instance_id, keep=keep)
-    await room.mark(transaction, [held.node_id])
-    details = {**(details or {}), **await _announce(asker, transaction, entry, held)}
-    return await _store(asker, transaction, entry, node_id=held.node_id, before=held, verb=verb, details=details)
-
-
-async def _announce(
-    asker: Asker, transaction: Transaction, entry: messages.InstanceSpec, held: Instance
-) -> Mapping[str, Any]:
-    """Publish the old and the new values of what a request has changed besides the state, and return them."""
-    changed = differences(sales.terms_of(held.entry), sales.terms_of(entry))
-    if not changed["after"]:
-        return {}
-    subject = {"instanceId": entry.instance_id, "name": entry.name, "owner": entry.owner, "reference": entry.reference}
-    payload = {**subject, "nodeId": held.node_id, "by": asker.name, "why": asker.why, **changed}
-    await asker.context.announce(transaction, telemetry.EVENT_INSTANCE_SETTINGS_CHANGED, payload, node_id=held.node_id)
-    return changed
-
-
-async def _store(
-    asker: Asker,
-    transaction: Transaction,
-    entry: messages.InstanceSpec,
-    *,
-    node_id: str,
-    before: Instance | None,
-    verb: str,
-    details: Mapping[str, Any],
-) -> Instance:
-    await rows.write(
-        asker.context,
-        transaction,
-        [Learned(entry=entry)],
-        node_id=node_id,
-        before={} if before is None else {entry.instance_id: before},
-        created_by=asker.name,
-    )
-    free_bytes = 0 if verb == "rebuild" else _GROWTH_BYTES_FREE  # a customer could add keys a few bytes at a time
-    grows = before is None or (verb not in _SIMPLE and entry.ByteSize() > before.entry.ByteSize() + free_bytes)
-    bytes_max = sections.HOST_BYTES_MAX - (
-        0 if verb in {"password", "rescue", "rebuild-cancel", "revert", "snapshot-remove"} else _KEPT_FOR_ACCESS_BYTES
-    )
-    if grows and await instances.weight_of_host(transaction, node_id) > bytes_max:
-        raise refuse(
-            Reason.NO_ROOM,
-            f"the spec of node {node_id} holds no more instances, keys or rules: use fewer keys or rules, or let new "
-            f"instances go elsewhere with `better-compute capacity disable {node_id}`",
-        )
-    await _record(asker, transaction, entry, node_id=node_id, verb=verb, details=details)
-    return await _read(transaction, entry.instance_id)
-
-
-async def _record(
-    asker: Asker,
-    transaction: Transaction,
-    entry: messages.InstanceSpec,
-    *,
-    node_id: str,
-    verb: str,
-    details: Mapping[str, Any],
-) -> None:
-    await asker.context.record(
-        transaction,
-        actor=asker.name,
-        action=f"instance.{verb}",
-        target=f"instance/{entry.name}",
-        why=asker.why,
-        details={"instance_id": entry.instance_id, "owner": entry.owner, **details},
-        node_ids=[node_id],
     )
 
 
@@ -683,10 +512,3 @@ async def _put_secret(
     return await instance_secrets.put(
         transaction, asker.secrets, instance_id=entry.instance_id, what=f"{what}.{entry.changed_at_ms}", value=value
     )
-
-
-async def _read(queries: Queries, instance_id: str) -> Instance:
-    instance = await instances.get(queries, instance_id)
-    if instance is None:
-        raise Bug(f"instance {instance_id} has gone during a change")
-    return instance

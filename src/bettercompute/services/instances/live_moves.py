@@ -82,6 +82,7 @@ async def begin(
     ids, now_ms = context.world.ids, await controller_runs.now_ms(transaction)
     there = await relocation.take_room(transaction, entry, needed, node_id=target, allocation_id=ids.uuid7())
     arriving = handover.aside(there, instance_id=ids.uuid7(), name=handover.suffixed(entry.name, "new"), now_ms=now_ms)
+    arriving.floating_addresses.extend(entry.floating_addresses)
     arriving.machine_uuid = hardware.machine_uuid(entry)
     data = {
         "live": True,
@@ -239,7 +240,7 @@ async def _start_over(transaction: Transaction, under_way: moves.Move) -> None:
             context,
             transaction,
             under_way.instance,
-            Destination(node_id=workflow.node_ids[1]),
+            Destination(node_id=workflow.node_ids[1], new_ports=True),
             asked_by=workflow.asked_by,
             why_not_live=why,
             instead_of=workflow,

@@ -9,6 +9,7 @@ from bettercompute.billing.meters import Interval, Kind, Meter, meters_of
 from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import NOTHING, State, state_of
 from bettercompute.protocol import messages
+from bettercompute.services.instances import uses
 from bettercompute.store import capacity_gpus, instances, intervals
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
@@ -61,6 +62,7 @@ async def catch_up(transaction: Transaction) -> bool:
     items = [Learned(entry=one.entry, reported=one.reported, reason=one.reason, message=one.message) for one in found]
     if items:
         await instances.put(transaction, items, created_by="")
+        await uses.follow(transaction, items, wholes={one.instance_id: one.part_of for one in found if one.part_of})
         shown = {one.instance_id: one for one in found if one.part_of is None}
         await follow(transaction, [item for item in items if item.entry.instance_id in shown], node_id="", before=shown)
     return len(found) == _PAGE

@@ -16,7 +16,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import chains, copies, relocation, rows, workflows
+from bettercompute.services.instances import chains, copies, ports, relocation, rows, workflows
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.store import capacity, controller_runs, instance_workflows, instances
 from bettercompute.store.database import Queries, Transaction
@@ -438,6 +438,7 @@ class Move:
         data = self.workflow.data  # that of a move which an earlier release has begun lacks the UUID
         machine_uuid = data.get("machine_uuid") or hardware.first_uuid(data["source_allocation_id"])
         await relocation.keep_uuid(transaction, entry, machine_uuid, node_id=node_id)
+        await ports.follow(transaction, entry, node_id=node_id)
         left = self._aside(instance.entry, suffix)
         if self.second is not None:
             await instances.remove(transaction, [self.second.instance_id])

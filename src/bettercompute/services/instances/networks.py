@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
-from bettercompute.capacity import addresses
+from bettercompute.capacity import addresses, floating
 from bettercompute.capacity.addresses import Lease, Range
 from bettercompute.capacity.defaults import DEFAULT_NETWORK
 from bettercompute.delivery import selectors
@@ -16,7 +17,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import recovery
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import networks
+from bettercompute.store import floating_addresses, networks
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.networks import Network
 from bettercompute.text.quoting import shown
@@ -28,6 +29,7 @@ __all__ = [
     "change",
     "find",
     "lease",
+    "lease_floating",
     "lease_spare",
     "public_ipv4s",
     "release",
@@ -99,7 +101,8 @@ async def _check_removable(queries: Queries, network: Network, ranges: Sequence[
         if used:
             raise refuse(
                 Reason.CONFLICT,
-                f"instances have addresses of {one}: delete them first; `better-compute instances list` shows which",
+                f"instances have addresses of {one}: delete them first; `better-compute instances list` and "
+                "`addresses list` show which",
             )
 
 
@@ -114,7 +117,7 @@ async def remove(context: ServiceContext, name: str, *, removed_by: str) -> None
             raise refuse(
                 Reason.CONFLICT,
                 f"instances have {used} address{'' if used == 1 else 'es'} of the network {name}: delete them "
-                "first; `better-compute instances list` shows their addresses",
+                "first; `better-compute instances list` and `addresses list` show which",
             )
         await networks.delete(transaction, network)
         await _record(context, transaction, network, actor=removed_by, action="network.remove")
@@ -141,7 +144,7 @@ async def why_exhausted(queries: Queries, name: str) -> str:
     return ""
 
 
-async def lease(transaction: Transaction, name: str, *, instance_id: str) -> messages.InstanceNetwork:
+async def lease(transaction: Transaction, name: str, *, instance_id: str, owner: str = "") -> messages.InstanceNetwork:
     """Give an instance one address of each family that the network has. Call it after the host's lock was taken.
 
     Raises:
@@ -152,16 +155,15 @@ async def lease(transaction: Transaction, name: str, *, instance_id: str) -> mes
         raise _no_network(name)
     if not network.nat:
         await recovery.check_addresses(transaction)
-    leased = []
-    for ranges in network.families:
-        while True:
-            found = await _next_lease(transaction, ranges)
-            if found is None:
-                raise refuse(Reason.NO_ROOM, _exhausted(name, ranges))
-            # Only `adopt` can have taken it meanwhile, because it does not lock the network.
-            if await networks.take(transaction, found, network=name, instance_id=instance_id):
-                break
-        leased.append(addresses.guest_address(found))
+
+    async def is_floating(pair: Lease) -> bool:
+        found = {} if network.nat else await floating_addresses.get(transaction, [pair])
+        return any(one.owner == owner for one in found.values())
+
+    leased = [
+        addresses.guest_address(await _take(transaction, name, ranges, lambda _: instance_id, pairs_with=is_floating))
+        for ranges in network.families
+    ]
     return messages.InstanceNetwork(
         name=name,
         # No other guest shares its link, so the hardware address need not be unique. The prefix is QEMU's.
@@ -170,6 +172,33 @@ async def lease(transaction: Transaction, name: str, *, instance_id: str) -> mes
         nat=network.nat,
         nameservers=network.nameservers,
     )
+
+
+async def lease_floating(
+    transaction: Transaction,
+    name: str,
+    *,
+    version: int,
+    among: Sequence[Lease],
+    owner: str,
+    id_of: Callable[[Lease], str],
+) -> Lease:
+    """Take a lease for a floating address, under the id that `id_of` returns. `among`, unless empty, limits which."""
+    network = await networks.lock(transaction, name)
+    if network is None:
+        raise _no_network(name)
+    await recovery.check_addresses(transaction)
+    if not (ranges := [one for one in network.ranges if one.version == version]):
+        cure = f"{'add' if version == 4 else 'leave out'} --ipv6, or choose another network"
+        raise refuse(Reason.CONFLICT, f"the network {name} has no IPv{version} addresses: {cure}")
+    if not among:
+        is_first_address = partial(floating_addresses.is_first_address_of, transaction, owner=owner)
+        return await _take(transaction, name, ranges, id_of, pairs_with=is_first_address)
+    found = next((lease for lease in among if any(one.gives(lease) for one in ranges)), None)
+    if found is None or not await networks.take(transaction, found, network=name, instance_id=id_of(found)):
+        problem = f"{among[0].network_address} is {'in use' if found else f'not of the network {name}'}"
+        raise refuse(Reason.CONFLICT, f"{problem}: give another, or leave --address out")
+    return found
 
 
 async def lease_spare(transaction: Transaction, entry: messages.InstanceSpec) -> messages.InstanceNetwork:
@@ -194,6 +223,36 @@ async def adopt(transaction: Transaction, entry: messages.InstanceSpec) -> list[
 async def release(transaction: Transaction, instance_id: str) -> None:
     """Free an instance's addresses. Call it only when its host has signed that it is gone."""
     await networks.release(transaction, instance_id=instance_id)
+
+
+async def _take(
+    transaction: Transaction,
+    name: str,
+    ranges: Sequence[Range],
+    id_of: Callable[[Lease], str],
+    *,
+    pairs_with: Callable[[Lease], Awaitable[bool]],
+) -> Lease:
+    """Take the next lease of a locked network.
+
+    A guest cannot use its own gateway as a floating address. So while there are others, one is passed over if
+    `pairs_with` says that the other address of its /31 could meet it in one guest.
+    """
+    passer, passed = f"passed-over/{name}", list[Lease]()
+    while (found := await _next_lease(transaction, ranges)) is not None:
+        is_unsuited = (pair := floating.pair_of(found)) is not None and await pairs_with(pair)
+        # Only `adopt` can have taken it meanwhile, because it does not lock the network.
+        if await networks.take(transaction, found, network=name, instance_id=passer if is_unsuited else id_of(found)):
+            if not is_unsuited:
+                break
+            passed.append(found)
+    if passed:
+        await networks.release(transaction, instance_id=passer)
+    if found is None:
+        if not passed:
+            raise refuse(Reason.NO_ROOM, _exhausted(name, ranges))
+        await networks.take(transaction, found := passed[0], network=name, instance_id=id_of(found))
+    return found
 
 
 async def _next_lease(queries: Queries, ranges: Sequence[Range]) -> Lease | None:

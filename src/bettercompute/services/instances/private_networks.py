@@ -3,22 +3,39 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from ipaddress import IPv4Network
 from typing import Final
 
-from bettercompute.capacity import entries, private_cards
+from bettercompute.billing.meters import Interval, Kind, Meter
+from bettercompute.billing.quotas import Holding
+from bettercompute.capacity import entries, placement, private_cards
+from bettercompute.capacity.placement import Demand
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_PRIVATE_CARDS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import owners
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import networks, private_networks
+from bettercompute.store import intervals, networks, private_networks
 from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.intervals import Change
 from bettercompute.store.private_networks import PrivateNetwork
 from bettercompute.text.quoting import shown
 
-__all__ = ["RUNTIME", "add", "check_hosts", "find", "join", "leave", "remove", "spread_news", "write_into"]
+__all__ = [
+    "RUNTIME",
+    "add",
+    "check_hosts",
+    "find",
+    "join",
+    "leave",
+    "remove",
+    "spread_news",
+    "steer",
+    "wished",
+    "write_into",
+]
 
 RUNTIME: Final = "libvirt-kvm"
 """The only one that gives a guest further cards."""
@@ -28,11 +45,20 @@ _NUMBERS: Final = 2**24 - 1
 
 
 async def add(
-    context: ServiceContext, transaction: Transaction, name: str, *, owner: str, within: IPv4Network, added_by: str
+    context: ServiceContext,
+    transaction: Transaction,
+    name: str,
+    *,
+    owner: str,
+    within: IPv4Network,
+    added_by: str,
+    over_quota: bool = False,
 ) -> PrivateNetwork:
     """Store a network. Its range may be that of any other."""
     entries.check_owner(owner)
-    await owners.admit(transaction, owner)
+    customer = await owners.admit(transaction, owner)
+    if not over_quota:
+        await owners.check_quota(transaction, customer, Holding(networks=1))
     ids = context.world.ids
     while not await private_networks.named(transaction, name, owner=owner) and not await networks.get(
         transaction, name
@@ -40,6 +66,7 @@ async def add(
         number = int.from_bytes(ids.random_bytes(4)) % _NUMBERS + 1
         network = PrivateNetwork(network_id=ids.uuid7(), owner=owner, name=name, range=within, number=number)
         if await private_networks.insert(transaction, network, created_by=added_by):
+            await intervals.change(transaction, begun=[Change(_interval(network))])
             await _record(context, transaction, network, actor=added_by, action="network.add")
             return network
     raise refuse(Reason.CONFLICT, f"there is a network {name} already: choose another name, or remove it first")
@@ -56,6 +83,7 @@ async def remove(
         more = f" and {len(members) - 1} more" if members[1:] else ""
         raise refuse(Reason.CONFLICT, f"the private network {network.name} has {members[0].name}{more}: {cure}")
     await private_networks.delete(transaction, network.network_id)
+    await intervals.change(transaction, ended=[Change(_interval(network))])
     await _record(context, transaction, network, actor=removed_by, action="network.remove")
 
 
@@ -72,6 +100,19 @@ async def find(queries: Queries, name: str, *, owner: str | None) -> PrivateNetw
     return found[0]
 
 
+async def wished(queries: Queries, wishes: Sequence[str], *, owner: str) -> list[tuple[PrivateNetwork, str]]:
+    """Return the network and the address of each `NAME` or `NAME=ADDRESS`."""
+    asked = [wish.partition("=")[::2] for wish in wishes]
+    return [(await find(queries, name.strip().lower(), owner=owner), address.strip()) for name, address in asked]
+
+
+async def steer(queries: Queries, needed: Demand, network_ids: Sequence[str]) -> Demand:
+    """Return a demand that takes no further host into a network that has as many as it can."""
+    spans = [frozenset(await private_networks.member_hosts(queries, one)) for one in network_ids]
+    full = [(placement.PRIVATE_NETWORK, hosts) for hosts in spans if len(hosts) >= private_cards.HOSTS_MAX]
+    return replace(needed, only=(*needed.only, *full))
+
+
 async def join(transaction: Transaction, entry: messages.InstanceSpec, wishes: Sequence[str], *, node_id: str) -> None:
     """Give an entry a card for each `NAME` or `NAME=ADDRESS`, under its host's lock.
 
@@ -79,8 +120,7 @@ async def join(transaction: Transaction, entry: messages.InstanceSpec, wishes: S
     """
     if entry.runtime != RUNTIME:
         raise refuse(Reason.CONFLICT, f"the runtime {entry.runtime} has no private networks: use {RUNTIME}")
-    asked = [wish.partition("=")[::2] for wish in wishes]
-    wanted = [(await find(transaction, name.strip().lower(), owner=entry.owner), ip.strip()) for name, ip in asked]
+    wanted = await wished(transaction, wishes, owner=entry.owner)
     existing = await private_networks.lock(transaction, [network.network_id for network, _ in wanted])
     for network, address in wanted:
         if network.network_id not in existing:
@@ -113,6 +153,7 @@ async def check_hosts(transaction: Transaction, entry: messages.InstanceSpec, *,
                 Reason.CONFLICT,
                 f"the private network {card.name} spans {private_cards.HOSTS_MAX} hosts, which is the limit: with "
                 f"--node, choose one that has a member, such as {min(others)}",
+                for_customer=f"the private network {card.name} does not reach this instance: create one with --join",
             )
 
 
@@ -156,6 +197,10 @@ async def _join(transaction: Transaction, entry: messages.InstanceSpec, network:
     await private_networks.join(transaction, network.network_id, instance_id=entry.instance_id, address=address)
     cards.add(network_id=network.network_id, name=name, address=f"{address}/{network.range.prefixlen}", slot=slot)
     cards.sort(key=lambda one: one.slot)
+
+
+def _interval(network: PrivateNetwork) -> Interval:
+    return Interval(network.network_id, network.owner, network.name, "", Meter(Kind.NETWORK))
 
 
 async def _record(

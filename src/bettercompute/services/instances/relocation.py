@@ -15,13 +15,14 @@ from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import booked, networks, private_networks, rows
+from bettercompute.services.instances import booked, networks, ports, private_networks, rows
 from bettercompute.store import capacity, catalog, instances
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 
 __all__ = [
     "Destination",
+    "check_claims",
     "choose",
     "claims",
     "demand",
@@ -43,12 +44,18 @@ class Destination:
     selector: tuple[Requirement, ...] = ()
     scope: tuple[Requirement, ...] = ()
     """The labels to which the caller's token is limited."""
+    new_ports: bool = False
+    """It may get other public ports there."""
 
 
 async def demand(
     queries: Queries, entry: messages.InstanceSpec, destination: Destination, *, avoid: Sequence[str]
 ) -> Demand:
     """Return what an instance needs of its next host."""
+    if entry.ports and not destination.new_ports:
+        problem = f"{entry.name} has public ports, which would get another host's address"
+        raise refuse(Reason.CONFLICT, f"{problem}: add --new-ports, and tell its users the new ones")
+    pools = dict.fromkeys((entry.networks[0].name, *(one.network for one in entry.floating_addresses)))
     plan = await catalog.plan(queries, entry.plan, version=entry.plan_version) if entry.plan else None
     # The plan's selector says what was sold, such as a site. Who names a host overrules it.
     sold = () if plan is None or destination.node_id else plan.requirements
@@ -57,9 +64,12 @@ async def demand(
         node_id=destination.node_id,
         selector=(*destination.selector, *sold),
         scope=destination.scope,
-        network=await networks.requirements(queries, entry.networks[0].name),
+        network=tuple([one for name in pools for one in await networks.requirements(queries, name)]),
         avoid=tuple(avoid),
     )
+    needed = await private_networks.steer(queries, needed, [card.network_id for card in entry.private_cards])
+    if entry.ports:
+        needed = await ports.steer(queries, needed, count=len({one.port for one in entry.ports}))
     return await booked.steer(queries, entry, needed)
 
 
@@ -94,6 +104,14 @@ async def claims(queries: Queries, node_id: str, capability: str) -> bool:
     """Return whether a host's daemon had a capability when it last connected."""
     hosts = await capacity.hosts(queries, node_ids=[node_id], label_keys=[capabilities.LABEL_PREFIX + capability])
     return any(not missing_capability(host, [capability]) for host in hosts)
+
+
+async def check_claims(queries: Queries, held: Instance, capability: str, lack: str, *, package: str = "") -> None:
+    """Refuse a request for which an instance's host lacks a capability. `lack` says so, as in `serves no DHCP`."""
+    if not await claims(queries, held.node_id, capability):
+        problem, install = f"the host of instance {held.entry.name} {lack}", package and f"install {package}, and "
+        cure = f"on {held.node_id}, {install}upgrade or restart bcd, and look at `deny` under [access]"
+        raise refuse(Reason.CONFLICT, f"{problem}: {cure}", for_customer=f"{problem}: ask your provider")
 
 
 async def keep_uuid(queries: Queries, entry: messages.InstanceSpec, machine_uuid: str, *, node_id: str) -> None:

@@ -7,10 +7,10 @@ is one transaction, because it waits for no host. See docs/vms/moves.md.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from bettercompute.capacity import changes, entries, handover, hardware, sections
-from bettercompute.capacity.placement import Demand
+from bettercompute.capacity.placement import NO_PORTS, Demand
 from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State
 from bettercompute.protocol import messages
@@ -19,7 +19,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.validation import validate_message
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import chains, images, networks, relocation, rows, workflows
+from bettercompute.services.instances import chains, images, networks, ports, relocation, rows, workflows
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.store import backups as streamed
@@ -92,7 +92,10 @@ async def plan(
     source = await _source(context, transaction, instance, image, destination)
     repaired = _remade(entry, source, now_ms=await controller_runs.now_ms(transaction))
     # A host that was reinstalled may take the instance again.
-    needed = await relocation.demand(transaction, repaired, destination, avoid=[instance.node_id] if is_away else [])
+    avoid = [instance.node_id] if is_away else []
+    needed = await relocation.demand(transaction, repaired, replace(destination, new_ports=True), avoid=avoid)
+    if entry.ports and not (await room.preview(transaction, needed)).fits:  # better without its ports than not at all
+        needed = replace(needed, only=tuple(one for one in needed.only if one[0] != NO_PORTS))
     node_id = await relocation.choose(transaction, repaired, needed)
     keeps_address = host_is_off or not is_away
     if not keeps_address and (exhausted := await networks.why_exhausted(transaction, entry.networks[0].name)):
@@ -129,6 +132,7 @@ async def carry_out(
             transaction, entry, planned.demand, node_id=node_id, allocation_id=allocation_id
         )
         await relocation.keep_uuid(transaction, entry, hardware.machine_uuid(held.entry), node_id=node_id)
+        await ports.follow(transaction, entry, node_id=node_id)
         await chains.admit(transaction, entry.image, node_id=node_id)
     elif await room.adopt(transaction, node_id, entry):
         await room.set_state(transaction, entry.allocation_id, "active")
@@ -138,7 +142,9 @@ async def carry_out(
         )
     if not planned.keeps_address:
         if planned.demand is not None:
-            leased = await networks.lease(transaction, entry.networks[0].name, instance_id=entry.instance_id)
+            leased = await networks.lease(
+                transaction, entry.networks[0].name, instance_id=entry.instance_id, owner=entry.owner
+            )
             entry.networks[0].CopyFrom(leased)
         # The old guest may still run, so its addresses pass to NAME-old within this transaction.
         await networks.release(transaction, entry.instance_id)

@@ -13,13 +13,16 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import metering, networks
+from bettercompute.services.instances import metering, networks, uses
 from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.store import instances, outbox, private_networks
 from bettercompute.store.database import Transaction
 from bettercompute.store.instances import Instance
 
-__all__ = ["failure_event", "hold", "write"]
+__all__ = ["OUT_OF_STEP", "failure_event", "hold", "write"]
+
+OUT_OF_STEP: Final = "InstancesOutOfStep"
+"""The condition of a host whose report cannot be taken whole, or whose section cannot be published."""
 
 _ALLOCATION_STATES: Final = {State.DELETING: "ending", State.DELETED: "ended"}
 _LOST_REASON: Final = "host-lost"
@@ -59,6 +62,9 @@ async def write(
     changed = [item for item in items if not _is_stored(item, before.get(item.entry.instance_id))]
     if changed:
         await instances.put(transaction, changed, created_by=created_by, part_of=part_of)
+    keys = [item.entry.instance_id for item in changed]
+    wholes = {key: whole for key in keys if (whole := part_of or (key in before and before[key].part_of))}
+    await uses.follow(transaction, changed, wholes=wholes)
     if part_of is None:
         hidden = {key for key, old in before.items() if old.part_of is not None}
         counted = {item.entry.instance_id: item for item in (*filter(metering.runs_unreported, items), *changed)}
@@ -67,6 +73,8 @@ async def write(
     events = []
     for item in changed:
         entry, old = item.entry, before.get(item.entry.instance_id)
+        if entry.instance_id not in wholes:
+            await uses.announce_moves(context, transaction, item, node_id=node_id, before=old)
         state, old_state = state_of(wanted=entry.state, reported=item.reported), None if old is None else old.state
         if old is not None and (state, entry.instance_id, node_id) == (old.state, old.instance_id, old.node_id):
             continue
@@ -78,7 +86,7 @@ async def write(
             await instance_secrets.delete(transaction, instance_id=entry.instance_id)
             if old is not None and old.given_up:
                 await instances.set_given_up(transaction, [entry.allocation_id], given_up=False)
-        if part_of is not None or (old is not None and old.part_of is not None):
+        if entry.instance_id in wholes:
             continue
         payload = {
             "instanceId": entry.instance_id,

@@ -7,7 +7,7 @@ from typing import Any
 
 from bettercompute.billing import plans
 from bettercompute.billing.plans import NO_PLAN, Plan
-from bettercompute.capacity import entries, gpus, placement, rules, snapshots
+from bettercompute.capacity import entries, gpus, placement, published_ports, rules, snapshots
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.settings import values_of
 from bettercompute.protocol import messages
@@ -92,6 +92,8 @@ def terms_of(entry: messages.InstanceSpec) -> dict[str, Any]:
         "snapshots": len(snapshots.kept(entry)),
         "allow": rules.allow_texts(entry.network_policy),
         "deny_out": rules.deny_out_texts(entry.network_policy),
+        "floating_addresses": [one.prefix for one in entry.floating_addresses],
+        "ports": list(map(published_ports.text_of, entry.ports)),
         "left_over": entry.left_over,
         **values_of(entry),
     }

@@ -79,13 +79,22 @@ SELECT (SELECT count(*) FROM images
          WHERE i.owner = :name AND i.state <> 'deleted' AND i.part_of IS NULL
            AND w.rollout_id IS NULL AND w.ended_at IS NULL AND w.type = 'backup' AND NOT w.data ? 'plan') AS backups;
 
+-- name: customers.networking
+-- other: read under the row's lock; an address or a port counts until no host has it any more
+SELECT (SELECT count(*) FROM private_networks WHERE owner = :name) AS networks,
+       (SELECT count(*) FROM floating_addresses WHERE owner = :name) AS floating,
+       (SELECT count(*) FROM floating_addresses WHERE owner = :name AND family(prefix) = 4) AS addresses,
+       (SELECT count(*) FROM address_uses WHERE owner = :name AND until IS NULL AND port > 0) AS ports;
+
 -- name: customers.belongings
 -- other: read
 SELECT (SELECT count(*) FROM instances WHERE owner = :name AND state <> 'deleted' AND part_of IS NULL) AS instances,
        (SELECT count(*) FROM bookings WHERE owner = :name AND state <> 'ended') AS bookings,
        (SELECT count(*) FROM images WHERE owner = :name AND owner <> '' AND backup_of IS NOT NULL) AS backups,
        (SELECT count(*) FROM images WHERE owner = :name AND owner <> '' AND backup_of IS NULL) AS images,
-       (SELECT count(*) FROM machines WHERE tenant = :name AND tenant <> '') AS machines;
+       (SELECT count(*) FROM machines WHERE tenant = :name AND tenant <> '') AS machines,
+       (SELECT count(*) FROM private_networks WHERE owner = :name) AS networks,
+       (SELECT count(*) FROM floating_addresses WHERE owner = :name) AS addresses;
 
 -- name: customers.was_counted
 -- other: read; whether the ledger has anything of an owner, or may get it
@@ -101,6 +110,8 @@ DELETE FROM customers WHERE name = :name;
 -- other: read when an admin adds a customer; the owners without a record whose names differ at most by case
 SELECT owner::text COLLATE "C" AS owner FROM instances WHERE state <> 'deleted' AND lower(owner) = lower(:name::text)
 UNION SELECT owner FROM bookings WHERE state <> 'ended' AND lower(owner) = lower(:name::text)
+UNION SELECT owner FROM private_networks WHERE lower(owner) = lower(:name::text)
+UNION SELECT owner FROM floating_addresses WHERE lower(owner) = lower(:name::text)
 UNION SELECT tenant FROM machines WHERE lower(tenant) = lower(:name::text)
 UNION SELECT label_scope ->> 'bc.dev/owner' FROM api_tokens
        WHERE revoked_at IS NULL AND lower(label_scope ->> 'bc.dev/owner') = lower(:name::text)

@@ -30,7 +30,7 @@ from bettercompute.daemon.instances.moving_ports import (
 )
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import InstanceFailed
-from bettercompute.protocol import messages
+from bettercompute.protocol import messages, powers
 
 __all__ = ["WireGuardLink", "add_interface", "configuration", "remove_interface"]
 
@@ -46,8 +46,9 @@ _SESSION_S: Final = 180
 class WireGuardLink:
     """The kernel's WireGuard, or else wireguard-go. `key_file` has this host's private key."""
 
-    def __init__(self, key_file: Path) -> None:
+    def __init__(self, key_file: Path, *, denial: Callable[[str], str] = lambda _: "") -> None:
         self._key_file = key_file
+        self._denial = denial
         self._moves: dict[str, messages.LiveMove] = {}
         self._peers: Collection[messages.HostLink] | None = None
         """The other hosts of its private networks. None: it has no such network."""
@@ -57,6 +58,8 @@ class WireGuardLink:
     @contextlib.asynccontextmanager
     async def to_peer(self, move: messages.LiveMove) -> AsyncIterator[None]:
         """Admit a move's other host, to that move's ports only."""
+        if denial := self._denial(powers.INSTANCES_LIVE_MOVE):
+            raise InstanceFailed("not-allowed", denial)
         self._moves[move.move_id], address = move, f"{ends_of(move).own}/120"
         try:
             async with self._lock:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import functools
 import hashlib
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final
 
+from bettercompute.capacity import floating, published_ports
 from bettercompute.capacity.addresses import lease_of, parse_range
 from bettercompute.daemon.instance_settings import LIBVIRT_KVM
 from bettercompute.daemon.instances.runtime import InstanceFailed
@@ -19,15 +20,32 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.text.quoting import shown
 
-__all__ = ["ANY_GATEWAY", "STAND_IN", "TAP_PREFIX", "Address", "Card", "Prefix", "Rule", "card_of", "tap_name"]
+__all__ = [
+    "ANY_GATEWAY",
+    "BRIDGE_PREFIX",
+    "DHCP_SERVER",
+    "STAND_IN",
+    "TAP_PREFIX",
+    "Address",
+    "Card",
+    "Port",
+    "Prefix",
+    "Rule",
+    "card_of",
+    "tap_name",
+]
 
 Address = IPv4Address | IPv6Address
 Prefix = IPv4Network | IPv6Network
 
 TAP_PREFIX: Final = "bcvm"
+BRIDGE_PREFIX: Final = "bcbr"
+"""Of the bridges of private networks."""
 # Each tap has this address, and the rules turn a guest's ARP request for its gateway into one for it. The kernel's own
 # proxy would answer only while the host has a route to the gateway's address, and not behind a blackhole route.
 ANY_GATEWAY: Final = IPv4Address("169.254.213.1")
+# The taps of guests with DHCP have it. The address above would not do, because its answers to ARP are rewritten.
+DHCP_SERVER: Final = IPv4Address("169.254.0.1")
 _INTERFACE_CHARS_MAX: Final = 15
 # Each queue takes a thread of the host and two interrupts of the guest.
 _QUEUES_MAX: Final = 8
@@ -42,6 +60,16 @@ class Rule:
     protocol: str = ""
     ports: tuple[int, int] | None = None
     allow: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Port:
+    """A port of the host that leads to a guest."""
+
+    protocol: str
+    address: IPv4Address
+    port: int
+    guest_port: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +91,31 @@ class Card:
     """How many it may have tracked. 0: the host's default."""
     is_elsewhere: bool = False
     """During a live move, the other host has its addresses."""
+    floating: tuple[Prefix, ...] = ()
+    """They are routed to its address of the same IP version."""
+    ports: tuple[Port, ...] = ()
+    dhcp: bool = False
+    nameservers: tuple[Address, ...] = ()
+    """For DHCP. Empty: the host's."""
+
+    @property
+    def has_extras(self) -> bool:
+        """Whether it has anything that a guest can also run without."""
+        return bool(self.floating or self.ports or self.dhcp)
+
+    @property
+    def without_extras(self) -> Card:
+        """The card without that."""
+        return replace(self, floating=(), ports=(), dhcp=False) if self.has_extras else self
+
+    @property
+    def public_addresses(self) -> tuple[Address, ...]:
+        """Those for which the host answers on its uplink."""
+        return (*(() if self.nat else self.addresses), *map(floating.address_in, self.floating))
+
+    def address(self, version: int) -> Address:
+        """Return its own address of an IP version that it has."""
+        return next(each for each in self.addresses if each.version == version)
 
 
 _STAND_IN_ADDRESSES: Final = (ip_address("192.88.99.201"), ip_address("3fff:bc:1::1"))
@@ -96,6 +149,9 @@ def card_of(entry: messages.InstanceSpec) -> Card:
         routed = dict(map(_address, network.addresses))
         if not routed or len({address.version for address in routed}) != len(network.addresses):
             raise ValueError("it needs one IPv4 address, one IPv6 address, or one of each")
+        if not (floating.are_valid(entry) and published_ports.are_valid(entry)):
+            raise ValueError("a floating address or a published port is malformed")
+        has_dhcp = entry.dhcp and bool(network.mac_address) and any(address.version == 4 for address in routed)
         return Card(
             tap=tap_name(entry.allocation_id),
             mac_address=network.mac_address.lower(),
@@ -110,6 +166,10 @@ def card_of(entry: messages.InstanceSpec) -> Card:
             queues=min(max(entry.vcpus, 1), _QUEUES_MAX) if entry.runtime == LIBVIRT_KVM else 1,
             connections=entry.limits.connections,
             is_elsewhere=entry.move.incoming,
+            floating=tuple(ip_network(each.prefix) for each in entry.floating_addresses),
+            ports=tuple(map(_port, entry.ports)),
+            dhcp=has_dhcp,
+            nameservers=tuple(map(ip_address, network.nameservers)) if has_dhcp else (),
         )
     except (ValueError, Refused) as error:
         raise InstanceFailed(
@@ -125,6 +185,10 @@ def _address(text: str) -> tuple[Address, Prefix]:
         raise ValueError(f"{shown(text)} is not an IPv4 address with /31, nor an IPv6 address with /64 or /112")
     parse_range(str(lease))  # Refuses what no router forwards.
     return ip_address(text.partition("/")[0]), lease
+
+
+def _port(port: messages.PublishedPort) -> Port:
+    return Port(protocol=port.protocol, address=IPv4Address(port.address), port=port.port, guest_port=port.guest_port)
 
 
 def _rule(rule: messages.NetworkRule) -> Rule:

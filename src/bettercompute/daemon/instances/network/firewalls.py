@@ -7,31 +7,28 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
-from bettercompute.daemon.instances.network.cards import STAND_IN, TAP_PREFIX
-from bettercompute.daemon.instances.network.nftables import TAPS
-from bettercompute.daemon.instances.network.probe import FAR, Drop, find_drops, tracing, ways_of
+from bettercompute.daemon.instances.network.cards import BRIDGE_PREFIX, STAND_IN, TAP_PREFIX
+from bettercompute.daemon.instances.network.probe import BRIDGE, FAR, Drop, find_drops, tracing, ways_of
 from bettercompute.daemon.instances.network.routing import read_routing
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 
 __all__ = ["explain", "find_obstacle"]
 
-_TAPS: Final = f"{TAP_PREFIX}+"
-_POLICY: Final = f"to-{TAP_PREFIX}"
 # A zone's target lets packets out, but only a policy lets them in. In the zone `trusted`, that policy would open the
 # zone's other interfaces too. Each command runs even if the one before finds its work done. The last is there because
 # a reload keeps the zone that an interface was given by hand.
 _FIREWALLD: Final = "; ".join(
     f"firewall-cmd {arguments}"
     for arguments in (
-        f"--permanent --new-zone={TAP_PREFIX}",
-        f"--permanent --zone={TAP_PREFIX} --set-target=ACCEPT",
-        f"--permanent --zone={TAP_PREFIX} --change-interface={_TAPS}",
-        f"--permanent --new-policy={_POLICY}",
-        f"--permanent --policy={_POLICY} --add-ingress-zone=ANY",
-        f"--permanent --policy={_POLICY} --add-egress-zone={TAP_PREFIX}",
-        f"--permanent --policy={_POLICY} --set-target=ACCEPT",
+        "--permanent --new-zone={0}",
+        "--permanent --zone={0} --set-target=ACCEPT",
+        "--permanent --zone={0} --change-interface={0}+",
+        "--permanent --new-policy=to-{0}",
+        "--permanent --policy=to-{0} --add-ingress-zone=ANY",
+        "--permanent --policy=to-{0} --add-egress-zone={0}",
+        "--permanent --policy=to-{0} --set-target=ACCEPT",
         "--reload",
-        f"--zone={TAP_PREFIX} --change-interface={_TAPS}",
+        "--zone={0} --change-interface={0}+",
     )
 )
 
@@ -51,6 +48,8 @@ async def explain(drops: Sequence[Drop]) -> str:
     culprits = [await _culprit(drop) for drop in drops]
     directions = {drop.way.outwards for drop in drops}
     whose = "for" if len(directions) == 2 else "from" if True in directions else "to"
+    if all(drop.way.arrives_by == BRIDGE for drop in drops):
+        whose = "in the private networks of"
     names, cures = (list(dict.fromkeys(each)) for each in zip(*culprits, strict=True))
     verb = "drops" if len(names) == 1 else "drop"
     problem = f"{' and '.join(names)} {verb} what the host forwards {whose} its guests"
@@ -62,32 +61,34 @@ async def explain(drops: Sequence[Drop]) -> str:
 async def _culprit(drop: Drop) -> tuple[str, str]:
     way, step = drop.way, drop.chain
     program = "iptables" if way.address.version == 4 else "ip6tables"
+    prefix = BRIDGE_PREFIX if way.arrives_by == BRIDGE else TAP_PREFIX
     if step is None:
         if rules := await _legacy_rules(program):
-            return _of_iptables(f"{program}-legacy", rules)
+            return _of_iptables(f"{program}-legacy", rules, prefix)
         ends = [way.address, FAR[way.address.version]]
         source, target = ends if way.outwards else reversed(ends)
         question = f"ip route get {target} from {source} iif {way.arrives_by}"
         return "a route, a routing rule or a filter of an interface", f"ip rule; {question}"
     if step.table == "firewalld":
-        return "firewalld", _FIREWALLD
+        return "firewalld", _FIREWALLD.format(prefix)
     if (step.table, step.chain) == ("filter", "FORWARD") and step.family != "inet":
-        return _of_iptables(program, await run_program("nft", "--terse", "list", "table", step.family, step.table))
+        rules = await run_program("nft", "--terse", "list", "table", step.family, step.table)
+        return _of_iptables(program, rules, prefix)
     where = f"{step.family} {step.table} {step.chain}"
     sides = ("iifname", "oifname" if step.routed else "fib daddr oifname")
-    script = "; ".join(f"insert rule {where} {side} {TAPS} accept" for side in sides)
+    script = "; ".join(f'insert rule {where} {side} "{prefix}*" accept' for side in sides)
     return f"the nftables chain {where}", f"nft {shlex.quote(script)}"
 
 
-def _of_iptables(program: str, rules: str) -> tuple[str, str]:
+def _of_iptables(program: str, rules: str, prefix: str) -> tuple[str, str]:
     """Tell by the names of its chains who has filled the table `filter`."""
     words = set(rules.split())
     if words & {"ufw-user-forward", "ufw6-user-forward"}:
-        return "ufw", f"ufw route allow in on {_TAPS} && ufw route allow out on {_TAPS}"
+        return "ufw", f"ufw route allow in on {prefix}+ && ufw route allow out on {prefix}+"
     if "FORWARD_ZONES" in words:
-        return "firewalld", _FIREWALLD
+        return "firewalld", _FIREWALLD.format(prefix)
     who, chain = ("Docker", "DOCKER-USER") if "DOCKER-USER" in words else (program, "FORWARD")
-    return who, " && ".join(f"{program} -I {chain} {side} {_TAPS} -j ACCEPT" for side in ("-i", "-o"))
+    return who, " && ".join(f"{program} -I {chain} {side} {prefix}+ -j ACCEPT" for side in ("-i", "-o"))
 
 
 async def _legacy_rules(program: str) -> str:

@@ -21,12 +21,20 @@ import structlog
 
 from bettercompute.daemon.blocking import run_blocking
 from bettercompute.daemon.instance_settings import InstancesSettings
-from bettercompute.daemon.instances.network import kernel_settings, neighbours, netlink, nftables, probe
-from bettercompute.daemon.instances.network.cards import STAND_IN, TAP_PREFIX, Address, Card, card_of, tap_name
+from bettercompute.daemon.instances.network import claims, dhcp, kernel_settings, netlink, nftables, probe
+from bettercompute.daemon.instances.network.cards import (
+    BRIDGE_PREFIX,
+    STAND_IN,
+    Address,
+    Card,
+    Prefix,
+    card_of,
+    tap_name,
+)
 from bettercompute.daemon.instances.network.counters import Counters, tap_counters
+from bettercompute.daemon.instances.network.extras import Grant
 from bettercompute.daemon.instances.network.firewalls import explain
 from bettercompute.daemon.instances.network.routing import (
-    Interface,
     Routing,
     interface_towards,
     is_held,
@@ -34,6 +42,7 @@ from bettercompute.daemon.instances.network.routing import (
     proxy_command,
     read_routing,
     read_tap,
+    route_removal,
     run_ip,
     wiring,
 )
@@ -75,8 +84,15 @@ class HostNetwork:
     """Taps, routes and rules, by `ip` and `nft`. Nothing is touched before `apply` has an entry."""
 
     def __init__(
-        self, settings: InstancesSettings, *, metadata_listen: str, resolver_files: Sequence[Path] = _RESOLVER_FILES
+        self,
+        settings: InstancesSettings,
+        *,
+        metadata_listen: str,
+        resolver_files: Sequence[Path] = _RESOLVER_FILES,
+        denial: Callable[[str], str] = lambda _: "",
     ) -> None:
+        """`denial` returns why the host's owner refuses a power, or an empty text."""
+        self._denial = denial
         self._uplink = settings.uplink
         self._closed = tuple(ip_network(re.sub("%[^/]*", "", text), strict=False) for text in settings.closed_networks)
         self._metadata = _metadata_service(metadata_listen)
@@ -85,7 +101,13 @@ class HostNetwork:
         self._lock = _LOCKS.setdefault(settings.folder, asyncio.Lock())
         self._counters = Counters()
         # By tap. None until the first `apply`: guests may run whose entries are not known yet.
+        self._asked: dict[str, Card] | None = None
+        # The same without what the host withholds.
         self._cards: dict[str, Card] | None = None
+        self._ordered: set[Prefix] = set()
+        self._troubles: dict[str, InstanceFailed] = {}
+        # An earlier daemon may have left one.
+        self._may_have_dnsmasq = True
         self._applied = False
         self._ruleset: nftables.Ruleset | None = None
         self._ruled: tuple[dict[str, Card] | None, nftables.Surroundings] | None = None
@@ -94,22 +116,34 @@ class HostNetwork:
     async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
         """Make the rules those of these entries. One that is invalid gets none, and fails in `attach`."""
         cards = {}
-        for entry in entries:
+        # Of two that ask for one address or port, the first gets it.
+        for entry in sorted(
+            entries, key=lambda one: (one.state != messages.INSTANCE_STATE_RUNNING, -one.changed_at_ms)
+        ):
             with contextlib.suppress(InstanceFailed):
                 card = card_of(entry)
                 cards[card.tap] = card
         async with self._lock:
-            if cards == self._cards and self._applied:
+            if cards == self._asked and self._applied:
                 return
-            first, self._cards, self._applied = self._cards is None, cards, False
+            before, self._asked, self._applied = self._asked, cards, False
+            for tap, card in (before or {}).items():
+                self._ordered |= set(cards.get(tap, card).floating).difference(card.floating)
+            has_extras = any(card.has_extras for card in (*cards.values(), *(self._cards or {}).values()))
             with _as_failure():
                 if cards or self._kernel.in_use():
                     self._began.set()
-                    if first and self._kernel.in_use():
-                        await self._repair()
-                    else:
+                if has_extras or (before is None and self._kernel.in_use()):
+                    await self._repair()
+                else:
+                    self._cards, self._troubles = cards, {}
+                    if cards or self._kernel.in_use():
                         await self._enforce(await self._look())
             self._applied = True
+
+    def trouble_of(self, allocation_id: str) -> InstanceFailed | None:
+        """Return why a guest lacks a floating address, a published port or DHCP."""
+        return self._troubles.get(tap_name(allocation_id)) if self._troubles else None
 
     async def attach(self, entry: messages.InstanceSpec) -> Tap:
         """Give a guest its tap and routes, and answer for its addresses. Unless it runs, they must be free."""
@@ -118,9 +152,11 @@ class HostNetwork:
             # What a running guest lacks, the first `apply` and `watch` put back for all guests at once.
             if card.tap not in tap_counters() or not await is_held(card.tap):
                 try:
-                    await _check_addresses(card, await self._look())
+                    await claims.check_addresses(card, await self._look())
                     async with self._lock:
-                        await self._connect(card)
+                        await self._connect(card.without_extras)
+                        if card.has_extras:
+                            await self._repair()
                 except (InstanceFailed, OSError):
                     await self._remove(card.tap, even_if_held=False)
                     raise
@@ -134,7 +170,7 @@ class HostNetwork:
         with _as_failure():
             async with self._lock:
                 routing = await self._look()
-                _check_reachable(card, routing)
+                claims.check_reachable(card, routing)
                 await self._enforce(routing)
                 await self._add_tap(replace(card, queues=queues), routing)
                 await run_ip([f"link set {card.tap} up"])
@@ -144,22 +180,24 @@ class HostNetwork:
         """Give that guest its connections and routes. Its old host may still answer for it, so nobody is asked."""
         if not entry.networks:
             return
-        card = replace(card_of(entry), is_elsewhere=False)
+        tap = card_of(entry).tap
         with _as_failure():
             async with self._lock:
-                if card.tap in (cards := self._cards or {}) and card.tap in tap_counters():
-                    self._cards = cards | {card.tap: card}
+                if self._asked and self._cards and tap in self._asked.keys() & self._cards and tap in tap_counters():
+                    card = replace(self._cards[tap], is_elsewhere=False)
+                    self._asked = self._asked | {tap: replace(self._asked[tap], is_elsewhere=False)}
+                    self._cards = self._cards | {tap: card}
                     routing = await self._look()
-                    await run_blocking(lambda: netlink.track_connections(connections, card.prefixes))
+                    await run_blocking(lambda: netlink.track_connections(connections, _public_prefixes(card)))
                     await run_ip(self._wiring(card, routing))
-                    await _answer_for(_proxies(card, routing), routing)
+                    await claims.answer_for(claims.proxies_of(card, routing), routing)
 
     async def connections(self, entry: messages.InstanceSpec) -> list[messages.TrackedConnection]:
         """Return the connections that a guest has opened. Behind NAT they have this host's address, and end."""
-        if not entry.networks or (card := card_of(entry)).nat:
+        if not entry.networks or not (prefixes := _public_prefixes(card_of(entry))):
             return []
         with _as_failure():
-            return await run_blocking(lambda: netlink.connections_from(card.prefixes))
+            return await run_blocking(lambda: netlink.connections_from(prefixes))
 
     async def detach(self, entry: messages.InstanceSpec) -> None:
         """Remove a guest's tap, and with it its routes, and stop answering for its addresses."""
@@ -214,10 +252,13 @@ class HostNetwork:
                 if version == 4 or kernel_settings.ipv6_is_on()
                 for way in await probe.ways_of(card, version, routing.uplinks[version])
             ]
-            if not ways:
+            has_bridges = any(name.startswith(BRIDGE_PREFIX) for name in routing.interfaces)
+            if not (ways or has_bridges):
                 return ""
             async with probe.tracing():
                 drops = await probe.find_drops(ways)
+                if has_bridges and kernel_settings.filters_bridges():
+                    drops += await probe.find_drops_on_bridge()
         return await explain(drops)
 
     async def watch(self) -> None:
@@ -259,13 +300,13 @@ class HostNetwork:
         routing = await self._look()
         await self._enforce(routing)
         # Another guest with the same address may have passed its probe at the same time.
-        _check_routes(card, routing)
+        claims.check_routes(card, routing)
         await self._add_tap(card, routing)
         await run_ip(self._wiring(card, routing))
-        await _answer_for(_proxies(card, routing), routing)
+        await claims.answer_for(claims.proxies_of(card, routing), routing)
 
     async def _add_tap(self, card: Card, routing: Routing) -> None:
-        await run_blocking(lambda: netlink.forget_connections(card.prefixes))
+        await run_blocking(lambda: netlink.forget_connections([*card.prefixes, *card.floating]))
         if card.tap not in routing.interfaces:
             await run_ip(new_tap(card.tap, multi_queue=card.queues > 1))
             await self._counters.begin(card.tap)
@@ -287,23 +328,44 @@ class HostNetwork:
                 await self._enforce(await self._look())
 
     async def _repair(self) -> None:
-        if not self._kernel.in_use():
+        if not (self._asked or self._kernel.in_use()):
             return
         routing = await self._look()
+        before, cards = self._cards, await self._grant(routing)
+        self._cards = cards
         await self._enforce(routing)
-        attached = [card for card in (self._cards or {}).values() if card.tap in routing.interfaces]
+        routing = await _take_back(routing, cards, before=before)
+        attached = [card for card in cards.values() if card.tap in routing.interfaces]
         wanted: set[tuple[Address, str]] = set()
         for card in (card for card in attached if not card.is_elsewhere):
             if kernel_settings.lacks_settings(card):
                 kernel_settings.configure_tap(card)
             try:
                 await run_ip(self._wiring(card, routing))
-                wanted |= _proxies(card, routing)
+                wanted |= claims.proxies_of(card, routing)
             except ProgramFailed as failure:
                 log.warning("a guest's routes cannot be repaired", tap=card.tap, problem=failure.message)
-                wanted |= _proxies(card, routing) & routing.proxies
+                wanted |= claims.proxies_of(card, routing) & routing.proxies
         await run_ip(proxy_command("delete", *proxy) for proxy in routing.proxies - wanted)
-        await _answer_for(wanted - routing.proxies, routing)
+        await claims.answer_for(wanted - routing.proxies, routing)
+        await self._serve_dhcp([card for card in cards.values() if card.dhcp])
+
+    async def _grant(self, routing: Routing) -> dict[str, Card]:
+        grant = Grant(routing, denial=self._denial, ordered=self._ordered)
+        cards = await grant.decide(self._asked or {})
+        self._troubles, self._ordered = grant.troubles, set()
+        return cards
+
+    async def _serve_dhcp(self, cards: Sequence[Card]) -> None:
+        if not (cards or self._may_have_dnsmasq):
+            return
+        self._may_have_dnsmasq = True
+        of_host = await self.nameservers() if any(not card.nameservers for card in cards) else ()
+        try:
+            await dhcp.serve(cards, list(map(ip_address, of_host)))
+        except InstanceFailed as failure:
+            self._troubles = {card.tap: failure for card in cards} | self._troubles
+        self._may_have_dnsmasq = bool(cards)
 
     def _wiring(self, card: Card, routing: Routing) -> Iterator[str]:
         metadata = self._metadata[0] if self._metadata and not self._metadata[0].is_unspecified else None
@@ -363,6 +425,22 @@ async def try_forwarding(settings: InstancesSettings) -> str:
             return await explain(drops)
 
 
+def _public_prefixes(card: Card) -> list[Prefix]:
+    return [*(() if card.nat else card.prefixes), *card.floating]
+
+
+async def _take_back(routing: Routing, cards: Mapping[str, Card], *, before: Mapping[str, Card] | None) -> Routing:
+    """Remove the routes and connections of the addresses and ports that guests have no more. Return what is left."""
+    if stale := routing.routes_beyond(cards.values()):
+        await run_ip(route_removal(*route) for route in stale.items())
+        await run_blocking(lambda: netlink.forget_connections(list(stale)))
+    # Also those of a new port: a client that has tried it too early would be remembered as one of the host's own.
+    had, has = ({(tap, port) for tap, card in each.items() for port in card.ports} for each in (before or {}, cards))
+    if before is not None and had != has:
+        await run_blocking(lambda: netlink.forget_connections_to([port for _, port in had ^ has]))
+    return routing.without(stale)
+
+
 def _surroundings(routing: Routing, changed_settings: Collection[str]) -> nftables.Surroundings:
     return nftables.Surroundings(
         uplinks=routing.uplinks,
@@ -382,81 +460,6 @@ def _as_failure() -> Iterator[None]:
         yield
     except (OSError, Unavailable) as error:
         raise InstanceFailed("network-failed", f"the host cannot set up its network: {error}") from None
-
-
-async def _check_addresses(card: Card, routing: Routing) -> None:
-    """Raise `InstanceFailed` unless the host can give a guest its addresses without taking them from anybody."""
-    probes = _check_reachable(card, routing)
-    holders = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))
-    for (address, interface), holder in zip(probes, holders, strict=True):
-        if holder:
-            raise _in_use(f"the machine {holder} on {interface.name} answers for {address}")
-
-
-def _check_reachable(card: Card, routing: Routing) -> list[tuple[Address, Interface]]:
-    """Raise `InstanceFailed` unless this host can route a guest's addresses. Return where others might have them."""
-    _check_routes(card, routing)
-    others = [each for name, each in routing.interfaces.items() if not name.startswith(TAP_PREFIX)]
-    probes: list[tuple[Address, Interface]] = []
-    for address, prefix in zip(card.addresses, card.prefixes, strict=True):
-        if address.version == 6 and not kernel_settings.ipv6_is_on():
-            raise InstanceFailed(
-                "no-ipv6",
-                "IPv6 is switched off on the host: set net.ipv6.conf.all.disable_ipv6=0, and boot without "
-                "ipv6.disable=1",
-            )
-        uplinks = () if card.nat else routing.uplinks[address.version]
-        if not card.nat and not any(routing.interfaces[name].carrier for name in uplinks):
-            raise InstanceFailed(
-                "no-uplink",
-                f"the host has no uplink for {address}: give it an IPv{address.version} default route, or correct "
-                "`uplink` under [instances]",
-            )
-        for router in routing.routers:
-            if router in prefix:
-                raise _in_use(f"{router} is the host's router")
-        for interface in others:
-            for own in interface.addresses:
-                if own.ip in prefix:
-                    raise _in_use(f"{own.ip} is the host's own address on {interface.name}")
-                # The kernel neither routes to a broadcast address nor, without our rules, answers for it as a gateway.
-                has_broadcast = address.version == own.version == 4 and own.network.prefixlen < 31
-                if has_broadcast and int(address) | 1 == int(own.network.broadcast_address):
-                    raise _in_use(f"{address} or its gateway is the broadcast address of {own.network}")
-            on_segment = any(address in own.network for own in interface.addresses)
-            if interface.mac_address and interface.carrier and (on_segment or interface.name in uplinks):
-                probes.append((address, interface))
-    return probes
-
-
-def _check_routes(card: Card, routing: Routing) -> None:
-    for routed, tap in routing.routes.items():
-        if tap != card.tap and any(
-            routed.network_address in own or own.network_address in routed for own in card.prefixes
-        ):
-            raise _in_use(f"another guest of this host has {routed}")
-
-
-def _in_use(problem: str) -> InstanceFailed:
-    return InstanceFailed(
-        "address-in-use", f"{problem}: free the address, or create a new instance, which gets another one"
-    )
-
-
-def _proxies(card: Card, routing: Routing) -> set[tuple[Address, str]]:
-    """Return the addresses of a guest that the host answers for, each with the uplink."""
-    return {
-        (address, name)
-        for address in card.addresses
-        for name in routing.uplinks[address.version]
-        if not card.nat and routing.interfaces[name].mac_address and routing.interfaces[name].carrier
-    }
-
-
-async def _answer_for(proxies: set[tuple[Address, str]], routing: Routing) -> None:
-    await run_ip(proxy_command("replace", *proxy) for proxy in proxies)
-    for address, name in proxies:
-        neighbours.announce(address, routing.interfaces[name])
 
 
 def _metadata_service(listen: str) -> tuple[Address, int] | None:

@@ -20,6 +20,7 @@ __all__ = [
     "KernelSettings",
     "configure_tap",
     "connections_max",
+    "filters_bridges",
     "forwarding4",
     "has_ipv6",
     "ipv6_is_on",
@@ -48,6 +49,11 @@ def has_ipv6() -> bool:
 def ipv6_is_on() -> bool:
     """Return whether nobody has switched IPv6 off."""
     return _read("ipv6/conf/all/disable_ipv6") == "0"
+
+
+def filters_bridges() -> bool:
+    """Return whether the module br_netfilter shows bridged frames to the firewall for IPv4, as Docker asks it to."""
+    return _read("bridge/bridge-nf-call-iptables") == "1"
 
 
 def connections_max() -> int:
@@ -106,7 +112,7 @@ class KernelSettings:
                     if folder.name != "all" and not folder.name.startswith(TAP_PREFIX) and self._original(name) == "1":
                         wanted[name] = "2"
             wanted[FORWARDING6] = "1"
-        for version in {each.version for card in cards if not card.nat for each in card.addresses}:
+        for version in {each.version for card in cards for each in card.public_addresses}:
             # By default the kernel delays its answers for others by up to 0.8 s, and a probe may miss them.
             wanted |= {f"ipv{version}/neigh/{name}/proxy_delay": "0" for name in uplinks[version]}
             if version == 6:

@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 import socket
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from itertools import islice
 from typing import Final
 
-from bettercompute.daemon.instances.network.cards import Address, Prefix
+from bettercompute.daemon.instances.network.cards import Address, Port, Prefix
 from bettercompute.protocol import messages
 
 __all__ = [
@@ -21,6 +21,7 @@ __all__ = [
     "changes_of_rules",
     "connections_from",
     "forget_connections",
+    "forget_connections_to",
     "heard",
     "steps",
     "traces",
@@ -42,6 +43,7 @@ _STATUS, _PROTOCOL_STATE = 3, 4
 _SEEN_REPLY, _ASSURED, _CONFIRMED = 2, 4, 8
 # TCP's state ESTABLISHED, and for each direction its flag and mask not to check a window that nobody has seen.
 _ESTABLISHED: Final = ((1, b"\3"), (4, b"\x08\x08"), (5, b"\x08\x08"))
+_NUMBERS: Final = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 _CONNECTIONS_MAX: Final = 100_000
 _TIMEOUT_MS_MAX: Final = 2**32 - 1
 _GROUP_NFTABLES: Final = 7
@@ -81,9 +83,18 @@ def forget_connections(prefixes: Sequence[Prefix]) -> None:
                 for each in _attributes(_attributes(found[way])[_ADDRESSES]).values()
             ]
             if any(ip_address(end) in prefix for end in ends):
-                zone = _attribute(_ZONE, found[_ZONE]) if _ZONE in found else b""
-                named = _attribute(_ORIGINAL | _NESTED, found[_ORIGINAL]) + zone
-                deleting.send(_message(_DELETE, _REQUEST, _family(prefix.version) + named))
+                deleting.send(_deletion(prefix.version, found))
+
+
+def forget_connections_to(ports: Collection[Port]) -> None:
+    """Delete the tracked connections to these ports, which would go on leading where they did. It blocks."""
+    named = {(_NUMBERS[one.protocol], one.address.packed, one.port.to_bytes(2)) for one in ports}
+    with _open(_NETFILTER) as deleting:
+        for _, found in _connections_near([ip_network(address) for address in {one.address for one in ports}]):
+            original = _attributes(found[_ORIGINAL])
+            (_, target), of_protocol = _attributes(original[_ADDRESSES]).values(), _attributes(original[_PROTOCOL])
+            if (of_protocol[1][0], target, of_protocol.get(3)) in named:
+                deleting.send(_deletion(4, found))
 
 
 def connections_from(prefixes: Sequence[Prefix]) -> list[messages.TrackedConnection]:
@@ -137,6 +148,11 @@ def track_datagrams(source: tuple[Address, int], target: tuple[Address, int]) ->
 
 def _family(version: int) -> bytes:
     return bytes([socket.AF_INET if version == 4 else socket.AF_INET6, 0, 0, 0])
+
+
+def _deletion(version: int, found: dict[int, bytes]) -> bytes:
+    zone = _attribute(_ZONE, found[_ZONE]) if _ZONE in found else b""
+    return _message(_DELETE, _REQUEST, _family(version) + _attribute(_ORIGINAL | _NESTED, found[_ORIGINAL]) + zone)
 
 
 def _connections_near(prefixes: Sequence[Prefix]) -> Iterator[tuple[Prefix, dict[int, bytes]]]:

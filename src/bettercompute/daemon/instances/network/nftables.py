@@ -13,7 +13,17 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, collapse_addresses
 from typing import Final
 
-from bettercompute.daemon.instances.network.cards import ANY_GATEWAY, STAND_IN, TAP_PREFIX, Address, Card, Prefix, Rule
+from bettercompute.daemon.instances.network.cards import (
+    ANY_GATEWAY,
+    DHCP_SERVER,
+    STAND_IN,
+    TAP_PREFIX,
+    Address,
+    Card,
+    Port,
+    Prefix,
+    Rule,
+)
 from bettercompute.transport.refused_addresses import CLOUD_NAME_SERVERS, LINK_LOCAL, METADATA
 
 __all__ = [
@@ -63,6 +73,7 @@ _HEADER: Final = {4: "ip", 6: "ip6"}
 _ICMP: Final = "meta l4proto { icmp, ipv6-icmp }"
 _PROTOCOLS: Final = {"": "", "tcp": "meta l4proto tcp", "udp": "meta l4proto udp", "icmp": _ICMP}
 _SOLICITATIONS_LIMIT: Final = "limit rate over 5/second burst 20 packets"
+_DHCP_LIMIT: Final = "limit rate over 2/second burst 20 packets"
 # Offloading makes packets of up to 64 KiB, and one that is larger than the bucket would never pass.
 _BURST_BYTES: Final = 128 << 10
 # The kernel refuses a limit whose bytes times nanoseconds overflow 64 bits.
@@ -112,17 +123,20 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
     ordered = sorted([*cards, STAND_IN], key=lambda card: card.tap)
     inet = [
         *_sets(ordered, around),
-        *_sources(),
-        *_input(around),
+        *_sources(ordered),
+        *_input(ordered, around),
         *_sending(ordered, around),
         *_receiving(ordered),
         *_bandwidth(ordered),
-        *chain(
-            "nat_guests",
-            [f"iifname @nat_taps oifname != {TAPS} masquerade"],
-            hook="nat hook postrouting priority srcnat",
-        ),
+        *_translating(ordered),
     ]
+    # A guest may ask for its gateway from a floating address, and that gateway does not follow from the address.
+    of_floating = [
+        f"arp daddr ip {address} arp saddr ip set {_gateway(card)} accept"
+        for card in ordered
+        for address in _floating([card], 4)
+    ]
+    answer = f"oifname {TAPS} arp operation reply arp saddr ip {ANY_GATEWAY}"
     # Without this table a guest could fill the host's neighbour table with made-up senders.
     arp = [
         *_set("sources4", "ifname . ipv4_addr", _sources_of(ordered, 4)),
@@ -138,7 +152,7 @@ def ruleset(cards: Iterable[Card], around: Surroundings) -> Ruleset:
         ),
         *chain(
             "gateways",
-            [f"oifname {TAPS} arp operation reply arp saddr ip {ANY_GATEWAY} arp saddr ip set arp daddr ip ^ 0.0.0.1"],
+            [*(f"{answer} {rule}" for rule in of_floating), f"{answer} arp saddr ip set arp daddr ip ^ 0.0.0.1"],
             hook="filter hook output priority filter",
         ),
     ]
@@ -208,19 +222,38 @@ def _sources_of(cards: Sequence[Card], version: int) -> list[str]:
     return [
         f'"{card.tap}" . {prefix if version == 6 else prefix.network_address}'
         for card in cards
-        for prefix in card.prefixes
+        for prefix in (*card.prefixes, *card.floating)
         if prefix.version == version
     ]
 
 
+def _floating(cards: Iterable[Card], version: int) -> list[str]:
+    prefixes = (prefix for card in cards for prefix in card.floating if prefix.version == version)
+    return [str(prefix if version == 6 else prefix.network_address) for prefix in prefixes]
+
+
+def _to_or_from_floating(cards: Sequence[Card], side: str) -> Iterator[tuple[int, str]]:
+    """Yield a match for the floating addresses of guests behind NAT, which are public, for each IP version."""
+    for version, header in _HEADER.items():
+        if prefixes := _floating((card for card in cards if card.nat), version):
+            yield version, f"{header} {side} {{ {', '.join(prefixes)} }}"
+
+
+def _gateway(card: Card) -> IPv4Address:
+    return IPv4Address(int(card.address(4)) ^ 1)
+
+
 def _gateways(cards: Sequence[Card]) -> list[str]:
-    """Return each IPv4 address with its gateway, which is the other address of its /31."""
+    """Return each IPv4 address with its gateway, which is the other address of its guest's /31."""
     addresses = sorted({address for card in cards for address in card.addresses if isinstance(address, IPv4Address)})
-    return [f"{address} . {IPv4Address(int(address) ^ 1)}" for address in addresses]
+    further = [f"{address} . {_gateway(card)}" for card in cards for address in _floating([card], 4)]
+    return [*(f"{address} . {IPv4Address(int(address) ^ 1)}" for address in addresses), *further]
 
 
-def _sources() -> Iterator[str]:
+def _sources(cards: Sequence[Card]) -> Iterator[str]:
     """Drop false source addresses before connection tracking sees them."""
+    leased = ", ".join(f'"{card.tap}"' for card in cards if card.dhcp)
+    discovery = f"iifname {{ {leased} }} ip saddr 0.0.0.0 ip daddr 255.255.255.255 udp dport 67 accept"
     yield from chain(
         "sources",
         [
@@ -228,15 +261,23 @@ def _sources() -> Iterator[str]:
             "iifname . ip saddr @sources4 accept",
             "iifname . ip6 saddr @sources6 accept",
             "ip6 saddr fe80::/64 icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, echo-request } accept",
+            *([discovery] if leased else []),
             "drop",
         ],
         hook="filter hook prerouting priority raw",
     )
 
 
-def _input(around: Surroundings) -> Iterator[str]:
+def _input(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
+    leased = [card for card in cards if card.dhcp]
+    if leased:
+        yield from verdict_map("dhcp", {card.tap: f"goto dhcp_{card.tap}" for card in leased})
+    for card in leased:
+        yield from chain(f"dhcp_{card.tap}", [f"{_DHCP_LIMIT} drop", _own_request(card), "drop"])
     rules = [
         f"iifname != {TAPS} accept",
+        # First, or a request would pass for the reply to dnsmasq's last answer.
+        *(["udp dport 67 iifname vmap @dhcp"] if leased else []),
         # The host's own connections, such as tunnels.
         "ct direction reply accept",
         "ct state related accept",
@@ -252,9 +293,41 @@ def _input(around: Surroundings) -> Iterator[str]:
     yield from chain("to_host", [*rules, "drop"], hook="filter hook input priority filter")
 
 
+def _own_request(card: Card) -> str:
+    """dnsmasq sends its answer to whichever client or relay a request names: `ciaddr`, `giaddr` and `chaddr`."""
+    client = f"@th,160,32 {{ 0, {int(card.address(4))} }} @th,256,32 0 @th,288,48 0x{card.mac_address.replace(':', '')}"
+    return f"ip daddr {{ {DHCP_SERVER}, 255.255.255.255 }} {client} accept"
+
+
+def _translating(cards: Sequence[Card]) -> Iterator[str]:
+    """Let guests behind NAT leave by the host's address, and lead published ports to them."""
+    leaving = [f"{match} accept" for _, match in _to_or_from_floating(cards, "saddr")]
+    if published := [card for card in cards if card.ports]:
+        targets = [
+            f"{port.address} . {port.protocol} . {port.port} : {card.address(4)} . {port.guest_port}"
+            for card in published
+            for port in card.ports
+        ]
+        yield from _set(
+            "ports", "ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service", targets, word="map"
+        )
+        leading = ["meta l4proto { tcp, udp } dnat ip to ip daddr . meta l4proto . th dport map @ports"]
+        for hook in ("prerouting", "output"):
+            yield from chain(f"ports_{hook}", leading, hook=f"nat hook {hook} priority -100")
+        # A guest that reaches its own public port would answer itself, past the host.
+        to_itself = ", ".join(sorted({f"{card.address(4)} . {card.address(4)}" for card in published}))
+        leaving.append(f"ip saddr . ip daddr {{ {to_itself} }} snat ip to ct original ip daddr")
+    leaving.append(f"iifname @nat_taps oifname != {TAPS} masquerade")
+    yield from chain("nat_guests", leaving, hook="nat hook postrouting priority srcnat")
+
+
 def _sending(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
     """Say which interfaces a packet may cross, and then apply the sender's egress rules."""
-    rules = [f"iifname {TAPS} goto from_tap", f"oifname {TAPS} goto to_tap", *strangers(around)]
+    rules = [f"iifname {TAPS} goto from_tap", f"oifname {TAPS} goto to_tap"]
+    if published := ", ".join(sorted({str(card.address(4)) for card in cards if card.ports})):
+        # A stopped guest has no route, so what comes to its public port would leave by the uplink.
+        rules.append(f"ip daddr {{ {published} }} drop")
+    rules += strangers(around)
     yield from chain("crossing", rules, hook=f"filter hook forward priority {_FORWARD}")
     yield from chain(
         "from_tap",
@@ -277,6 +350,7 @@ def _sending(cards: Sequence[Card], around: Surroundings) -> Iterator[str]:
         [
             # A sender outside claims the address of a guest of this host, which another guest's rules may trust.
             f"fib saddr oifname {TAPS} drop",
+            *(f"{match} iifname @entrances{version} accept" for version, match in _to_or_from_floating(cards, "daddr")),
             "oifname @nat_taps ct state invalid, untracked drop",
             "oifname @nat_taps ct state new ct status ! dnat drop",
             "meta nfproto ipv4 iifname @entrances4 accept",
@@ -299,9 +373,11 @@ def _receiving(cards: Sequence[Card]) -> Iterator[str]:
     verdicts = {}
     for card in cards:
         rules = ["tcp dport 22 drop"] if card.ssh_host_only else []
-        if not card.nat:
-            rules.append(f"{_ICMP} accept" if card.ingress else "accept")
+        public = f"{_ICMP} accept" if card.ingress else "accept"
+        rules += [f"{match} {public}" for _, match in _to_or_from_floating([card], "daddr")] if card.nat else [public]
         rules += _rules(card.ingress, peer="saddr")
+        opened = (port for port in card.ports if not any(_is_about(rule, port) for rule in card.ingress))
+        rules += sorted({f"ct status dnat {port.protocol} dport {port.guest_port} accept" for port in opened})
         if rules == ["accept"]:
             verdicts[card.tap] = "accept"
         elif rules:
@@ -313,6 +389,11 @@ def _receiving(cards: Sequence[Card]) -> Iterator[str]:
         [f"oifname != {TAPS} accept", "ct state established, related accept", "oifname vmap @ingress", "drop"],
         hook=f"filter hook forward priority {_FORWARD + 1}",
     )
+
+
+def _is_about(rule: Rule, port: Port) -> bool:
+    first, last = rule.ports or (port.guest_port, port.guest_port)
+    return rule.protocol in ("", port.protocol) and first <= port.guest_port <= last
 
 
 def _bandwidth(cards: Sequence[Card]) -> Iterator[str]:

@@ -12,20 +12,21 @@ import fcntl
 import os
 import socket
 import struct
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
 
 from bettercompute.daemon.instances.network import kernel_settings, netlink, nftables
-from bettercompute.daemon.instances.network.cards import STAND_IN, Address, Card
+from bettercompute.daemon.instances.network.cards import BRIDGE_PREFIX, STAND_IN, Address, Card
 from bettercompute.daemon.instances.network.routing import interface_towards, run_ip
 from bettercompute.daemon.instances.programs import run_program
 
-__all__ = ["FAR", "Drop", "Way", "find_drops", "tracing", "ways_of"]
+__all__ = ["BRIDGE", "FAR", "Drop", "Way", "find_drops", "find_drops_on_bridge", "tracing", "ways_of"]
 
 # They stand for the internet. No machine has them (RFC 7526, RFC 9637), and few lists of bogus addresses name them.
 FAR: Final = {4: ip_address("192.88.99.200"), 6: ip_address("3fff:bc::200")}
+BRIDGE: Final = f"{BRIDGE_PREFIX}probe"
 
 _FAR_PORT, _GUEST_PORT = 443, 61_443
 _SENDERS: Final = bytes.fromhex("02bc000000")
@@ -81,21 +82,45 @@ async def tracing(guard: Sequence[str] = ()) -> AsyncIterator[None]:
 
 async def find_drops(ways: Sequence[Way]) -> list[Drop]:
     """Send one packet each way, and return those that others than we have dropped. Call it within `tracing`."""
-    # The tap goes with this descriptor, and its routes and filters with it.
+    with _tap(STAND_IN.tap) as tap:
+        await _wire(ways)
+        return await _drops(tap, ways)
+
+
+async def find_drops_on_bridge() -> list[Drop]:
+    """Like `find_drops`, for a frame between two ports of a bridge, as in a private network."""
+    ports = (STAND_IN.tap, f"{STAND_IN.tap}2")
+    with _tap(ports[0]) as tap, _tap(ports[1]):
+        if BRIDGE not in dict(socket.if_nameindex()).values():
+            await run_ip([f"link add {BRIDGE} type bridge"])
+        try:
+            await run_ip(f"link set {name} addrgenmode none" for name in (BRIDGE, *ports))
+            await run_ip([f"link set {BRIDGE} up", *(f"link set {name} master {BRIDGE} up" for name in ports)])
+            return await _drops(tap, [Way(address=STAND_IN.address(4), outwards=True, arrives_by=BRIDGE)])
+        finally:
+            await run_ip([f"link delete {BRIDGE}"])
+
+
+@contextlib.contextmanager
+def _tap(name: str) -> Iterator[int]:
+    """The tap goes with this descriptor, and its routes and filters with it."""
     tap = os.open("/dev/net/tun", os.O_RDWR)
     try:
-        fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", STAND_IN.tap.encode(), _PLAIN_TAP))
-        await _wire(ways)
-        drops = []
-        for number, way in enumerate(ways):
-            # One packet may be lost by chance, as when the tap's address changes under it.
-            chain = await _send(tap, way, number) or await _send(tap, way, number)
-            # Our own chains come after those of others, and drop only what an instance's rules ask for.
-            if chain is None or chain.table not in nftables.OWN_TABLES:
-                drops.append(Drop(way=way, chain=chain))
-        return drops
+        fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _PLAIN_TAP))
+        yield tap
     finally:
         os.close(tap)
+
+
+async def _drops(tap: int, ways: Sequence[Way]) -> list[Drop]:
+    drops = []
+    for number, way in enumerate(ways):
+        # One packet may be lost by chance, as when the tap's address changes under it.
+        chain = await _send(tap, way, number) or await _send(tap, way, number)
+        # Our own chains come after those of others, and drop only what an instance's rules ask for.
+        if chain is None or chain.table not in nftables.OWN_TABLES:
+            drops.append(Drop(way=way, chain=chain))
+    return drops
 
 
 async def _send(tap: int, way: Way, number: int) -> netlink.Step | None:
@@ -104,7 +129,7 @@ async def _send(tap: int, way: Way, number: int) -> netlink.Step | None:
             netlink.track_datagrams((way.address, _GUEST_PORT), (FAR[way.address.version], _FAR_PORT))
         # udev gives a new tap another address at a moment of its own, and the host routes no frame to the old one.
         receiver = fcntl.ioctl(tap, _SIOCGIFHWADDR, bytes(40))[_ADDRESS_IN_REQUEST]
-        os.write(tap, receiver + _frame(way, number))
+        os.write(tap, (_sender(number + 1) if way.arrives_by == BRIDGE else receiver) + _frame(way, number))
         return await _end_of_packet(traces)
 
 

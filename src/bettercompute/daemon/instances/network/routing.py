@@ -5,12 +5,13 @@ from __future__ import annotations
 import functools
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
 from typing import Any, Final
 
-from bettercompute.daemon.instances.network.cards import ANY_GATEWAY, TAP_PREFIX, Address, Card, Prefix
+from bettercompute.capacity.floating import address_in
+from bettercompute.daemon.instances.network.cards import ANY_GATEWAY, DHCP_SERVER, TAP_PREFIX, Address, Card, Prefix
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 
 __all__ = [
@@ -23,6 +24,7 @@ __all__ = [
     "proxy_command",
     "read_routing",
     "read_tap",
+    "route_removal",
     "run_ip",
     "wiring",
 ]
@@ -74,6 +76,15 @@ class Routing:
     def taps(self) -> list[str]:
         """Return the names of our taps."""
         return [name for name in self.interfaces if name.startswith(TAP_PREFIX)]
+
+    def routes_beyond(self, cards: Iterable[Card]) -> dict[Prefix, str]:
+        """Return the routes to the taps of these cards that `wiring` would not make."""
+        wanted = {card.tap: _routes_of(card) for card in cards}
+        return {prefix: tap for prefix, tap in self.routes.items() if tap in wanted and prefix not in wanted[tap]}
+
+    def without(self, routes: Container[Prefix]) -> Routing:
+        """Return the network as it is when these routes are gone."""
+        return replace(self, routes={prefix: tap for prefix, tap in self.routes.items() if prefix not in routes})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,6 +207,21 @@ def wiring(card: Card, routing: Routing, *, metadata: Address | None) -> Iterato
             yield f"route add {address} dev {card.tap} protocol {_PROTOCOL}"
         if prefix.num_addresses > 1 and routing.routes.get(prefix) != card.tap:
             yield f"route add {prefix} via {address} dev {card.tap} protocol {_PROTOCOL}"
+    for prefix in card.floating:
+        for route in dict.fromkeys((ip_network(address_in(prefix)), prefix)):
+            if routing.routes.get(route) != card.tap:
+                yield f"route add {route} via {card.address(prefix.version)} dev {card.tap} protocol {_PROTOCOL}"
+    if card.dhcp != (DHCP_SERVER in present):
+        yield f"address {'replace' if card.dhcp else 'delete'} {DHCP_SERVER}/32 dev {card.tap} scope link"
+
+
+def _routes_of(card: Card) -> set[Prefix]:
+    return {*card.prefixes, *card.floating, *map(_network, (*card.addresses, *map(address_in, card.floating)))}
+
+
+def route_removal(prefix: Prefix, tap: str) -> str:
+    """Return the command that deletes a route of ours."""
+    return f"route delete {prefix} dev {tap} protocol {_PROTOCOL}"
 
 
 def proxy_command(verb: str, address: Address, interface: str) -> str:

@@ -15,6 +15,7 @@ from bettercompute.capacity import private_cards
 from bettercompute.daemon.instance_settings import parse_endpoint
 from bettercompute.daemon.instances.moving_ports import VXLAN_PORT, address_of
 from bettercompute.daemon.instances.network import nftables
+from bettercompute.daemon.instances.network.cards import BRIDGE_PREFIX
 from bettercompute.daemon.instances.network.nftables import Ruleset
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import LINK_KEY_BYTES
@@ -23,8 +24,8 @@ __all__ = ["PREFIXES", "REMOVAL", "TABLE", "Port", "Wiring", "bridge_name", "rul
 
 TABLE: Final = "bettercompute_private"
 REMOVAL: Final = "".join(f"table {family} {TABLE}\ndelete table {family} {TABLE}\n" for family in ("inet", "bridge"))
-_BRIDGE_PREFIX, _VXLAN_PREFIX = "bcbr", "bcvx"
-PREFIXES: Final = (private_cards.TAP_PREFIX, _BRIDGE_PREFIX, _VXLAN_PREFIX)
+_VXLAN_PREFIX: Final = "bcvx"
+PREFIXES: Final = (private_cards.TAP_PREFIX, BRIDGE_PREFIX, _VXLAN_PREFIX)
 _BROADCASTS: Final = "limit rate over 200/second burst 400 packets"
 
 
@@ -48,7 +49,7 @@ class Wiring:
 
 def bridge_name(number: int) -> str:
     """Return the name of a network's bridge."""
-    return f"{_BRIDGE_PREFIX}{number:06x}"
+    return f"{BRIDGE_PREFIX}{number:06x}"
 
 
 def vxlan_name(number: int) -> str:

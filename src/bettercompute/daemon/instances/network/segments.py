@@ -15,12 +15,12 @@ from typing import Any, Final, Protocol
 
 from bettercompute.capacity.private_cards import MTU
 from bettercompute.daemon.instances.moving_ports import VXLAN_PORT, address_of
-from bettercompute.daemon.instances.network import netlink, segment_rules
+from bettercompute.daemon.instances.network import netlink, probe, segment_rules
 from bettercompute.daemon.instances.network.routing import new_tap, run_ip
 from bettercompute.daemon.instances.network.segment_rules import PREFIXES, TABLE, Wiring, bridge_name, vxlan_name
 from bettercompute.daemon.instances.programs import ProgramFailed, run_program
 from bettercompute.daemon.instances.runtime import InstanceFailed
-from bettercompute.protocol import messages
+from bettercompute.protocol import messages, powers
 
 __all__ = ["HostSegments"]
 
@@ -47,8 +47,9 @@ class SharedLink(Protocol):
 class HostSegments:
     """Nothing is touched on a host that has no card, and has had none."""
 
-    def __init__(self, link: SharedLink) -> None:
+    def __init__(self, link: SharedLink, *, denial: Callable[[str], str] = lambda _: "") -> None:
         self._link = link
+        self._denial = denial
         self._wiring = Wiring({}, {})
         self._is_applied = False
         self._lock = asyncio.Lock()
@@ -57,7 +58,8 @@ class HostSegments:
 
     async def apply(self, entries: Sequence[messages.InstanceSpec], section: messages.InstancesSection) -> None:
         """Give each card its tap, and connect those that the section admits."""
-        wiring = segment_rules.wiring_of(entries, section)
+        is_denied = self._denial(powers.INSTANCES_PRIVATE_NETWORKS)
+        wiring = segment_rules.wiring_of(entries, messages.InstancesSection() if is_denied else section)
         async with self._lock:
             # A daemon that has lost its spec does not know who is admitted, and leaves what runs.
             is_blind = bool(wiring.ports) and not section.instances and wiring.ports.keys() <= _devices()
@@ -90,6 +92,8 @@ class HostSegments:
                 keys = await self._link.silent_keys() if peers else set()
         except (InstanceFailed, OSError) as error:
             return f"the host cannot set up its private networks: {error}"
+        if denial := self._denial(powers.INSTANCES_PRIVATE_NETWORKS):
+            return denial
         # A new peer may not have its spec yet, so only one counts that was silent before.
         before, self._silent = self._silent, {one.node_id for one in peers if one.link.public_key in keys}
         if not (silent := sorted(before & self._silent)):
@@ -109,7 +113,7 @@ class HostSegments:
         found = {one["ifname"]: one for one in listed if one["ifname"].startswith(PREFIXES)}
         linked = {number: peers for number, peers in wiring.peers.items() if peers}
         wanted = {*wiring.ports, *map(bridge_name, wiring.peers), *map(vxlan_name, linked)}
-        await run_ip(f"link delete {name}" for name in sorted(found.keys() - wanted))
+        await run_ip(f"link delete {name}" for name in sorted(found.keys() - wanted - {probe.BRIDGE}))
         # First what a guest needs to start, because the link may fail.
         await run_ip(_local_wiring(wiring, found))
         own = await self._link.keep([peer.link for peer in self._peers()] if linked else None)

@@ -1970,6 +1970,70 @@ class PrivatePeer(_message.Message):
 Global___PrivatePeer: _TypeAlias = PrivatePeer  # noqa: Y015
 
 @_typing.final
+class FloatingAddress(_message.Message):
+    """An address that belongs to an instance's owner, and outlives the instance."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    NETWORK_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """What its owner calls it."""
+    network: _builtins.str
+    """The network that it is from."""
+    prefix: _builtins.str
+    """In CIDR form: an IPv4 address with /32, or an IPv6 prefix with /64 or /112."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        network: _builtins.str = ...,
+        prefix: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "network", b"network", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FloatingAddress: _TypeAlias = FloatingAddress  # noqa: Y015
+
+@_typing.final
+class PublishedPort(_message.Message):
+    """A port of a host that leads to a guest behind NAT."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    GUEST_PORT_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    protocol: _builtins.str
+    """`tcp` or `udp`."""
+    guest_port: _builtins.int
+    """Where the guest listens."""
+    address: _builtins.str
+    """The IPv4 address at which clients reach the host."""
+    port: _builtins.int
+    """The port at that address."""
+    def __init__(
+        self,
+        *,
+        protocol: _builtins.str = ...,
+        guest_port: _builtins.int = ...,
+        address: _builtins.str = ...,
+        port: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "guest_port", b"guest_port", "port", b"port", "protocol", b"protocol"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PublishedPort: _TypeAlias = PublishedPort  # noqa: Y015
+
+@_typing.final
 class PrivateCard(_message.Message):
     """A further network card of a guest, in a private network."""
 
@@ -2057,6 +2121,9 @@ class InstanceSpec(_message.Message):
     MOVE_FIELD_NUMBER: _builtins.int
     TOOK_OVER_FIELD_NUMBER: _builtins.int
     PRIVATE_CARDS_FIELD_NUMBER: _builtins.int
+    FLOATING_ADDRESSES_FIELD_NUMBER: _builtins.int
+    PORTS_FIELD_NUMBER: _builtins.int
+    DHCP_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Names the instance."""
     allocation_id: _builtins.str
@@ -2131,6 +2198,8 @@ class InstanceSpec(_message.Message):
     """The guest may still run with its former size, whose room is kept until this entry has been carried out."""
     took_over: _builtins.str
     """The id of a live move whose old host has released the guest to this allocation, or was declared lost."""
+    dhcp: _builtins.bool
+    """Its host offers it its first IPv4 address by DHCP. Needs `instance.dhcp`."""
     @_builtins.property
     def image(self) -> Global___InstanceImage:
         """The image."""
@@ -2178,6 +2247,14 @@ class InstanceSpec(_message.Message):
     @_builtins.property
     def private_cards(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrivateCard]:
         """Its cards in private networks. They change only with a boot."""
+
+    @_builtins.property
+    def floating_addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___FloatingAddress]:
+        """Further addresses that are routed to its first card. Needs `instance.addresses`."""
+
+    @_builtins.property
+    def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishedPort]:
+        """Ports of its host that lead to it. Needs `instance.ports`."""
 
     def __init__(
         self,
@@ -2230,10 +2307,13 @@ class InstanceSpec(_message.Message):
         move: Global___LiveMove | None = ...,
         took_over: _builtins.str = ...,
         private_cards: _abc.Iterable[Global___PrivateCard] | None = ...,
+        floating_addresses: _abc.Iterable[Global___FloatingAddress] | None = ...,
+        ports: _abc.Iterable[Global___PublishedPort] | None = ...,
+        dhcp: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "limits", b"limits", "move", b"move", "network_policy", b"network_policy", "placement", b"placement", "rescue_image", b"rescue_image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "erases_for", b"erases_for", "forced_at_ms", b"forced_at_ms", "hostname", b"hostname", "image", b"image", "instance_id", b"instance_id", "left_over", b"left_over", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "move", b"move", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "private_cards", b"private_cards", "protected", b"protected", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "snapshots", b"snapshots", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "took_over", b"took_over", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "booking_id", b"booking_id", "boots", b"boots", "changed_at_ms", b"changed_at_ms", "device_ids", b"device_ids", "dhcp", b"dhcp", "erases_for", b"erases_for", "floating_addresses", b"floating_addresses", "forced_at_ms", b"forced_at_ms", "hostname", b"hostname", "image", b"image", "instance_id", b"instance_id", "left_over", b"left_over", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "move", b"move", "name", b"name", "network_policy", b"network_policy", "networks", b"networks", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "ports", b"ports", "private_cards", b"private_cards", "protected", b"protected", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "shutdown_timeout_ms", b"shutdown_timeout_ms", "snapshots", b"snapshots", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "took_over", b"took_over", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,264 @@
+"""Floating addresses, who had an address when, and the public ports of hosts. See docs/vms/addresses.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from ipaddress import IPv4Network
+from typing import Annotated, Final
+
+from fastapi import APIRouter, Depends, Path, Query
+from pydantic import AwareDatetime
+
+from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
+from bettercompute.api.context import Context
+from bettercompute.api.id_prefixes import ScopedNodeId
+from bettercompute.api.idempotent import Once
+from bettercompute.api.instances import asker_of, narrowed, owner_for, owner_named, scope_of
+from bettercompute.api.networks import check_name
+from bettercompute.api.paging import PAGE_ROWS, Limit, Page
+from bettercompute.capacity import addresses, floating, published_ports
+from bettercompute.capacity.states import State
+from bettercompute.models.addresses import (
+    AddressRequest,
+    AddressShape,
+    AddressUseShape,
+    AssignRequest,
+    PortRangeRequest,
+    PortRangeShape,
+)
+from bettercompute.models.fields import Id, Text
+from bettercompute.models.times import rfc3339
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.instances import drains, floating_addresses, lookup, ports
+from bettercompute.store import address_uses, instances
+from bettercompute.store import floating_addresses as stored
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.floating_addresses import Floating, Step
+from bettercompute.store.instances import Instance, Scope
+
+__all__ = ["router"]
+
+router = APIRouter(prefix="/v1", tags=["networks"])
+
+_Name = Annotated[Id, Path(description="The name that the address was added with, or the address itself.")]
+_Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
+_After = Annotated[Id | None, Query(description="The previous page's `next`.")]
+_Viewer = Annotated[Principal, Depends(require(Role.VIEWER, customers=Customers.ALL))]
+_Operator = Annotated[Principal, Depends(require(Role.OPERATOR, customers=Customers.ALL))]
+_Buyer = Annotated[Principal, Depends(require(Role.OPERATOR, customers=Customers.SELF_SERVICE))]
+_HostAdmin = Annotated[Principal, Depends(require(Role.ADMIN, LabelScope.BY_ID))]
+
+_BEFORE_ALL: Final = IPv4Network("0.0.0.0/32")
+_BAD_CURSOR: Final = "after: invalid cursor; pass the previous page's `next` unchanged"
+# The reasons for which a guest runs without one of its floating addresses.
+_WITHHELD: Final = ("address-in-use", "no-uplink", "no-ipv6")
+
+
+@router.get("/addresses")
+async def list_addresses(
+    context: Context, caller: _Viewer, owner: _Owner = None, after: _After = None, limit: Limit = PAGE_ROWS
+) -> Page[AddressShape]:
+    """List floating addresses, in their own order."""
+    if (last := _BEFORE_ALL if after is None else floating.prefix_of(after)) is None:
+        raise refuse(Reason.BAD_REQUEST, _BAD_CURSOR)
+    scope = narrowed(caller, owner)
+    page = [] if scope is None else await stored.page(context.database, owner=scope.owner, after=last, page_size=limit)
+    following = str(page[-1].prefix) if len(page) == limit else None
+    return Page(items=await _shapes(context.database, page, caller), next=following)
+
+
+@router.post("/addresses", status_code=201)
+async def add_address(request: AddressRequest, context: Context, caller: _Buyer, once: Once) -> AddressShape:
+    """Give an owner an address of a public network. It costs money from now on, also while no instance has it."""
+    check_name(request.name, what="an address")
+    asker, owner = asker_of(context, caller, over_quota=request.over_quota), owner_for(caller, request.owner)
+
+    async def work(transaction: Transaction) -> AddressShape:
+        added = await floating_addresses.add(
+            asker,
+            transaction,
+            request.name,
+            owner=owner,
+            network=request.network,
+            version=request.version,
+            asked=request.address or "",
+        )
+        return await _shape(transaction, added, caller)
+
+    return await once(AddressShape, work)
+
+
+@router.get("/addresses/{name}")
+async def get_address(name: _Name, context: Context, caller: _Viewer, owner: _Owner = None) -> AddressShape:
+    """Show a floating address."""
+    address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))
+    return await _shape(context.database, address, caller)
+
+
+@router.delete("/addresses/{name}", status_code=204)
+async def remove_address(name: _Name, context: Context, caller: _Buyer, owner: _Owner = None) -> None:
+    """Give an address back. It is listed as `removing` until no host answers for it any more."""
+    address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))
+    await context.database.retrying(lambda work: floating_addresses.remove(asker_of(context, caller), work, address))
+
+
+@router.post("/addresses/{name}/assign", status_code=202)
+async def assign_address(
+    name: _Name, request: AssignRequest, context: Context, caller: _Operator, once: Once, owner: _Owner = None
+) -> AddressShape:
+    """Let an address go to an instance of its owner, and leave any other. No guest is restarted."""
+    address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))
+    is_named = await instances.named(context.database, request.instance.lower(), owner=address.owner)
+    scope = Scope(owner=address.owner) if is_named else scope_of(caller)
+
+    async def work(transaction: Transaction) -> AddressShape:
+        instance = await lookup.find(transaction, request.instance, scope)
+        await floating_addresses.assign(asker_of(context, caller), transaction, address, instance, force=request.force)
+        return await _shape(transaction, address, caller)
+
+    return await once(AddressShape, work)
+
+
+@router.post("/addresses/{name}/unassign", status_code=202)
+async def unassign_address(
+    name: _Name, context: Context, caller: _Operator, once: Once, owner: _Owner = None
+) -> AddressShape:
+    """Take an address from its instance. Its owner keeps it."""
+    address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))
+
+    async def work(transaction: Transaction) -> AddressShape:
+        await floating_addresses.assign(asker_of(context, caller), transaction, address, None)
+        return await _shape(transaction, address, caller)
+
+    return await once(AddressShape, work)
+
+
+@router.get("/address-history")
+async def list_address_history(
+    context: Context,
+    _: Annotated[Principal, Depends(require(Role.VIEWER))],
+    address: Annotated[Text, Query(description="A public address of an instance, or a host's with published ports.")],
+    port: Annotated[int | None, Query(ge=1, le=65_535, description="Of a host's ports, only this one.")] = None,
+    at: Annotated[AwareDatetime | None, Query(description="Only who had it in this second.")] = None,
+    after: _After = None,
+    limit: Limit = PAGE_ROWS,
+) -> Page[AddressUseShape]:
+    """List which instances have had a public address, the latest first. Entries are kept as long as deleted ones."""
+    if after is not None and not (after.isascii() and after.isdigit() and len(after) < 19):
+        raise refuse(Reason.BAD_REQUEST, _BAD_CURSOR)
+    page = await address_uses.history(
+        context.database,
+        addresses.leases_around(address),
+        port=port,
+        at_ms=None if at is None else max(int(at.timestamp()), 0) * 1000,
+        before=int(after or 2**63 - 1),
+        page_size=limit,
+    )
+    items = [
+        AddressUseShape(
+            prefix=str(one.prefix),
+            protocol=one.protocol,
+            port=one.port or None,
+            instance_id=one.instance_id,
+            instance_name=one.name,
+            owner=one.owner,
+            node_id=one.node_id,
+            since=rfc3339(one.since_ms),
+            until=rfc3339(one.until_ms),
+        )
+        for one in page
+    ]
+    return Page(items=items, next=str(page[-1].use_id) if len(page) == limit else None)
+
+
+@router.get("/capacity/{node_id}/ports")
+async def get_port_range(
+    node_id: ScopedNodeId, context: Context, _: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))]
+) -> PortRangeShape:
+    """Show which ports a host gives to guests behind NAT."""
+    await drains.check_host(context.database, node_id)
+    return await _range_shape(context.database, node_id)
+
+
+@router.post("/capacity/{node_id}/ports")
+async def set_port_range(
+    node_id: ScopedNodeId, request: PortRangeRequest, context: Context, caller: _HostAdmin, once: Once
+) -> PortRangeShape:
+    """Let a host give out these ports from now on. Its instances keep those that they have."""
+    within = published_ports.parse_port_range(request.address, request.range)
+
+    async def work(transaction: Transaction) -> PortRangeShape:
+        await ports.set_range(context, transaction, node_id, within, asked_by=caller.name)
+        return await _range_shape(transaction, node_id)
+
+    return await once(PortRangeShape, work)
+
+
+@router.delete("/capacity/{node_id}/ports", status_code=204)
+async def remove_port_range(node_id: ScopedNodeId, context: Context, caller: _HostAdmin) -> None:
+    """Let a host give out no more ports. Its instances keep those that they have."""
+    await context.database.retrying(lambda work: ports.set_range(context, work, node_id, None, asked_by=caller.name))
+
+
+async def _range_shape(queries: Queries, node_id: str) -> PortRangeShape:
+    for (address, first, last), used in (await address_uses.port_ranges(queries, [node_id])).values():
+        sizes = {"ports_total": last - first + 1, "ports_used": used}
+        return PortRangeShape(node_id=node_id, address=address, range=f"{first}-{last}", **sizes)
+    return PortRangeShape(node_id=node_id, address=None, range=None, ports_total=0, ports_used=0)
+
+
+async def _shape(queries: Queries, address: Floating, caller: Principal) -> AddressShape:
+    present = (await stored.get(queries, [address.prefix])).get(address.prefix, address)
+    return (await _shapes(queries, [present], caller))[0]
+
+
+async def _shapes(queries: Queries, page: Sequence[Floating], caller: Principal) -> list[AddressShape]:
+    users: dict[object, list[str]] = {one.prefix: [one.target_id] for one in page}
+    for use in reversed(await address_uses.lasting(queries, [one.prefix for one in page])):
+        users[use.prefix].append(use.instance_id)
+    found = await instances.get_many(queries, sorted({key for keys in users.values() for key in keys}))
+    by_id, shapes = {one.instance_id: one for one in found}, []
+    for address in page:
+        involved = [by_id[key] for key in users[address.prefix] if key in by_id]
+        state, instance, message = _standing(
+            address, [one for one in involved if one.entry.owner == address.owner], caller
+        )
+        shapes.append(
+            AddressShape(
+                address_id=address.address_id,
+                name=address.name,
+                owner=address.owner,
+                network=address.network,
+                address=str(floating.address_in(address.prefix)),
+                prefix=str(address.prefix),
+                state=state,
+                message=message,
+                instance_id=None if instance is None else instance.instance_id,
+                instance_name=None if instance is None else instance.entry.name,
+                guest_command=floating.guest_command(address.prefix),
+                created_at=rfc3339(address.created_at_ms),
+            )
+        )
+    return shapes
+
+
+def _standing(address: Floating, involved: Sequence[Instance], caller: Principal) -> tuple[str, Instance | None, str]:
+    """Return an address's state, instance and message. `involved` begins with its target, then its latest users."""
+    target = next((one for one in involved if one.instance_id == address.target_id), None)
+    holder = next((one for one in involved if floating.has(one.entry, address.prefix)), None)
+    if address.step is not Step.DONE and (holder is None or holder is not target):
+        last = next((one for one in involved if one is not target), None)
+        problem = "another instance has not let go of it"
+        if last is not None:
+            away = ", whose host is offline," if last.host_away_since_ms is not None else ""
+            problem = f"{last.entry.name}{away} has not let go of it"
+        cure = ": assign it with --force to go on without that" if last and target and not address.forced else ""
+        return "removing" if address.removing else "waiting", target, problem + cure
+    if holder is None:
+        problem = address.problem and (address.problem if caller.owner is None else "assign it again to see why")
+        return "unassigned", None, problem and f"its last request was given up: {problem}"
+    if holder.reason in _WITHHELD and str(floating.address_in(address.prefix)) in holder.message:
+        return "failed", holder, holder.message if caller.owner is None else "its host withholds it: ask your provider"
+    if holder.state in (State.STARTING, State.STOPPING):
+        return "assigning", holder, "" if holder.host_away_since_ms is None else "its host is offline"
+    return "assigned", holder, "" if holder.state is State.RUNNING else f"the instance is {holder.state}"

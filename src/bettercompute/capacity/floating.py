@@ -1,0 +1,98 @@
+"""Floating addresses, as entries have them. See docs/vms/addresses.md."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import re
+import uuid
+from ipaddress import IPv4Address, IPv6Address, ip_network
+from typing import Final
+
+from bettercompute.capacity.addresses import Lease, lease_of, parse_range
+from bettercompute.errors import Refused
+from bettercompute.protocol import messages
+from bettercompute.protocol.limits import MAX_FLOATING_ADDRESSES
+from bettercompute.protocol.statuses import Reason, refuse
+
+__all__ = [
+    "address_in",
+    "are_valid",
+    "check_fits",
+    "first_leases",
+    "guest_command",
+    "has",
+    "id_of",
+    "pair_of",
+    "prefix_of",
+]
+
+_LENGTHS: Final = {4: (32,), 6: (64, 112)}
+_WORD: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
+
+
+def prefix_of(text: str) -> Lease | None:
+    """Return the lease that an entry names. None: no network gives out such a one."""
+    with contextlib.suppress(ValueError, Refused):
+        found = ip_network(text)
+        if str(found) == text and found.prefixlen in _LENGTHS[found.version]:
+            parse_range(text)  # refuses what no router forwards
+            return found
+    return None
+
+
+def id_of(prefix: Lease, *, owner: str, name: str) -> str:
+    """Return the id in the ledger. It follows from the rest, so that a restored database finds the same again."""
+    return str(uuid.UUID(bytes=hashlib.sha256(f"{prefix} {owner} {name}".encode()).digest()[:16], version=4))
+
+
+def address_in(prefix: Lease) -> IPv4Address | IPv6Address:
+    """Return the address that the guest uses, and for which its host answers."""
+    return prefix.network_address if prefix.version == 4 else prefix.network_address + 1
+
+
+def pair_of(prefix: Lease) -> Lease | None:
+    """Return the other address of an IPv4 address's /31. A guest whose first address that is has it as its gateway."""
+    return ip_network(IPv4Address(int(prefix.network_address) ^ 1)) if prefix.version == 4 else None
+
+
+def guest_command(prefix: Lease) -> str:
+    """Return what makes a Linux guest use the address until its next boot."""
+    return f"ip address add {address_in(prefix)}/{prefix.max_prefixlen} dev eth0"
+
+
+def first_leases(entry: messages.InstanceSpec) -> list[Lease]:
+    """Return what an instance has got from its own network."""
+    return [found for network in entry.networks for text in network.addresses if (found := lease_of(text))]
+
+
+def has(entry: messages.InstanceSpec, prefix: Lease) -> bool:
+    """Return whether an entry that is not deleted has this floating address."""
+    is_living = entry.state != messages.INSTANCE_STATE_DELETED
+    return is_living and any(one.prefix == str(prefix) for one in entry.floating_addresses)
+
+
+def check_fits(entry: messages.InstanceSpec, prefix: Lease) -> None:
+    """Refuse an address that an instance's guest could not use."""
+    own, address = first_leases(entry), address_in(prefix)
+    if all(one.version != prefix.version for one in own):
+        problem = f"has no IPv{prefix.version} address of its own, to which {address} could be routed"
+        cure = "choose an instance in a network that has both versions"
+    elif pair_of(prefix) in own:
+        problem, cure = f"has {address} as its gateway", "add another address for it"
+    elif len(entry.floating_addresses) >= MAX_FLOATING_ADDRESSES and not has(entry, prefix):
+        problem, cure = f"has {MAX_FLOATING_ADDRESSES} floating addresses, which is the limit", "unassign one first"
+    else:
+        return
+    raise refuse(Reason.CONFLICT, f"instance {entry.name} {problem}: {cure}")
+
+
+def are_valid(entry: messages.InstanceSpec) -> bool:
+    """Return whether an entry's floating addresses are as the control plane writes them."""
+    further, versions = entry.floating_addresses, {one.version for one in first_leases(entry)}
+    return len({one.prefix for one in further}) == len(further) <= MAX_FLOATING_ADDRESSES and all(
+        (prefix := prefix_of(one.prefix))
+        and prefix.version in versions
+        and all(map(_WORD.fullmatch, (one.name, one.network)))
+        for one in further
+    )

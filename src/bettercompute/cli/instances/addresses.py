@@ -1,0 +1,262 @@
+"""`better-compute addresses`: floating addresses, and who had an address when. Also `capacity ports`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Annotated, Any, Final
+from urllib.parse import urlencode
+
+import typer
+
+from bettercompute.cli import output
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.cli.confirmation import Yes, confirm, should_prompt
+from bettercompute.cli.instances.changes import polls, post, send_each
+from bettercompute.cli.instances.options import NoWait, OverQuota, Wait, given
+from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.cli.tables import Column
+from bettercompute.cli.times import dated, parse_past
+from bettercompute.text.quantities import format_duration
+
+__all__ = ["app", "ports"]
+
+app = typer.Typer(no_args_is_help=True, help="Public addresses that belong to an owner, and outlive instances.")
+
+_Name = Annotated[str, typer.Argument(help="Its name as `addresses list` shows it, or the address itself.")]
+_Owner = Annotated[str | None, typer.Option(help="The customer whose address it is.")]
+_UNDER_WAY: Final = ("waiting", "assigning")
+
+
+@app.command()
+def add(
+    name: Annotated[str, typer.Argument(help="What to call it, such as shop-ip.")],
+    network: Annotated[
+        str | None, typer.Option(help="The public network that it is from. Default: the only one.")
+    ] = None,
+    owner: _Owner = None,
+    ipv6: Annotated[bool, typer.Option("--ipv6", help="A prefix of IPv6, not an IPv4 address.")] = False,
+    address: Annotated[str | None, typer.Option(help="This very address. Default: a free one.")] = None,
+    over_quota: OverQuota = False,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Give an owner an address, which any of its instances can get besides its own.
+
+    \b
+    Examples:
+      better-compute addresses add shop-ip --network public --owner acme
+      better-compute addresses add shop-ipv6 --network public --owner acme --ipv6
+    """
+    request: dict[str, Any] = {"name": name, "network": network, "owner": owner, "address": address}
+    request |= {"version": 6 if ipv6 else None, "over_quota": over_quota or None}
+    added = post(ApiClient.from_environment(api), "/v1/addresses", given(request))
+    _print(added, json=json)
+    if not json:
+        output.note(f"next: better-compute addresses assign {added['name']} INSTANCE --wait 1m")
+
+
+@app.command()
+def assign(
+    name: _Name,
+    instance: Annotated[str, typer.Argument(help="An instance of the address's owner.")],
+    force: Annotated[
+        bool, typer.Option("--force", help="Do not wait for the host of its last instance, which may be dead.")
+    ] = False,
+    owner: _Owner = None,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Let an address go to an instance, and leave any other. No guest is restarted.
+
+    \b
+    Examples:
+      better-compute addresses assign shop-ip web-1 --wait 1m
+      better-compute addresses assign shop-ip standby --force --wait 1m
+    """
+    client = ApiClient.from_environment(api)
+    sent = post(client, _target(name, owner, "assign"), {"instance": instance, "force": force})
+    found = _awaited(client, sent, wait_ms=wait)
+    _print(found, json=json)
+    if wait is not None and (found["state"], found["instance_id"]) != ("assigned", sent["instance_id"]):
+        output.fail(_why_not(found, waited_ms=wait))
+    if not json:
+        output.note(f"in the guest, unless it has the address already: {found['guest_command']}")
+
+
+@app.command()
+def unassign(name: _Name, owner: _Owner = None, wait: Wait = None, api: Api = None, json: Json = False) -> None:
+    """Take an address from its instance. Its owner keeps it, and goes on paying for it."""
+    client = ApiClient.from_environment(api)
+    found = _awaited(client, post(client, _target(name, owner, "unassign"), {}), wait_ms=wait)
+    _print(found, json=json)
+    if wait is not None and found["state"] != "unassigned":
+        output.fail(_why_not(found, waited_ms=wait))
+
+
+@app.command("list")
+def list_addresses(owner: _Owner = None, api: Api = None, json: Json = False, wide: Wide = False) -> None:
+    """List floating addresses, and which instances have them."""
+    found = ApiClient.from_environment(api).pages("/v1/addresses", owner=owner)
+    if json:
+        for address in found:
+            output.print_json(address)
+        return
+    fields = ("name", "address", "state", "instance_name", "owner", "network")
+    output.print_table(
+        ("name", "address", Column(name="state", state=True), "instance", "owner", "network"),
+        ([one[field] for field in fields] for one in found),
+        wide=wide,
+        empty="no floating addresses: `better-compute addresses add NAME` adds one",
+    )
+
+
+@app.command()
+def show(name: _Name, owner: _Owner = None, api: Api = None, json: Json = False) -> None:
+    """Show a floating address."""
+    found = ApiClient.from_environment(api).get(_target(name, owner))
+    if json:
+        output.print_json(found)
+        return
+    output.print_facts(
+        {
+            **{fact: found[fact] for fact in ("name", "address", "prefix", "state", "message", "owner", "network")},
+            "instance": found["instance_name"],
+            "in the guest": found["guest_command"],
+            "created": dated(found["created_at"]),
+        }
+    )
+
+
+@app.command()
+def remove(
+    name: Annotated[list[str], typer.Argument(help="As `addresses list` shows it; one or several.")],
+    owner: _Owner = None,
+    yes: Yes = False,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Give addresses back to their networks, from which others may get them."""
+    client = ApiClient.from_environment(api)
+    if should_prompt(yes=yes):
+        lines = [f"  {_summary(client.get(_target(one, owner)))}" for one in name]
+        confirm("\n".join(["This gives up for good:", *lines]))
+
+    def remove_one(one: str) -> None:
+        client.delete(_target(one, owner))
+        output.print_done("name", one, "removed", json=json)
+
+    if exit_code := send_each(name, remove_one)[1]:
+        raise typer.Exit(exit_code)
+
+
+@app.command()
+def history(
+    address: Annotated[str, typer.Argument(help="Any public address of an instance, or a host's with public ports.")],
+    at: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Only who had it then, e.g. 2027-01-05T14:30:00Z, or 2h ago.")
+    ] = None,
+    port: Annotated[int | None, typer.Option(min=1, max=65_535, help="Of a host's ports, only this one.")] = None,
+    api: Api = None,
+    json: Json = False,
+    wide: Wide = False,
+) -> None:
+    """Say which instances and customers have had an address, as an abuse report needs.
+
+    \b
+    Examples:
+      better-compute addresses history 203.0.113.9 --at 2027-01-05T14:30:00Z
+      better-compute addresses history 192.0.2.10 --port 20000
+    """
+    moment = None if at is None else parse_past(at, now=datetime.now().astimezone()).isoformat()
+    found = ApiClient.from_environment(api).pages("/v1/address-history", address=address, port=port, at=moment)
+    if json:
+        for use in found:
+            output.print_json(use)
+        return
+    output.print_table(
+        ("since", "until", "owner", "instance", "port", "node", "id"),
+        (
+            (
+                *(_to_the_second(one["since"]), _to_the_second(one["until"]), one["owner"], one["instance_name"]),
+                *(one["port"] and f"{one['protocol']}/{one['port']}", one["node_id"], one["instance_id"]),
+            )
+            for one in found
+        ),
+        wide=wide,
+        empty=f"no instance had {output.one_line(address)}{' then' if at else ''}",
+    )
+
+
+def ports(
+    node: Annotated[str, typer.Argument(help="The host.")],
+    address: Annotated[str | None, typer.Option(help="The IPv4 address at which clients reach it.")] = None,
+    within: Annotated[str | None, typer.Option("--range", metavar="FIRST-LAST", help="Such as 20000-29999.")] = None,
+    off: Annotated[bool, typer.Option("--off", help="Give out no more ports.")] = False,
+    _wait: NoWait = None,
+    api: Api = None,
+    json: Json = False,
+) -> None:
+    """Set or show the ports that a host gives to guests behind NAT. Its instances keep those that they have.
+
+    \b
+    Example:
+      better-compute capacity ports host-1 --address 192.0.2.10 --range 20000-29999
+    """
+    if (address is None) != (within is None) or (off and address is not None):
+        raise typer.BadParameter("give both --address and --range, or only --off")
+    client, path = ApiClient.from_environment(api), path_of("capacity", node, "ports")
+    if off:
+        client.delete(path)
+    found = client.get(path) if address is None else post(client, path, {"address": address, "range": within})
+    if json:
+        output.print_json(found)
+    elif found["address"] is None:
+        output.console.print(f"{found['node_id']}: gives out no ports")
+    else:
+        used = f"{found['ports_used']:,} of {found['ports_total']:,} in use"
+        output.console.print(f"{found['node_id']}: {found['address']}, ports {found['range']}, {used}")
+
+
+def _target(name: str, owner: str | None, *action: str) -> str:
+    # A prefix, as `show` prints it, would be two parts of the path.
+    path = path_of("addresses", name.partition("/")[0], *action)
+    return path if owner is None else f"{path}?{urlencode({'owner': owner})}"
+
+
+def _awaited(client: ApiClient, address: dict[str, Any], *, wait_ms: int | None) -> dict[str, Any]:
+    for _ in () if wait_ms is None else polls(until_s=time.monotonic() + wait_ms / 1000):
+        if (address := client.get(_target(address["name"], address["owner"])))["state"] not in _UNDER_WAY:
+            break
+    return address
+
+
+def _why_not(address: Mapping[str, Any], *, waited_ms: int) -> str:
+    if address["state"] in _UNDER_WAY:
+        later = f"`better-compute addresses show {address['name']}` tells how it ends"
+        return f"{address['name']} is still {address['state']} after {format_duration(waited_ms)}; {later}"
+    return f"{address['name']} is {address['state']}: {address['message'] or 'a later request has changed it'}"
+
+
+def _summary(address: Mapping[str, Any]) -> str:
+    link = {"waiting": "for", "failed": "at"}.get(address["state"], "to")
+    where = f" {link} {address['instance_name']}" if address["instance_name"] else ""
+    return f"{address['name']}: {address['address']}, {address['state']}{where}"
+
+
+def _print(address: Mapping[str, Any], *, json: bool) -> None:
+    if json:
+        output.print_json(address)
+        return
+    output.console.print(_summary(address))
+    if address["message"]:
+        output.note(output.one_line(address["message"]))
+
+
+def _to_the_second(moment: str | None) -> str:
+    """In UTC, as abuse reports have it."""
+    return "" if moment is None else f"{moment[:19]}Z"

@@ -1,0 +1,88 @@
+"""`client.addresses`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from datetime import datetime
+from typing import Any
+
+from bettercompute.client.api_error import ApiError
+from bettercompute.client.area import Area, call, listing
+from bettercompute.client.session import Transport, given, path_of, target_of
+from bettercompute.client.units import Duration, in_ms
+from bettercompute.models.addresses import AddressShape, AddressUseShape
+
+__all__ = ["Addresses"]
+
+_UNDER_WAY = ("waiting", "assigning")
+
+
+class Addresses(Area[Transport]):
+    """Public addresses that belong to an owner, and outlive instances."""
+
+    @call
+    async def add(self, /, name: str, *, idempotency_key: str | None = None, **fields: Any) -> AddressShape:
+        """Give an owner an address. `fields` are the others of `AddressRequest`."""
+        return await self._session.once(AddressShape, "/v1/addresses", given(name=name, **fields), key=idempotency_key)
+
+    @listing
+    def list(self, *, owner: str | None = None) -> AsyncGenerator[AddressShape]:
+        """List floating addresses."""
+        return self._session.pages(AddressShape, "/v1/addresses", owner=owner)
+
+    @call
+    async def get(self, name: str, *, owner: str | None = None) -> AddressShape:
+        """Return a floating address, by its name or by itself."""
+        return await self._session.get(AddressShape, _target(name, owner))
+
+    @call
+    async def assign(
+        self,
+        name: str,
+        instance: str,
+        *,
+        force: bool = False,
+        owner: str | None = None,
+        wait: Duration | None = None,
+        idempotency_key: str | None = None,
+    ) -> AddressShape:
+        """Let an address go to an instance. With `force`, it does not wait for the host of its last one."""
+        wait_ms, body = in_ms(wait), {"instance": instance, "force": force}
+        sent = await self._session.once(AddressShape, _target(name, owner, "assign"), body, key=idempotency_key)
+        return await self._wait(sent, "assigned", wait_ms)
+
+    @call
+    async def unassign(
+        self, name: str, *, owner: str | None = None, wait: Duration | None = None, idempotency_key: str | None = None
+    ) -> AddressShape:
+        """Take an address from its instance. Its owner keeps it."""
+        wait_ms = in_ms(wait)
+        sent = await self._session.once(AddressShape, _target(name, owner, "unassign"), {}, key=idempotency_key)
+        return await self._wait(sent, "unassigned", wait_ms)
+
+    @call
+    async def remove(self, name: str, *, owner: str | None = None) -> None:
+        """Give an address back, if there is one of this name."""
+        await self._session.remove(_target(name, owner))
+
+    @listing
+    def history(
+        self, address: str, *, at: datetime | None = None, port: int | None = None
+    ) -> AsyncGenerator[AddressUseShape]:
+        """List which instances have had a public address, the latest first. A time without a zone is local."""
+        moment = None if at is None else at.astimezone().isoformat()
+        return self._session.pages(AddressUseShape, "/v1/address-history", address=address, at=moment, port=port)
+
+    async def _wait(self, sent: AddressShape, wanted: str, wait_ms: int | None) -> AddressShape:
+        if wait_ms is None:
+            return sent
+        path = _target(sent.name, sent.owner)
+        found = await self._session.watch(sent, path, while_=lambda one: one.state in _UNDER_WAY, within_ms=wait_ms)
+        if (found.state, found.instance_id) == (wanted, sent.instance_id):
+            return found
+        problem = f"address {found.name} is {found.state}: {found.message or 'a later request may have changed it'}"
+        raise ApiError(problem, "timeout" if found.state in _UNDER_WAY else found.state)
+
+
+def _target(name: str, owner: str | None, *action: str) -> str:
+    return target_of(path_of("addresses", name, *action), {"owner": owner})

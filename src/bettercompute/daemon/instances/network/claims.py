@@ -1,0 +1,92 @@
+"""Whether the host may take an address for a guest, and answering for it on the uplink."""
+
+from __future__ import annotations
+
+import asyncio
+
+from bettercompute.daemon.instances.network import kernel_settings, neighbours
+from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card
+from bettercompute.daemon.instances.network.routing import Interface, Routing, proxy_command, run_ip
+from bettercompute.daemon.instances.runtime import InstanceFailed
+
+__all__ = ["AddressInUse", "answer_for", "check_addresses", "check_reachable", "check_routes", "proxies_of"]
+
+
+class AddressInUse(InstanceFailed):
+    """Somebody else has an address."""
+
+    def __init__(self, problem: str) -> None:
+        cure = "free the address, or create a new instance, which gets another one"
+        super().__init__("address-in-use", f"{problem}: {cure}")
+        self.problem = problem
+
+
+async def check_addresses(card: Card, routing: Routing) -> None:
+    """Raise `InstanceFailed` unless the host can give a guest its addresses without taking them from anybody."""
+    probes = check_reachable(card, routing)
+    holders = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))
+    for (address, interface), holder in zip(probes, holders, strict=True):
+        if holder:
+            raise AddressInUse(f"the machine {holder} on {interface.name} answers for {address}")
+
+
+def check_reachable(card: Card, routing: Routing) -> list[tuple[Address, Interface]]:
+    """Raise `InstanceFailed` unless this host can route a guest's addresses. Return where others might have them."""
+    check_routes(card, routing)
+    others = [each for name, each in routing.interfaces.items() if not name.startswith(TAP_PREFIX)]
+    probes: list[tuple[Address, Interface]] = []
+    for address, prefix in zip(card.addresses, card.prefixes, strict=True):
+        if address.version == 6 and not kernel_settings.ipv6_is_on():
+            raise InstanceFailed(
+                "no-ipv6",
+                "IPv6 is switched off on the host: set net.ipv6.conf.all.disable_ipv6=0, and boot without "
+                "ipv6.disable=1",
+            )
+        uplinks = () if card.nat else routing.uplinks[address.version]
+        if not card.nat and not any(routing.interfaces[name].carrier for name in uplinks):
+            raise InstanceFailed(
+                "no-uplink",
+                f"the host has no uplink for {address}: give it an IPv{address.version} default route, or correct "
+                "`uplink` under [instances]",
+            )
+        for router in routing.routers:
+            if router in prefix:
+                raise AddressInUse(f"{router} is the host's router")
+        for interface in others:
+            for own in interface.addresses:
+                if own.ip in prefix:
+                    raise AddressInUse(f"{own.ip} is the host's own address on {interface.name}")
+                # The kernel neither routes to a broadcast address nor, without our rules, answers for it as a gateway.
+                has_broadcast = address.version == own.version == 4 and own.network.prefixlen < 31
+                if has_broadcast and int(address) | 1 == int(own.network.broadcast_address):
+                    raise AddressInUse(f"{address} or its gateway is the broadcast address of {own.network}")
+            on_segment = any(address in own.network for own in interface.addresses)
+            if interface.mac_address and interface.carrier and (on_segment or interface.name in uplinks):
+                probes.append((address, interface))
+    return probes
+
+
+def check_routes(card: Card, routing: Routing) -> None:
+    """Raise `InstanceFailed` if another guest of this host has one of a guest's addresses."""
+    for routed, tap in routing.routes.items():
+        if tap != card.tap and any(
+            routed.network_address in own or own.network_address in routed for own in card.prefixes
+        ):
+            raise AddressInUse(f"another guest of this host has {routed}")
+
+
+def proxies_of(card: Card, routing: Routing) -> set[tuple[Address, str]]:
+    """Return the addresses of a guest that the host answers for, each with the uplink."""
+    return {
+        (address, name)
+        for address in card.public_addresses
+        for name in routing.uplinks[address.version]
+        if routing.interfaces[name].mac_address and routing.interfaces[name].carrier
+    }
+
+
+async def answer_for(proxies: set[tuple[Address, str]], routing: Routing) -> None:
+    """Begin to answer for addresses, and tell the neighbours."""
+    await run_ip(proxy_command("replace", *proxy) for proxy in proxies)
+    for address, name in proxies:
+        neighbours.announce(address, routing.interfaces[name])

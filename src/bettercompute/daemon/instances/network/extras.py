@@ -1,0 +1,111 @@
+"""Decide which floating addresses and published ports the guests get, and who gets DHCP.
+
+A guest runs without what the host cannot give it, and its status says so. Each repair decides anew.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+from ipaddress import IPv4Address, ip_network
+
+from bettercompute.capacity.floating import address_in
+from bettercompute.daemon.instances.network import claims
+from bettercompute.daemon.instances.network.cards import Card, Port, Prefix
+from bettercompute.daemon.instances.network.routing import Routing
+from bettercompute.daemon.instances.programs import run_program
+from bettercompute.daemon.instances.runtime import InstanceFailed
+from bettercompute.protocol import powers
+
+__all__ = ["Grant"]
+
+
+class Grant:
+    """One decision. `denial` returns why the host's owner refuses a power, or an empty text."""
+
+    def __init__(self, routing: Routing, *, denial: Callable[[str], str], ordered: Collection[Prefix]) -> None:
+        """`ordered` are addresses that running guests have just been given, which no other machine may keep."""
+        self.troubles: dict[str, InstanceFailed] = {}
+        """By tap: the first thing that a guest lacks."""
+        self._routing = self._of_first_addresses = routing
+        self._denial = denial
+        self._ordered = ordered
+        self._taken_ports: set[tuple[str, int]] = set()
+        self._taken_prefixes: set[Prefix] = set()
+
+    async def decide(self, asked: Mapping[str, Card]) -> dict[str, Card]:
+        """Return the cards as they are to be. Of two that ask for the same thing, the first gets it."""
+        if any(card.ports for card in asked.values()):
+            self._taken_ports = await _listening()
+        # A floating address may pass between two guests of this host, so its route stands in nobody's way.
+        further = self._routing.routes_beyond(card.without_extras for card in asked.values())
+        self._of_first_addresses = self._routing.without(further)
+        granted = await asyncio.gather(*(self._grant(card) for card in asked.values() if card.has_extras))
+        return {**asked, **{card.tap: card for card in granted}}
+
+    async def _grant(self, card: Card) -> Card:
+        ports = card.ports if card.ports and self._allows(card, powers.INSTANCES_PORTS) else ()
+        ports = tuple(each for port in ports if self._takes_port(card, port) for each in self._at_own_addresses(port))
+        is_present = card.floating and (card.is_elsewhere or card.tap in self._routing.interfaces)
+        wanted = card.floating if is_present and self._allows(card, powers.INSTANCES_ADDRESSES) else ()
+        wanted = tuple(prefix for prefix in wanted if prefix not in self._taken_prefixes)
+        self._taken_prefixes.update(wanted)
+        are_free = await asyncio.gather(*(self._is_free(card, prefix) for prefix in wanted))
+        floating = tuple(prefix for prefix, is_free in zip(wanted, are_free, strict=True) if is_free)
+        return replace(
+            card, floating=floating, ports=ports, dhcp=card.dhcp and self._allows(card, powers.INSTANCES_DHCP)
+        )
+
+    def _allows(self, card: Card, power: str) -> bool:
+        if denial := self._denial(power):
+            self.troubles.setdefault(card.tap, InstanceFailed("not-allowed", denial))
+        return not denial
+
+    def _takes_port(self, card: Card, port: Port) -> bool:
+        if (port.protocol, port.port) in self._taken_ports:
+            problem = f"something else on the host has the port {port.protocol}/{port.port}"
+            cure = f"end that, or unpublish {port.protocol}/{port.guest_port} and publish it again"
+            self.troubles.setdefault(card.tap, InstanceFailed("port-in-use", f"{problem}: {cure}"))
+            return False
+        self._taken_ports.add((port.protocol, port.port))
+        return True
+
+    def _at_own_addresses(self, port: Port) -> list[Port]:
+        """Behind a router that translates addresses, as in a cloud, packets arrive for the address of the uplink."""
+        interfaces = self._routing.interfaces
+        if any(own.ip == port.address for interface in interfaces.values() for own in interface.addresses):
+            return [port]
+        of_uplinks = {own.ip for name in self._routing.uplinks[4] for own in interfaces[name].addresses}
+        return [replace(port, address=own) for own in sorted(one for one in of_uplinks if isinstance(one, IPv4Address))]
+
+    async def _is_free(self, card: Card, prefix: Prefix) -> bool:
+        """A host that boots, or gets its carrier back, may not have heard yet that an address was forced away."""
+        routing, address = self._routing, address_in(prefix)
+        alone = replace(card.without_extras, addresses=(address,), prefixes=(prefix,), nat=False)
+        is_answered = claims.proxies_of(alone, routing) <= routing.proxies
+        is_held = is_answered and routing.routes.get(ip_network(address)) == card.tap
+        try:
+            if is_held or card.is_elsewhere or prefix in self._ordered:
+                claims.check_reachable(alone, self._of_first_addresses)
+            else:
+                await claims.check_addresses(alone, self._of_first_addresses)
+        except claims.AddressInUse as refusal:
+            message = f"{refusal.problem}: the guest gets {address} within two minutes of its becoming free"
+            self.troubles.setdefault(card.tap, InstanceFailed(refusal.reason, message))
+        except InstanceFailed as failure:
+            self.troubles.setdefault(card.tap, failure)
+        else:
+            return True
+        return False
+
+
+async def _listening() -> set[tuple[str, int]]:
+    """Return the protocols and ports at which the host's own services can be reached from elsewhere."""
+    found = set()
+    for line in (await run_program("ss", "--no-header", "--listening", "--numeric", "--tcp", "--udp")).splitlines():
+        protocol, _, _, _, local, *_ = line.split()
+        address, _, port = local.rpartition(":")
+        if port.isdigit() and not address.startswith(("127.", "[::1]")):
+            found.add((protocol, int(port)))
+    return found

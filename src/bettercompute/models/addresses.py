@@ -1,0 +1,112 @@
+"""The requests and answers of `/v1/addresses`, `/v1/address-history` and the ports of a host."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from bettercompute.models.fields import Body, Id, LowerText, Text
+from bettercompute.models.model import Model, OneOf, Time
+
+__all__ = ["AddressRequest", "AddressShape", "AddressUseShape", "AssignRequest", "PortRangeRequest", "PortRangeShape"]
+
+
+class AddressRequest(Body):
+    """A new floating address."""
+
+    name: LowerText
+    """Up to 63 letters, digits and inner hyphens."""
+    network: Text | None = None
+    """The public network that it is from. Null: the only one. A customer has those of its plans."""
+    owner: Text | None = None
+    """The customer whose instances can have it. Null: those without an owner."""
+    version: Literal[4, 6] = 4
+    """The IP version. Of IPv6 it is a whole prefix, as an instance gets."""
+    address: Text | None = None
+    """This very address of the network, which then decides the version. Null: a free one. Not for customers."""
+    over_quota: bool = False
+    """Do it even if the owner has no quota left. Not for customers."""
+
+
+class AssignRequest(Body):
+    """Where a floating address goes."""
+
+    instance: Id
+    """An instance of the address's owner, by id or name."""
+    force: bool = False
+    """Do not wait until the host of its last instance has let go, as when that host is dead."""
+
+
+class AddressShape(Model):
+    """A public address that belongs to an owner, and outlives instances."""
+
+    address_id: str
+    """Its `resource_id` in the ledger."""
+    name: str
+    """Each owner may have one of a name."""
+    owner: str
+    """The customer. Empty: none."""
+    network: str
+    """The network that it is from."""
+    address: str
+    """The address itself. Of IPv6, the first in `prefix`."""
+    prefix: str
+    """All that is routed to the guest, in CIDR form."""
+    state: Annotated[str, OneOf(("unassigned", "waiting", "assigning", "assigned", "failed", "removing"))]
+    """`waiting`: another instance or its host has not let go. `assigning`: the new host has not confirmed."""
+    message: str
+    """What it waits for, or why its last request has failed. May be empty."""
+    instance_id: str | None
+    """The instance that has it, or is to get it."""
+    instance_name: str | None
+    """That instance's name."""
+    guest_command: str
+    """What makes a Linux guest use it."""
+    created_at: Time
+    """When its owner got it."""
+
+
+class AddressUseShape(Model):
+    """The time in which an instance had a public address or port on one host."""
+
+    prefix: str
+    """The address, in CIDR form."""
+    protocol: str
+    """`tcp` or `udp` for a published port. Empty: it had the whole address."""
+    port: int | None
+    """The published port."""
+    instance_id: str
+    """The instance."""
+    instance_name: str
+    """Its name."""
+    owner: str
+    """Its customer. Empty: none."""
+    node_id: str
+    """Its host."""
+    since: Time
+    """When the host was told to give it the address."""
+    until: Time | None
+    """When the host had let go, or was declared lost. Null: it has not."""
+
+
+class PortRangeRequest(Body):
+    """The ports that a host gives to guests behind NAT."""
+
+    address: Text
+    """The IPv4 address at which clients reach the host."""
+    range: Text
+    """As FIRST-LAST, such as `20000-29999`."""
+
+
+class PortRangeShape(Model):
+    """The ports that a host gives to guests behind NAT."""
+
+    node_id: str
+    """The host."""
+    address: str | None
+    """The IPv4 address at which clients reach it. Null: it gives out no ports."""
+    range: str | None
+    """As FIRST-LAST."""
+    ports_total: int
+    """How many the range has."""
+    ports_used: int
+    """How many of those instances have."""

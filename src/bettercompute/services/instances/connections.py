@@ -1,0 +1,86 @@
+"""Let an instance join and leave private networks, and publish and unpublish its ports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from bettercompute.capacity import changes
+from bettercompute.capacity.placement import Demand
+from bettercompute.capacity.states import State
+from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.capacity import room
+from bettercompute.services.instances import editing, ports, private_networks, relocation
+from bettercompute.services.instances.editing import Asker
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.instances import Instance
+
+__all__ = ["connect", "demand", "publish"]
+
+
+async def demand(
+    asker: Asker, queries: Queries, needed: Demand, *, owner: str, join: Sequence[str], publish: Sequence[str]
+) -> Demand:
+    """Return what a new instance needs with these networks and ports."""
+    if join:
+        _check_unscoped(asker)
+        ids = [one.network_id for one, _ in await private_networks.wished(queries, join, owner=owner)]
+        needed = replace(
+            await private_networks.steer(queries, needed, ids),
+            runtime=needed.runtime or private_networks.RUNTIME,
+            capabilities=(*needed.capabilities, capabilities.INSTANCE_PRIVATE_NETWORKS),
+        )
+    return await ports.steer(queries, needed, count=len(publish)) if publish else needed
+
+
+async def publish(
+    asker: Asker, transaction: Transaction, instance: Instance, *, add: Sequence[str], remove: Sequence[str]
+) -> Instance:
+    """Unpublish some ports, and publish others. No guest is restarted for it."""
+
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        ports.unpublish(entry, remove)
+        if add:
+            await relocation.check_claims(transaction, held, capabilities.INSTANCE_PORTS, "publishes no ports")
+            await ports.publish(transaction, entry, add, node_id=held.node_id)
+        if entry.ports != held.entry.ports or held.state in (State.DELETING, State.DELETED):
+            changes.rewire(entry, held.state)
+
+    values = {name: list(texts) for name, texts in (("publish", add), ("unpublish", remove)) if texts}
+    return await editing.change(asker, transaction, instance, edit, verb="set", details={"values": values})
+
+
+async def connect(
+    asker: Asker,
+    transaction: Transaction,
+    instance: Instance,
+    *,
+    join: Sequence[str],
+    leave: Sequence[str],
+    restart: bool,
+) -> Instance:
+    """Join and leave private networks. A running guest gets other cards only with `restart`."""
+
+    async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        await private_networks.leave(transaction, entry, leave)
+        if join:
+            _check_unscoped(asker)
+            capability, lack = capabilities.INSTANCE_PRIVATE_NETWORKS, "has no private networks"
+            await relocation.check_claims(transaction, held, capability, lack, package="wireguard-tools")
+            await private_networks.join(transaction, entry, join, node_id=held.node_id)
+        before, after = ([(card.slot, card.address) for card in one.private_cards] for one in (held.entry, entry))
+        if before != after or held.state in (State.DELETING, State.DELETED):
+            changes.change_cards(entry, held.state, may_restart=restart)
+        elif entry.private_cards == held.entry.private_cards:  # only admitted again, so the entry is not written
+            await room.mark(transaction, [held.node_id])
+            await editing.record(asker, transaction, entry, node_id=held.node_id, verb="set", details=details)
+
+    details = {"values": {name: list(names) for name, names in (("join", join), ("leave", leave)) if names}}
+    return await editing.change(asker, transaction, instance, edit, verb="set", details=details)
+
+
+def _check_unscoped(asker: Asker) -> None:
+    if asker.labels:
+        problem = "a token that is limited by labels joins no private network, because that may reach beyond them"
+        raise refuse(Reason.ACCESS_DENIED, f"{problem}: use one without labels")

@@ -1,0 +1,183 @@
+"""What every request that changes an instance goes through: locks, workflows, quotas, the event and the audit log."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from bettercompute import telemetry
+from bettercompute.billing.meters import holding_of
+from bettercompute.capacity import sections
+from bettercompute.capacity.sections import Learned
+from bettercompute.delivery.differences import differences
+from bettercompute.delivery.selectors import Requirement
+from bettercompute.errors import Bug
+from bettercompute.protocol import messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import owners
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import (
+    moves,
+    rows,
+    sales,
+    workflows,
+)
+from bettercompute.services.secrets import instances as instance_secrets
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.store import controller_runs, instance_workflows, instances
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.instances import Instance
+from bettercompute.workflows import sharing
+
+__all__ = ["Asker", "change", "record", "store"]
+
+_NEVER_TOO_LARGE: Final = ("start", "stop", "restart", "delete")
+# A full spec must not keep anybody from starting, protecting or suspending an instance, which adds a few bytes.
+_GROWTH_BYTES_FREE: Final = 8
+# Creates, keys and rules leave this much of it, so that every customer of the host can still get into an instance.
+_KEPT_FOR_ACCESS_BYTES: Final = 128 << 10
+
+_Edit = Callable[[Transaction, messages.InstanceSpec, Instance], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Asker:
+    """Who asks, and what serves the request."""
+
+    context: ServiceContext
+    name: str
+    is_customer: bool = False
+    secrets: SecretStore | None = None
+    labels: Sequence[Requirement] = ()
+    """The labels to which a token of the provider is limited."""
+    why: str = ""
+    """The reason, for the audit log."""
+    over_quota: bool = False
+
+
+async def change(
+    asker: Asker,
+    transaction: Transaction,
+    instance: Instance,
+    edit: _Edit,
+    *,
+    verb: str,
+    details: Mapping[str, Any] | None = None,
+    counts_as: str = "",
+) -> Instance:
+    """Edit the entry under its host's lock. If nothing differs, nothing is written.
+
+    A running workflow judges the request by `counts_as`, if that is given, and else by its verb.
+    """
+    customer = await owners.hold(transaction, instance.entry.owner)
+    held = await rows.hold(transaction, instance)
+    if asker.is_customer and held.entry.suspended:
+        raise refuse(Reason.ACCESS_DENIED, f"instance {held.entry.name} is suspended: ask your provider why")
+    if asker.is_customer:
+        owners.check_active(customer)
+    workflow = await instance_workflows.running(transaction, held.instance_id)
+    if workflow is not None and not sharing.admits(workflow.type, counts_as or verb):
+        raise workflows.busy(held, workflow, is_customer=asker.is_customer)
+    entry = messages.InstanceSpec()
+    entry.CopyFrom(held.entry)
+    entry.changed_at_ms = max(await controller_runs.now_ms(transaction), held.entry.changed_at_ms + 1)
+    unchanged = entry.SerializeToString(deterministic=True)
+    await edit(transaction, entry, held)
+    if workflow is not None and sharing.changes_disks(held.entry, entry):
+        raise workflows.busy(held, workflow, is_customer=asker.is_customer)
+    is_unchanged = entry.SerializeToString(deterministic=True) == unchanged
+    if workflow is not None and verb == "stop" and not workflow.stays_stopped:
+        await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
+        if is_unchanged:  # a move has stopped the guest already, and would have started it
+            await record(asker, transaction, entry, node_id=held.node_id, verb=verb, details={})
+    if is_unchanged:
+        return held
+    if not asker.over_quota:
+        await owners.check_quota(transaction, customer, holding_of(entry).less(holding_of(held.entry)))
+    is_forced_stop = verb == "stop" and entry.forced_at_ms != held.entry.forced_at_ms
+    if workflow is not None and (is_forced_stop or entry.suspended != held.entry.suspended):
+        informed = moves.with_entry(workflow, before=held.entry, after=entry)
+        await instance_workflows.update(transaction, replace(informed, stays_stopped=True))
+    if (entry.user_data_ref, entry.password_ref) != (held.entry.user_data_ref, held.entry.password_ref):
+        keep = [ref for ref in (entry.user_data_ref, entry.password_ref) if ref]
+        await instance_secrets.delete(transaction, instance_id=entry.instance_id, keep=keep)
+    await room.mark(transaction, [held.node_id])
+    details = {**(details or {}), **await _announce(asker, transaction, entry, held)}
+    return await store(asker, transaction, entry, node_id=held.node_id, before=held, verb=verb, details=details)
+
+
+async def _announce(
+    asker: Asker, transaction: Transaction, entry: messages.InstanceSpec, held: Instance
+) -> Mapping[str, Any]:
+    """Publish the old and the new values of what a request has changed besides the state, and return them."""
+    changed = differences(sales.terms_of(held.entry), sales.terms_of(entry))
+    if not changed["after"]:
+        return {}
+    subject = {"instanceId": entry.instance_id, "name": entry.name, "owner": entry.owner, "reference": entry.reference}
+    payload = {**subject, "nodeId": held.node_id, "by": asker.name, "why": asker.why, **changed}
+    await asker.context.announce(transaction, telemetry.EVENT_INSTANCE_SETTINGS_CHANGED, payload, node_id=held.node_id)
+    return changed
+
+
+async def store(
+    asker: Asker,
+    transaction: Transaction,
+    entry: messages.InstanceSpec,
+    *,
+    node_id: str,
+    before: Instance | None,
+    verb: str,
+    details: Mapping[str, Any],
+) -> Instance:
+    """Write an entry and its audit entry, unless its host's spec has no room for it."""
+    await rows.write(
+        asker.context,
+        transaction,
+        [Learned(entry=entry)],
+        node_id=node_id,
+        before={} if before is None else {entry.instance_id: before},
+        created_by=asker.name,
+    )
+    free_bytes = 0 if verb == "rebuild" else _GROWTH_BYTES_FREE  # a customer could add keys a few bytes at a time
+    grows = before is None or (verb not in _NEVER_TOO_LARGE and entry.ByteSize() > before.entry.ByteSize() + free_bytes)
+    bytes_max = sections.HOST_BYTES_MAX - (
+        0 if verb in {"password", "rescue", "rebuild-cancel", "revert", "snapshot-remove"} else _KEPT_FOR_ACCESS_BYTES
+    )
+    if grows and await instances.weight_of_host(transaction, node_id) > bytes_max:
+        raise refuse(
+            Reason.NO_ROOM,
+            f"the spec of node {node_id} holds no more instances, keys or rules: use fewer keys or rules, or let new "
+            f"instances go elsewhere with `better-compute capacity disable {node_id}`",
+        )
+    await record(asker, transaction, entry, node_id=node_id, verb=verb, details=details)
+    return await _read(transaction, entry.instance_id)
+
+
+async def record(
+    asker: Asker,
+    transaction: Transaction,
+    entry: messages.InstanceSpec,
+    *,
+    node_id: str,
+    verb: str,
+    details: Mapping[str, Any],
+) -> None:
+    """Write the audit entry of a request."""
+    await asker.context.record(
+        transaction,
+        actor=asker.name,
+        action=f"instance.{verb}",
+        target=f"instance/{entry.name}",
+        why=asker.why,
+        details={"instance_id": entry.instance_id, "owner": entry.owner, **details},
+        node_ids=[node_id],
+    )
+
+
+async def _read(queries: Queries, instance_id: str) -> Instance:
+    instance = await instances.get(queries, instance_id)
+    if instance is None:
+        raise Bug(f"instance {instance_id} has gone during a change")
+    return instance

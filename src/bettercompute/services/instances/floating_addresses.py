@@ -1,0 +1,259 @@
+"""Add and remove floating addresses, and pass them between instances. See docs/vms/addresses.md.
+
+A request takes an address out of all other entries at once. The next instance gets it when the hosts of those have
+signed that they have let go, which the controller waits for.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from ipaddress import ip_network
+
+from bettercompute.billing.meters import Interval, Kind, Meter
+from bettercompute.billing.quotas import Holding
+from bettercompute.capacity import addresses, changes, entries, floating, placement
+from bettercompute.capacity.addresses import Lease
+from bettercompute.delivery.interruptions import Cancel
+from bettercompute.errors import Refused
+from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services import owners
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import editing, moves, networks, relocation, workflows
+from bettercompute.services.instances.editing import Asker
+from bettercompute.services.instances.rows import OUT_OF_STEP
+from bettercompute.store import address_uses, capacity, catalog, instance_workflows, instances, intervals
+from bettercompute.store import floating_addresses as stored
+from bettercompute.store import networks as pools
+from bettercompute.store.customers import Customer
+from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.floating_addresses import Floating, Step
+from bettercompute.store.instances import Instance
+from bettercompute.store.interruptions import may_continue
+from bettercompute.store.intervals import Adopted, Change
+from bettercompute.store.networks import Network
+from bettercompute.text.quoting import shown
+
+__all__ = ["add", "adopt", "assign", "find", "remove", "take_step"]
+
+
+async def add(
+    asker: Asker, transaction: Transaction, name: str, *, owner: str, network: str | None, version: int, asked: str = ""
+) -> Floating:
+    """Give an owner an address of a public network: the one that is asked for, or else a free one."""
+    entries.check_owner(owner)
+    customer = await owners.admit(transaction, owner)
+    pool = await _pool(transaction, network, ordered_by=customer, is_customer=asker.is_customer)
+    wished = addresses.leases_around(asked) if asked else []
+    version = wished[0].version if wished else version
+    if not asker.over_quota:
+        await owners.check_quota(transaction, customer, Holding(floating=1, addresses=int(version == 4)))
+    id_of = partial(floating.id_of, owner=owner, name=name)
+    prefix = await networks.lease_floating(transaction, pool, version=version, among=wished, owner=owner, id_of=id_of)
+    address = Floating(prefix=prefix, address_id=id_of(prefix), owner=owner, name=name, network=pool)
+    if not await stored.insert(transaction, address):
+        raise refuse(Reason.CONFLICT, f"there is an address {name} already: choose another name, or remove it first")
+    await intervals.change(transaction, begun=[Change(_interval(address))])
+    await _record(asker, transaction, address, "add")
+    return (await stored.get(transaction, [prefix]))[prefix]
+
+
+async def find(queries: Queries, text: str, *, owner: str | None) -> Floating:
+    """Return an owner's address by its name or by itself. Without an owner, return the only one."""
+    found = await stored.named(queries, text.strip().lower(), owner=owner)
+    with contextlib.suppress(Refused):
+        around = await stored.get(queries, addresses.leases_around(text))
+        found += [one for one in around.values() if owner in (None, one.owner)]
+    if found[1:]:
+        raise refuse(Reason.CONFLICT, f"several owners have an address {text}: add --owner")
+    if not found:
+        whose = f"{shown(owner)} has" if owner else "there is"
+        raise refuse(Reason.NOT_FOUND, f"{whose} no address {shown(text)}: `better-compute addresses list` shows them")
+    return found[0]
+
+
+async def assign(
+    asker: Asker, transaction: Transaction, address: Floating, instance: Instance | None, *, force: bool = False
+) -> None:
+    """Let an address go to an instance, or to none. With `force`, it does not wait for the hosts that had it."""
+    address = await _hold(asker, transaction, address)
+    if address.removing:
+        raise refuse(Reason.CONFLICT, f"the address {address.name} is being removed: add another")
+    if instance is not None:
+        await _check_target(asker, transaction, address, instance)
+    target_id = "" if instance is None else instance.instance_id
+    details = {} if instance is None else {"instance_id": target_id, "instance": instance.entry.name, "force": force}
+    await _record(asker, transaction, address, "unassign" if instance is None else "assign", **details)
+    await _advance(asker, transaction, replace(address, target_id=target_id, forced=force, asked_by=asker.name))
+
+
+async def remove(asker: Asker, transaction: Transaction, address: Floating) -> None:
+    """Give an address back. It costs nothing from now on, and is free when no host answers for it any more."""
+    if not (address := await _hold(asker, transaction, address)).removing:
+        await intervals.change(transaction, ended=[Change(_interval(address))])
+        await _record(asker, transaction, address, "remove")
+        await _advance(
+            asker, transaction, replace(address, target_id="", forced=False, removing=True, asked_by=asker.name)
+        )
+
+
+async def take_step(context: ServiceContext, prefix: Lease) -> None:
+    """Go on with the request of an address. An instance that cannot get it any more is given up."""
+
+    async def step(transaction: Transaction, *, problem: str) -> None:
+        for known in (await stored.get(transaction, [prefix])).values():
+            await owners.hold(transaction, known.owner)
+        if (address := await stored.lock(transaction, prefix)) is None or address.step is Step.DONE:
+            return
+        verdict = await may_continue(
+            transaction, actor=address.asked_by, kinds=(), restored=False, outlives_expiry=True
+        )
+        if address.target_id and (problem := verdict.message if isinstance(verdict, Cancel) else problem):
+            address = replace(address, target_id="", problem=problem)
+        await _advance(Asker(context=context, name=address.asked_by), transaction, address)
+
+    try:
+        await context.database.retrying(partial(step, problem=""))
+    except Refused as refused:
+        await context.database.retrying(partial(step, problem=refused.message))
+
+
+async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec], *, node_id: str) -> list[str]:
+    """Record the addresses in a host's entries that a restore has forgotten. Return a sentence for each of another."""
+    living = (entry for entry in live if entry.state != messages.INSTANCE_STATE_DELETED)
+    held = [(entry, one, ip_network(one.prefix)) for entry in living for one in entry.floating_addresses]
+    known, contested = await stored.get(transaction, [prefix for *_, prefix in held]), []
+    for entry, one, prefix in held:
+        address_id = floating.id_of(prefix, owner=entry.owner, name=one.name)
+        address = Floating(prefix=prefix, address_id=address_id, owner=entry.owner, name=one.name, network=one.network)
+        if prefix not in known and await pools.take(transaction, prefix, network=one.network, instance_id=address_id):
+            if not await stored.insert(transaction, address):
+                await pools.release(transaction, instance_id=address_id)
+                contested.append(f"instance {entry.instance_id} has another address {one.name}: remove the listed one")
+                continue
+            known[prefix] = address
+            doubted = Adopted(address_id, Kind.ADDRESS, entry.owner, one.name, node_id, entry.changed_at_ms)
+            await intervals.doubt(transaction, doubted)
+            await intervals.change(transaction, begun=[Change(_interval(address), entry.changed_at_ms)])
+        if prefix not in known or known[prefix].owner != entry.owner:
+            cure = "remove that address, or delete one of the instances"
+            contested.append(f"instance {entry.instance_id} has {floating.address_in(prefix)}, as another has: {cure}")
+    return contested
+
+
+async def _pool(queries: Queries, name: str | None, *, ordered_by: Customer | None, is_customer: bool) -> str:
+    """Return the network. A customer has those of the plans that it may order."""
+    found: Sequence[Network] = [one for one in await pools.page(queries) if not one.nat]
+    if is_customer:
+        plans = [await catalog.plan(queries, plan) for plan in (ordered_by.plans if ordered_by else ())]
+        found = [one for one in found if any(plan is not None and plan.network == one.name for plan in plans)]
+    names = [one.name for one in found]
+    if name in names or (name is None and len(names) == 1):
+        return name or names[0]
+    problem = "a floating address needs a public network" if name is None else f"{shown(name)} is no public network"
+    if names:
+        raise refuse(Reason.BAD_REQUEST, f"{problem}: give --network with one of {', '.join(names[:10])}")
+    raise refuse(
+        Reason.CONFLICT,
+        f"{problem}: `better-compute networks add` adds one",
+        for_customer="none of your plans has public addresses: ask your provider",
+    )
+
+
+async def _hold(asker: Asker, transaction: Transaction, address: Floating) -> Floating:
+    customer = await owners.hold(transaction, address.owner)
+    if asker.is_customer:
+        owners.check_active(customer)
+    held = await stored.lock(transaction, address.prefix)
+    if held is None or held.address_id != address.address_id:
+        raise refuse(Reason.NOT_FOUND, f"the address {address.name} has just been removed: add another")
+    return replace(held, problem="")
+
+
+async def _check_target(asker: Asker, queries: Queries, address: Floating, instance: Instance) -> None:
+    entry = instance.entry
+    if entry.owner != address.owner:
+        whose = f"of {address.owner}" if address.owner else "without an owner"
+        raise refuse(Reason.CONFLICT, f"the address {address.name} is only for instances {whose}: choose one of those")
+    changes.check_usable(entry, instance.state)
+    if asker.is_customer and entry.suspended:
+        raise refuse(Reason.ACCESS_DENIED, f"instance {entry.name} is suspended: ask your provider why")
+    if (workflow := await _move_of(queries, instance)) is not None:
+        raise workflows.busy(instance, workflow, is_customer=asker.is_customer)
+    floating.check_fits(entry, address.prefix)
+    await relocation.check_claims(queries, instance, capabilities.INSTANCE_ADDRESSES, "takes no floating address")
+    needed = await networks.requirements(queries, address.network)
+    hosts = await capacity.hosts(queries, node_ids=[instance.node_id], label_keys={one.key for one in needed})
+    if not all(placement.meets(host, needed) for host in hosts):
+        problem = f"the network {address.network} does not reach the host of instance {entry.name}"
+        raise refuse(
+            Reason.CONFLICT,
+            f"{problem}: move it to a host that meets the network's selector, or choose another instance",
+            for_customer=f"{problem}: choose another instance, or ask your provider",
+        )
+
+
+async def _advance(asker: Asker, transaction: Transaction, address: Floating) -> None:
+    """Carry out as much of a locked address's request as is possible now."""
+    prefix, uses = address.prefix, await address_uses.lasting(transaction, [address.prefix])
+    own_ids = {use.instance_id for use in uses if use.owner == address.owner}
+    involved = await instances.get_many(transaction, sorted({*own_ids, address.target_id}))
+    await capacity.lock(transaction, node_ids=sorted({one.node_id for one in involved}))
+    step = Step.DONE
+    for holder in involved:
+        if holder.instance_id != address.target_id and floating.has(holder.entry, prefix):
+            if await _move_of(transaction, holder) is None:
+                await _edit(asker, transaction, holder, address, keeps=False)
+            else:
+                step = Step.DROPPING  # a move takes any other change of its entry for the sign of a restore
+    is_held = any(
+        use.instance_id != address.target_id
+        and not (address.forced if use.owner == address.owner else address.removing)
+        for use in await address_uses.lasting(transaction, [prefix])
+    )
+    target = next((one for one in involved if one.instance_id == address.target_id), None)
+    if target is not None and not floating.has(target.entry, prefix):
+        if is_held or await _move_of(transaction, target) is not None:
+            step = step or Step.WAITING
+        else:
+            await _check_target(asker, transaction, address, target)
+            await _edit(asker, transaction, target, address, keeps=True)
+    if address.removing and not is_held:
+        await stored.delete(transaction, prefix)
+        await pools.release(transaction, instance_id=address.address_id)
+        await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
+    else:
+        await stored.update(
+            transaction, replace(address, step=step or (Step.WAITING if address.removing else Step.DONE))
+        )
+
+
+async def _edit(asker: Asker, transaction: Transaction, instance: Instance, address: Floating, *, keeps: bool) -> None:
+    async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        for one in [one for one in entry.floating_addresses if one.prefix == str(address.prefix)]:
+            entry.floating_addresses.remove(one)
+        if keeps:
+            floating.check_fits(entry, address.prefix)
+            entry.floating_addresses.add(name=address.name, network=address.network, prefix=str(address.prefix))
+        changes.rewire(entry, held.state)
+
+    await editing.change(asker, transaction, instance, edit, verb="set")
+
+
+async def _move_of(queries: Queries, instance: Instance) -> instance_workflows.Workflow | None:
+    workflow = await instance_workflows.running(queries, instance.instance_id)
+    return workflow if workflow is not None and workflow.type == moves.TYPE else None
+
+
+def _interval(address: Floating) -> Interval:
+    kind = Kind.ADDRESS if address.prefix.version == 4 else Kind.PREFIX
+    return Interval(address.address_id, address.owner, address.name, "", Meter(kind))
+
+
+async def _record(asker: Asker, queries: Queries, address: Floating, verb: str, **details: object) -> None:
+    details |= {"owner": address.owner, "prefix": str(address.prefix), "network": address.network}
+    target = f"address/{address.name}"
+    await asker.context.record(queries, actor=asker.name, action=f"address.{verb}", target=target, details=details)

@@ -1,0 +1,139 @@
+"""Give hosts ranges of public ports, and instances ports of those. See docs/vms/ports.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from bettercompute.capacity import floating, placement, published_ports
+from bettercompute.capacity.placement import Demand
+from bettercompute.capacity.published_ports import PortRange, Wish
+from bettercompute.errors import Refused
+from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol.limits import MAX_PUBLISHED_PORTS
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import address_uses
+from bettercompute.store.database import Queries, Transaction
+
+__all__ = ["follow", "not_behind_nat", "publish", "set_range", "steer", "unpublish"]
+
+
+async def set_range(
+    context: ServiceContext, transaction: Transaction, node_id: str, within: PortRange | None, *, asked_by: str
+) -> None:
+    """Let a host give out these ports from now on, or none. Its instances keep what they have."""
+    if await room.lock_host(transaction, node_id, mark=False) is None:
+        cure = f"first run `better-compute capacity enable {node_id}`"
+        raise refuse(Reason.CONFLICT, f"node {node_id} was never enabled for instances: {cure}")
+    if other := await address_uses.set_port_range(transaction, node_id, within):
+        raise refuse(Reason.CONFLICT, f"{other} gives out some of {within} already: choose another address or range")
+    details = {"range": "" if within is None else str(within)}
+    await context.record(
+        transaction, actor=asked_by, action="capacity.ports", target=f"node/{node_id}", details=details
+    )
+
+
+async def steer(queries: Queries, needed: Demand, *, count: int) -> Demand:
+    """Return a demand that only hosts meet which have so many ports free."""
+    ranges = await address_uses.port_ranges(queries, None if needed.node_id is None else [needed.node_id])
+    hosts = frozenset(name for name, (one, used) in ranges.items() if one.last - one.first + 1 - used >= count)
+    claimed = (*needed.capabilities, capabilities.INSTANCE_PORTS)
+    return replace(needed, capabilities=claimed, only=(*needed.only, (placement.NO_PORTS, hosts)))
+
+
+async def publish(queries: Queries, entry: messages.InstanceSpec, texts: Sequence[str], *, node_id: str) -> None:
+    """Give an entry a port for each `tcp/22` or `tcp/22=20022`, under its host's lock. One that it has stays."""
+    wishes = list(map(published_ports.parse_wish, texts))
+    if not entry.networks[0].nat or all(one.version == 6 for one in floating.first_leases(entry)):
+        raise not_behind_nat(entry.name)
+    if (ports := await _Ports.read(queries, entry, node_id)) is None:
+        problem = f"the host of instance {entry.name} has no public ports"
+        cure = f"`better-compute capacity ports {node_id} --address ADDRESS --range 20000-29999` gives it some"
+        raise refuse(Reason.CONFLICT, f"{problem}: {cure}", for_customer=f"{problem}: ask your provider")
+    for wish in sorted(wishes, key=lambda one: not one.port):
+        if (before := _published(entry, wish)) is not None:
+            if wish.port in (0, before.port):
+                continue
+            entry.ports.remove(before)
+        if wish.port:
+            ports.check_free(wish)
+        if not ports.give(wish):
+            cure = f"unpublish one, or widen the range with `better-compute capacity ports {node_id}`"
+            raise refuse(Reason.NO_ROOM, f"all ports of {ports.within} are in use: {cure}")
+    if len(entry.ports) > MAX_PUBLISHED_PORTS:
+        raise refuse(Reason.CONFLICT, f"an instance can have {MAX_PUBLISHED_PORTS} public ports: unpublish some first")
+
+
+def unpublish(entry: messages.InstanceSpec, texts: Sequence[str]) -> None:
+    """Take these ports of the guest from an entry. It need not have them, so that a request can be repeated."""
+    for wish in map(published_ports.parse_wish, texts):
+        if (port := _published(entry, wish)) is not None:
+            entry.ports.remove(port)
+        elif port := next((one for one in entry.ports if (one.protocol, one.port) == wish[:2]), None):
+            cure = f"name the guest's, which is {port.protocol}/{port.guest_port}"
+            raise refuse(Reason.BAD_REQUEST, f"{wish} is a public port of instance {entry.name}: {cure}")
+
+
+async def follow(queries: Queries, entry: messages.InstanceSpec, *, node_id: str) -> None:
+    """Give an entry ports of the locked host to which it comes, with the same numbers where those are free.
+
+    It goes without those for which there is no room, because its guest is there already.
+    """
+    wishes = [Wish(one.protocol, one.guest_port, one.port) for one in entry.ports]
+    entry.ClearField("ports")
+    if wishes and (ports := await _Ports.read(queries, entry, node_id)) is not None:
+        for wish in sorted(wishes, key=lambda one: not ports.is_free(one)):
+            ports.give(wish if ports.is_free(wish) else wish._replace(port=0))
+
+
+def not_behind_nat(name: str) -> Refused:
+    """Return the refusal of a port for an instance that needs none."""
+    cure = "it is reached at its own address, on the ports that --allow opens"
+    return refuse(Reason.CONFLICT, f"instance {name} has no IPv4 address behind NAT: {cure}")
+
+
+class _Ports:
+    """A host's range, as one instance sees it. A number is one instance's, for both protocols."""
+
+    def __init__(
+        self, entry: messages.InstanceSpec, within: PortRange, taken: set[int], freed_at_ms: dict[int, int]
+    ) -> None:
+        self.within = within
+        self._entry = entry
+        self._taken = taken
+        self._freed_at_ms = freed_at_ms
+
+    @classmethod
+    async def read(cls, queries: Queries, entry: messages.InstanceSpec, node_id: str) -> _Ports | None:
+        for within, _ in (await address_uses.port_ranges(queries, [node_id])).values():
+            return cls(entry, within, *await address_uses.ports(queries, within, instance_id=entry.instance_id))
+        return None
+
+    def is_free(self, wish: Wish) -> bool:
+        is_own = any((one.protocol, one.port) == (wish.protocol, wish.port) for one in self._entry.ports)
+        return self.within.first <= wish.port <= self.within.last and not (is_own or wish.port in self._taken)
+
+    def check_free(self, wish: Wish) -> None:
+        if not self.is_free(wish):
+            address, first, last = self.within
+            problem = "is in use" if first <= wish.port <= last else "is not given out"
+            cure = f"choose another from {first} to {last}, or write only {wish} to get a free one"
+            raise refuse(Reason.CONFLICT, f"the port {wish.port} of {address} {problem}: {cure}")
+
+    def give(self, wish: Wish) -> bool:
+        """Add a port to the entry. False: none is free."""
+        own = self._entry.ports
+        # Games and name servers expect the same number for TCP and UDP.
+        twins = (wish._replace(port=one.port) for one in own if one.guest_port == wish.guest_port)
+        port = wish.port or next((twin.port for twin in twins if self.is_free(twin)), None)
+        taken = self._taken | {one.port for one in own}
+        if port := port or published_ports.choose(self.within, taken=taken, freed_at_ms=self._freed_at_ms):
+            own.add(protocol=wish.protocol, guest_port=wish.guest_port, address=self.within.address, port=port)
+            own.sort(key=lambda one: (one.guest_port, one.protocol))
+        return bool(port)
+
+
+def _published(entry: messages.InstanceSpec, wish: Wish) -> messages.PublishedPort | None:
+    return next((one for one in entry.ports if (one.protocol, one.guest_port) == wish[:2]), None)

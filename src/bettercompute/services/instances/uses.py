@@ -1,0 +1,63 @@
+"""Keep the uses of public addresses and ports in step with instances, in the transactions that change those."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from ipaddress import ip_network
+from typing import Final
+
+from bettercompute import telemetry
+from bettercompute.capacity import floating
+from bettercompute.capacity.sections import Learned
+from bettercompute.capacity.states import State, state_of
+from bettercompute.protocol import messages
+from bettercompute.services.context import ServiceContext
+from bettercompute.store import address_uses
+from bettercompute.store.address_uses import Wanted
+from bettercompute.store.database import Transaction
+from bettercompute.store.instances import Instance
+
+__all__ = ["announce_moves", "follow"]
+
+# In any other state, the host may not have got as far as the entry's routes and rules.
+_CARRIED_OUT: Final = (
+    messages.INSTANCE_STATE_RUNNING,
+    messages.INSTANCE_STATE_STOPPED,
+    messages.INSTANCE_STATE_DELETED,
+)
+
+
+async def follow(transaction: Transaction, items: Sequence[Learned], *, wholes: Mapping[str, str]) -> None:
+    """Begin and end uses for instances that have just been stored. `wholes` has the instance of each second row."""
+    wanted = [
+        one
+        for item in items
+        if state_of(wanted=item.entry.state, reported=item.reported) is not State.DELETED
+        for one in _wanted(item.entry, wholes.get(item.entry.instance_id, item.entry.instance_id))
+    ]
+    signed_ids = [item.entry.allocation_id for item in items if item.reported in _CARRIED_OUT]
+    await address_uses.follow(transaction, wanted, signed_ids=signed_ids)
+
+
+async def announce_moves(
+    context: ServiceContext, transaction: Transaction, item: Learned, *, node_id: str, before: Instance | None
+) -> None:
+    """Tell of each floating address that has come to an instance, or with it to another host.
+
+    A webhook may change a route for it, so a host's word is not enough.
+    """
+    entry = item.entry
+    had = () if before is None or before.node_id != node_id else [one.prefix for one in before.entry.floating_addresses]
+    for one in () if item.adopted else entry.floating_addresses:
+        if one.prefix not in had:
+            payload = {"name": one.name, "prefix": one.prefix, "network": one.network, "owner": entry.owner}
+            payload |= {"instanceId": entry.instance_id, "instanceName": entry.name, "nodeId": node_id}
+            await context.announce(transaction, telemetry.EVENT_ADDRESS_MOVED, payload, node_id=node_id)
+
+
+def _wanted(entry: messages.InstanceSpec, instance_id: str) -> Iterator[Wanted]:
+    own = () if any(network.nat for network in entry.networks) else floating.first_leases(entry)
+    for prefix in (*own, *(ip_network(one.prefix) for one in entry.floating_addresses)):
+        yield Wanted(entry.allocation_id, instance_id, prefix)
+    for one in entry.ports:
+        yield Wanted(entry.allocation_id, instance_id, ip_network(one.address), one.protocol, one.port)

@@ -1,0 +1,59 @@
+-- Public addresses that belong to an owner, and the request that each is following.
+
+-- name: floating_addresses.insert
+-- other: with its lease; no row if the owner has the name
+INSERT INTO floating_addresses (prefix, address_id, owner, name, network)
+VALUES (:prefix::cidr, :address_id, :owner, :name, :network)
+ON CONFLICT DO NOTHING
+RETURNING prefix;
+
+-- name: floating_addresses.named
+-- other: read; two rows tell that several owners have the name
+SELECT prefix, address_id, owner, name, network, step, target_id, forced, removing, asked_by, problem,
+       to_ms(created_at) AS created_at_ms
+  FROM floating_addresses WHERE name = :name AND (:owner::text IS NULL OR owner = :owner) ORDER BY owner LIMIT 2;
+
+-- name: floating_addresses.get
+-- other: read
+SELECT prefix, address_id, owner, name, network, step, target_id, forced, removing, asked_by, problem,
+       to_ms(created_at) AS created_at_ms
+  FROM floating_addresses WHERE prefix = ANY (:prefixes::cidr[]);
+
+-- name: floating_addresses.lock
+-- other: the requests for one address take turns
+SELECT prefix, address_id, owner, name, network, step, target_id, forced, removing, asked_by, problem,
+       to_ms(created_at) AS created_at_ms
+  FROM floating_addresses WHERE prefix = :prefix::cidr FOR NO KEY UPDATE;
+
+-- name: floating_addresses.page
+-- other: read
+SELECT prefix, address_id, owner, name, network, step, target_id, forced, removing, asked_by, problem,
+       to_ms(created_at) AS created_at_ms
+  FROM floating_addresses WHERE prefix > :after::cidr AND (:owner::text IS NULL OR owner = :owner)
+ ORDER BY prefix LIMIT :page_size;
+
+-- name: floating_addresses.update
+-- other: under the row's lock
+UPDATE floating_addresses
+   SET step = :step, target_id = :target_id, forced = :forced, removing = :removing, asked_by = :asked_by,
+       problem = :problem
+ WHERE prefix = :prefix::cidr;
+
+-- name: floating_addresses.delete
+-- other: under the row's lock
+DELETE FROM floating_addresses WHERE prefix = :prefix::cidr;
+
+-- name: floating_addresses.due
+-- other: read by the controller; one that waits for a host that is away costs no step
+SELECT f.prefix FROM floating_addresses f
+ WHERE f.step <> ''
+   AND (f.step = 'dropping' OR NOT EXISTS (
+         SELECT FROM address_uses u
+          WHERE u.prefix = f.prefix AND u.until IS NULL AND u.instance_id <> f.target_id
+            AND CASE WHEN u.owner = f.owner THEN NOT f.forced ELSE NOT f.removing END))
+ ORDER BY f.prefix LIMIT :page_size;
+
+-- name: floating_addresses.is_first_address_of
+-- other: read under networks.lock
+SELECT i.instance_id FROM addresses a JOIN instances i USING (instance_id)
+ WHERE a.address = :prefix::cidr AND i.owner = :owner;

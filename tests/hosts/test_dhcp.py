@@ -1,0 +1,153 @@
+"""Real DHCP clients in namespaces get their leases from the host's dnsmasq."""
+
+import contextlib
+import json
+import os
+import signal
+import socket
+import struct
+import subprocess
+import time
+from ipaddress import ip_address
+
+import pytest
+
+from bettercompute.daemon.instances.network import dhcp
+from bettercompute.daemon.instances.network.cards import DHCP_SERVER
+from tests.hosts.machine import need
+from tests.hosts.namespaces import FAR, ROUTER
+from tests.hosts.pretended_guests import PATIENCE_S, entry, passes
+from tests.hosts.test_network import NAT_A, A, B, Bench
+
+NETWORKD = "/lib/systemd/systemd-networkd"
+MAC_ADDRESS = bytes.fromhex("525400123456")
+# A lease from before must neither count, nor be written to this machine.
+OWN_FILES = "mount -t tmpfs none /run && mount -t tmpfs none /var/lib && cd /run && "
+HOOKS = {
+    "udhcpc": '[ "$1" = deconfig ] || { ip address replace $ip/$mask dev eth0; ip route replace default via $router; }',
+    "dhclient": '[ -z "$new_routers" ] || { ip address replace $new_ip_address/$new_subnet_mask dev eth0; '
+    "ip route replace default via $new_routers; }",
+}
+CLIENTS = {
+    "busybox": f"echo '#!/bin/sh\n{HOOKS['udhcpc']}' >hook && chmod +x hook && exec busybox udhcpc -f -T1 -s ./hook",
+    "dhclient": f"echo '#!/bin/sh\n{HOOKS['dhclient']}' >hook && chmod +x hook && "
+    "exec dhclient -d -cf /dev/null -lf /run/leases -pf /run/pid -sf /run/hook eth0",
+    NETWORKD: "umount -l /sys && mount -t sysfs -o ro sys /sys && mkdir -p systemd/network && "
+    "printf '[Match]\\nName=eth0\\n[Network]\\nDHCP=ipv4\\n' >systemd/network/0.network && "
+    f"container=other exec {NETWORKD}",
+}
+
+
+@pytest.fixture
+async def bench(tmp_path):
+    need("dnsmasq")
+    with Bench(tmp_path) as made:
+        try:
+            yield made
+        finally:
+            await dhcp.serve([], [])
+
+
+def leased(address, **options):
+    spec = entry(address, nat=address == NAT_A, dhcp=True, **options)
+    spec.networks[0].nameservers.append(ROUTER)
+    return spec
+
+
+def servers():
+    return [process.name for process, _ in dhcp._running()]
+
+
+def request(*, mac_address=MAC_ADDRESS, client="0.0.0.0", relay="0.0.0.0", kind=1):
+    addresses = ip_address(client).packed + bytes(8) + ip_address(relay).packed
+    fixed = struct.pack("!4BIHH16s16s192x", 1, 1, 6, 0, 7, 0, 0x8000, addresses, mac_address)
+    return (fixed + bytes([99, 130, 83, 99, 53, 1, kind, 55, 3, 1, 3, 6, 255])).ljust(300, b"\0")
+
+
+def offers(guest, *requests):
+    """Return the answers that a guest gets."""
+    found = []
+    with guest.socket(kind=socket.SOCK_DGRAM) as line, contextlib.suppress(TimeoutError):
+        line.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+        line.bind(("", 68))
+        line.settimeout(1)
+        for one in requests:
+            line.sendto(one, ("255.255.255.255", 67))
+        while True:
+            found.append(line.recv(1_500))
+    return found
+
+
+@pytest.mark.parametrize(("client", "address"), [("busybox", NAT_A), ("dhclient", A), (NETWORKD, B)])
+async def test_a_client_gets_and_renews_a_lease(bench, monkeypatch, client, address):
+    need(client, "unshare")
+    monkeypatch.setattr(dhcp, "_RENEW_S", 4)
+    guest = await bench.start(leased(address))
+    guest.ip("address flush dev eth0")
+    command = guest.command("unshare", "--mount", "sh", "-ec", OWN_FILES + CLIENTS[client])
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.STDOUT) as process:  # noqa: ASYNC220 - nothing else runs
+        try:
+            deadline = time.monotonic() + PATIENCE_S
+            while not json.loads(guest.run("ip", "-json", "route", "show", "default")):
+                assert (process.poll(), time.monotonic() < deadline) == (None, True)
+                time.sleep(0.1)  # noqa: ASYNC251 - nothing else runs
+            assert f"{address}/31" in guest.run("ip", "address")
+            passes(guest, bench.router, FAR)
+            with guest.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(3)) as wire:
+                wire.settimeout(PATIENCE_S)
+                if client == "busybox":
+                    process.send_signal(signal.SIGUSR1)  # it renews at half of the lease, whatever the server says
+                renewal, own = DHCP_SERVER.packed + bytes([0, 68, 0, 67]), ip_address(address).packed
+                while wire.recv(1_500)[16:24] != renewal:
+                    pass
+                while (packet := wire.recv(1_500))[16:24] != own + bytes([0, 67, 0, 68]):
+                    pass
+                assert bytes([53, 1, 5]) in packet[268:], "it is acknowledged"
+        finally:
+            process.kill()
+
+
+async def test_each_guest_gets_its_own_address_and_only_by_its_own_name(bench):
+    one, other, without = await bench.start(leased(A), leased(NAT_A), entry(B))
+    for guest, address, gateway in ((one, A, "203.0.113.8"), (other, NAT_A, "10.213.0.3")):
+        [offer] = offers(guest, request())
+        assert offer[16:20] == ip_address(address).packed
+        for option, value in ((1, "255.255.255.254"), (3, gateway), (6, ROUTER)):
+            assert bytes([option, 4]) + ip_address(value).packed in offer[240:]
+    assert not offers(without, request())
+    with bench.router.socket(kind=socket.SOCK_DGRAM) as victim:
+        victim.bind(("", 67))
+        forged = [request(mac_address=bytes.fromhex("525400999999")), request(client=ROUTER, kind=8)]
+        assert not offers(one, *forged, request(relay=ROUTER))
+        victim.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            victim.recv(1)
+    assert len(offers(other, *[request()] * 100)) <= 25
+
+
+async def test_dnsmasq_outlives_the_daemon_returns_when_killed_and_ends_with_its_last_guest(bench):
+    guest = await bench.start(entry(A))
+    before = bench.host.run("sh", "-c", "ip address; nft --stateless list table inet bettercompute")
+    assert not servers()
+    await bench.change(guest, dhcp=True)
+    [first] = servers()
+    bench.restart_daemon()
+    await bench.apply()
+    assert servers() == [first]
+    os.kill(int(first), signal.SIGKILL)
+    await dhcp._end(dhcp._PROCESSES / first)
+    await bench.network.forwarding_blocked()
+    assert offers(guest, request())
+    bench.restart_daemon()
+    await bench.change(guest)
+    assert not servers()
+    assert bench.host.run("sh", "-c", "ip address; nft --stateless list table inet bettercompute") == before
+
+
+async def test_a_guest_starts_and_is_told_why_when_another_server_has_the_port(bench):
+    with bench.host.socket(kind=socket.SOCK_DGRAM) as other:
+        other.bind(("", 67))
+        guest = await bench.start(leased(A))
+        assert bench.network.trouble_of(guest.entry.allocation_id).reason == "no-dhcp"
+    await bench.network.forwarding_blocked()
+    assert (bench.network.trouble_of(guest.entry.allocation_id), len(offers(guest, request()))) == (None, 1)
