@@ -10,7 +10,6 @@ import contextlib
 import os
 import re
 import subprocess
-import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,11 +19,8 @@ import pytest
 
 from bench.measure import Figures, report
 from bench.peers.sandbox import Missing, program
+from bench.real_hosts import two_hosts
 from tests.e2e.conftest import until
-from tests.hosts import namespaces, sector
-from tests.hosts.image_server import serve_images
-from tests.hosts.machine import Machine
-from tests.hosts.provider import providing
 
 __all__ = ["beside_virsh"]
 
@@ -79,25 +75,18 @@ def _hosts(mib: int) -> Iterator[tuple[Any, Any]]:
     """Yield two hosts. The first runs both guests, whose disks are full of random bytes."""
     with contextlib.ExitStack() as stack:
         try:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-            site, machine = stack.enter_context(namespaces.site()), Machine(folder / "machine")
-            stack.callback(machine.power_off)
-            machine.power_on(site.host)
-            images = stack.enter_context(serve_images(site.router.socket(), namespaces.FAR))
-            provider = stack.enter_context(providing(machine, folder))
-            second = stack.enter_context(provider.second_host(site))
+            folder, _, provider, second = stack.enter_context(two_hosts())
         except pytest.skip.Exception as lacking:
             raise Missing(lacking.msg) from None
         _link(stack, provider, second)
-        provider.run("images", "add", "sector", "--url", images.add(sector.SECTOR).url)
         sizes = ("--memory", f"{MEMORY_MIB}MiB", "--disk", f"{mib}MiB")
         provider.run("instances", "create", "ours", "--image", "sector", "--node", provider.node_id, *sizes, *WAIT)
         stopped = provider.json("instances", "stop", "ours", "--force", *WAIT)
         [disk], piece = provider.path(stopped["allocation_id"]).glob("root-*.qcow2"), folder / "piece"
         piece.write_bytes(os.urandom(1 << 20))
         subprocess.run(["qemu-io", "--format=qcow2", "--cmd", f"write -q -s {piece} 1M {mib - 1}M", disk], check=True)
-        subprocess.run(["cp", disk, machine.path(DISK)], check=True)
-        machine.virsh("create", "/dev/stdin", stdin=DOMAIN)
+        subprocess.run(["cp", disk, provider.machine.path(DISK)], check=True)
+        provider.machine.virsh("create", "/dev/stdin", stdin=DOMAIN)
         provider.run("instances", "start", "ours", *WAIT)
         yield provider, second
 

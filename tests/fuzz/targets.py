@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from bettercompute.api import spec_json
 from bettercompute.api_access import profile
 from bettercompute.billing import amounts
-from bettercompute.capacity import addresses, backup_manifests, entries, private_cards, rules
+from bettercompute.capacity import addresses, backup_manifests, entries, floating, private_cards, published_ports, rules
 from bettercompute.capacity.image_header import read_header
 from bettercompute.cli import service_environment, times
 from bettercompute.cli.instances import guest_files
@@ -781,6 +781,15 @@ TARGETS = {
     "libvirt_reply": Target(
         lambda data: libvirt_rpc.Reply(data).numbers(), lambda: [libvirt_rpc.parameters({"downtime": 80, "uri": "a"})]
     ),
+    "port_wish": Target(lambda data: published_ports.parse_wish(_text(data)), lambda: [b"tcp/22=20022"]),
+    "port_range": Target(
+        lambda data: published_ports.parse_port_range(*_text(data).partition(":")[::2]),
+        lambda: [b"192.0.2.10:20000-29999"],
+    ),
+    "floating_prefix": Target(
+        lambda data: floating.prefix_of(_text(data)), lambda: [b"203.0.113.9/32", b"2001:db8::/64"]
+    ),
+    "history_address": Target(lambda data: addresses.leases_around(_text(data)), lambda: [b"[2001:db8::1]"]),
     "private_range": Target(lambda data: private_cards.parse_range(_text(data)), lambda: [b"10.0.0.0/24"]),
     "selector": Target(selector, lambda: [b"gpu=h100,site!=x"]),
     "stream_frames": Target(

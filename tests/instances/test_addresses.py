@@ -215,6 +215,21 @@ async def test_addresses_and_ports_return_from_signed_entries_after_a_restore(sh
     assert (await served.publish("late"))[0][3] == ports[0][3] + 1
 
 
+async def test_two_instances_with_one_address_are_named_until_it_is_assigned_again(shop, served):
+    put_back = await shop.copy_database()
+    await served.assign("standby", force=True)
+    held = await served.entries("h2")
+    await put_back()
+    await served.sign("h2", entries=held)
+    assert f"has {SHOP}, as web has" in str((await shop.ask("GET", "nodes/h2"))["conditions"])
+    assert "was restored" in await shop.refused("POST", "addresses/shop-ip/assign", {"instance": "standby"})
+    await served.assign("standby", force=True)
+    assert (await served.holders(), SHOP in str((await shop.ask("GET", "nodes/h2"))["conditions"])) == (
+        ["standby"],
+        False,
+    )
+
+
 async def test_root_on_a_host_takes_no_address_from_another_owner(shop, served):
     await served.order("theirs", "h2", owner="zeta")
     entries = await served.entries("h2")

@@ -64,6 +64,7 @@ async def mark(queries: Queries) -> None:
     await queries.execute("recovery.mark_rollouts", reason=RESTORED, message=RESTORED_SENTENCE)
     await queries.execute("recovery.mark_workflows")
     await queries.execute("recovery.mark_drains")
+    await queries.execute("recovery.mark_addresses")
     await queries.execute("recovery.mark_doubts")
     # The copy may be a drill's, or have a webhook that was removed since. Neither may post unasked.
     await webhooks.pause_all(queries, paused_reason=WEBHOOKS_PAUSED)

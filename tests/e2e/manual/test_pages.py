@@ -120,6 +120,16 @@ def test_private_networks(page):
     page.start_stack("--runtime", "files", "--nodes", "2")
 
 
+@plays("addresses.md", commands=11)
+def test_addresses(page):
+    page.start_stack("--runtime", "files", "--nodes", "2")
+
+
+@plays("ports.md", commands=3)
+def test_ports(page):
+    page.start_stack("--runtime", "files")
+
+
 @plays("accounts.md", commands=9)
 def test_accounts(page):
     page.start_stack("--runtime", "files")
@@ -316,7 +326,7 @@ def test_capacity(page):
     page.run("preview")
 
 
-@plays("networks.md", commands=11)
+@plays("networks.md", commands=12)
 def test_networks(page):
     page.start_stack("--runtime", "files")
     page.play()

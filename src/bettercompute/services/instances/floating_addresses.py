@@ -7,7 +7,7 @@ signed that they have let go, which the controller waits for.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from ipaddress import ip_network
@@ -20,7 +20,7 @@ from bettercompute.delivery.interruptions import Cancel
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.services import owners
+from bettercompute.services import owners, recovery
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import editing, moves, networks, relocation, workflows
 from bettercompute.services.instances.editing import Asker
@@ -84,6 +84,8 @@ async def assign(
         raise refuse(Reason.CONFLICT, f"the address {address.name} is being removed: add another")
     if instance is not None:
         await _check_target(asker, transaction, address, instance)
+        if not force:
+            await recovery.check_addresses(transaction)
     target_id = "" if instance is None else instance.instance_id
     details = {} if instance is None else {"instance_id": target_id, "instance": instance.entry.name, "force": force}
     await _record(asker, transaction, address, "unassign" if instance is None else "assign", **details)
@@ -141,7 +143,23 @@ async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec],
         if prefix not in known or known[prefix].owner != entry.owner:
             cure = "remove that address, or delete one of the instances"
             contested.append(f"instance {entry.instance_id} has {floating.address_in(prefix)}, as another has: {cure}")
-    return contested
+    settled = {prefix: entry for entry, _, prefix in held if prefix in known and known[prefix].step is Step.DONE}
+    return contested + await _doubled(transaction, settled)
+
+
+async def _doubled(queries: Queries, held: Mapping[Lease, messages.InstanceSpec]) -> list[str]:
+    """Return a sentence for each address that two instances of its owner have, as a restore can bring about."""
+    uses = await address_uses.lasting(queries, list(held)) if held else []
+    other_ids = {use.instance_id for use in uses if use.instance_id != held[use.prefix].instance_id}
+    return [
+        f"instance {entry.instance_id} has {floating.address_in(prefix)}, as {other.entry.name} has: "
+        "`better-compute addresses assign` gives it to one"
+        for other in (await instances.get_many(queries, sorted(other_ids)) if other_ids else ())
+        for prefix, entry in held.items()
+        if other.entry.owner == entry.owner
+        and other.instance_id != entry.instance_id
+        and floating.has(other.entry, prefix)
+    ]
 
 
 async def _pool(queries: Queries, name: str | None, *, ordered_by: Customer | None, is_customer: bool) -> str:
@@ -221,10 +239,10 @@ async def _advance(asker: Asker, transaction: Transaction, address: Floating) ->
         else:
             await _check_target(asker, transaction, address, target)
             await _edit(asker, transaction, target, address, keeps=True)
+    await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)  # this address may have been why
     if address.removing and not is_held:
         await stored.delete(transaction, prefix)
         await pools.release(transaction, instance_id=address.address_id)
-        await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
     else:
         await stored.update(
             transaction, replace(address, step=step or (Step.WAITING if address.removing else Step.DONE))

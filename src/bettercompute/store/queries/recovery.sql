@@ -21,6 +21,11 @@ WITH locked AS MATERIALIZED (
    ORDER BY node_id FOR NO KEY UPDATE)
 UPDATE capacity c SET drain_restored = true FROM locked WHERE c.node_id = locked.node_id;
 
+-- name: recovery.mark_addresses
+-- other: at a restore; a request that was waiting would take its address from where it has gone since
+UPDATE floating_addresses SET step = '', target_id = '', problem = 'the database was restored'
+ WHERE step <> '' AND NOT removing;
+
 -- name: recovery.mark_commands
 -- other: at a restore; also those in flight, which a gateway would send again
 WITH locked AS MATERIALIZED (

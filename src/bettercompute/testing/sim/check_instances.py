@@ -34,6 +34,8 @@ class InstanceRules:
 
         The same holds for a guest that was moving live from a host which it has wrongly declared lost.
         """
+        self.declared_lost: set[str] = set()
+        """The hosts that it has declared lost although they were only cut off."""
         self.workflows = Counter[str]()
         """How often backups and moves have reached each state."""
         self.link = MemoryLink()

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Iterator
 
 from bettercompute.store.pending_reasons import ABANDONED_REASON
+from bettercompute.testing.sim import address_work
 from bettercompute.testing.sim.context import SimulationContext
 from bettercompute.testing.sim.invariants import TERMINAL_FROM
 from bettercompute.testing.sim.ledger import called_for
@@ -46,6 +47,7 @@ def unsettled(context: SimulationContext) -> list[tuple[str, str]]:
         *context.rollouts.unsettled(),
         *context.instances.unsettled(called_for(context.server) if context.scenario.work.live_moves else ()),
         *context.bookings.unsettled(),
+        *address_work.unsettled(context),
     ]
 
 

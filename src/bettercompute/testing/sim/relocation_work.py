@@ -122,6 +122,7 @@ async def _outage(context: SimulationContext, node_id: str) -> None:
         rows = context.ledger.rows["allocations"].values()
         context.bookings.cut_short |= {row["booking_id"] for row in rows if row["node_id"] == node_id} - {None}
         context.instances.repaired |= _leaving_live(context, node_id)
+        context.instances.declared_lost.add(node_id)
         request = partial(losses.declare, context.services, node_id=node_id, asked_by=OPERATOR, why="it is silent")
         await context.ask("lost", node_id, request)
     for instance_id in subjects:

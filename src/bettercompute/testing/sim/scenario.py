@@ -73,6 +73,8 @@ class Work:
     """Backups, moves, drains, and repairs after a host was cut off."""
     live_moves: bool = False
     """The hosts have a link, and running guests move over it."""
+    address_every_s: float = 0
+    """Floating addresses pass between instances."""
     gpu_fault_every_s: float = 0
     """GPUs fail, and the usage of bookings is checked in the end. The database must forget nothing."""
 

@@ -22,6 +22,7 @@ from bettercompute.testing.memory_gpus import MemoryGpus
 from bettercompute.testing.memory_host import MemoryHost, MemoryStore
 from bettercompute.testing.postgres import MEMORY
 from bettercompute.testing.sim import (
+    address_work,
     booking_work,
     convergence,
     failing_gpus,
@@ -128,6 +129,7 @@ async def _run(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> Outc
             await context.registrar.publish(context.operator)
             _populate(context)
             await instance_work.enable_hosts(context)
+            await address_work.add_network(context)
             settled_s = await _phases(context)
             violations = tuple(context.violations.found)
             await _end_processes(context)
@@ -267,6 +269,7 @@ async def _phases(context: SimulationContext) -> float | None:
         context.operator_process.spawn(failing_gpus.fail_for_ever(context)),
         context.operator_process.spawn(relocation_work.relocate_for_ever(context)),
         context.operator_process.spawn(work.rejoin_expired_for_ever(context)),
+        context.operator_process.spawn(address_work.assign_for_ever(context)),
     ]
     await _wait_unless_violated(context, asyncio.sleep(phases.calm_s))
     injectors = [asyncio.create_task(_inject(context, plan)) for plan in context.scenario.faults]

@@ -1,0 +1,107 @@
+"""An operator who passes floating addresses between instances, and the rule that one host answers for each."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+
+from bettercompute.capacity.addresses import parse_range
+from bettercompute.services.instances import floating_addresses, lookup, networks
+from bettercompute.services.instances.editing import Asker
+from bettercompute.store.database import Transaction
+from bettercompute.store.networks import Network
+from bettercompute.testing.sim.context import OPERATOR, SimulationContext
+
+__all__ = ["add_network", "assign_for_ever", "unsettled"]
+
+_NETWORK = Network(name="public", ranges=(parse_range("203.0.113.8/30"),))
+# Only the last is ever forced away, and may then have two hosts for a while.
+_ADDRESSES = {"patient": "203.0.113.8/32", "calm": "203.0.113.9/32", "hasty": "203.0.113.10/32"}
+_FORCED = "hasty"
+_RULE = "one host answers for an address"
+
+
+async def add_network(context: SimulationContext) -> None:
+    """Add the network, and the addresses of it."""
+    if context.scenario.work.address_every_s:
+        async with context.operator.transaction() as transaction:
+            await networks.add(context.services, transaction, _NETWORK, added_by=OPERATOR)
+            for name in _ADDRESSES:
+                await _request(context, transaction, verb="add", name=name)
+
+
+async def assign_for_ever(context: SimulationContext) -> None:
+    """Ask for one thing after another, and look at the hosts ten times a second."""
+    if context.scenario.work.address_every_s:
+        await asyncio.gather(_ask(context), _look(context))
+
+
+def unsettled(context: SimulationContext) -> Iterator[tuple[str, str]]:
+    """Yield the requests that have not ended, and the addresses that several guests still have."""
+    for row in context.ledger.rows["floating_addresses"].values():
+        if row["step"]:
+            yield "every address comes to rest", str(row)
+    for name, prefix in _ADDRESSES.items() if context.scenario.work.address_every_s else ():
+        if len(holders := _answering(context, prefix)) > 1 and not _is_reported(context, prefix):
+            yield _RULE, f"{name} stays with {holders}"
+
+
+async def _ask(context: SimulationContext) -> None:
+    rng = context.rng
+    while True:
+        await asyncio.sleep(rng.expovariate(1 / context.scenario.work.address_every_s))
+        rows = sorted(context.ledger.rows["instances"].items())
+        running = [key for (key,), row in rows if row["state"] == "running" and not row["part_of"]]
+        name = rng.choice(list(_ADDRESSES))
+        is_there = any(row["name"] == name for row in context.ledger.rows["floating_addresses"].values())
+        verb = rng.choice((*["assign"] * 12 * bool(running), "unassign", "remove")) if is_there else "add"
+        request = partial(_request, context, verb=verb, name=name, instance_id=rng.choice(running or [""]))
+        await context.ask(f"address-{verb}", name, request)
+
+
+async def _request(
+    context: SimulationContext, transaction: Transaction, *, verb: str, name: str, instance_id: str = ""
+) -> None:
+    asker = Asker(context=context.services, name=OPERATOR)
+    if verb == "add":
+        await floating_addresses.add(
+            asker, transaction, name, owner="", network=None, version=4, asked=_ADDRESSES[name]
+        )
+        return
+    address = await floating_addresses.find(transaction, name, owner="")
+    if verb == "remove":
+        await floating_addresses.remove(asker, transaction, address)
+    else:
+        instance = await lookup.find(transaction, instance_id) if verb == "assign" else None
+        await floating_addresses.assign(asker, transaction, address, instance, force=name == _FORCED)
+
+
+async def _look(context: SimulationContext) -> None:
+    before: dict[str, dict[str, str]] = {}
+    while True:
+        await asyncio.sleep(0.1)
+        for name, prefix in _ADDRESSES.items():
+            holders = _answering(context, prefix)
+            is_excused = name == _FORCED or not context.instances.repaired.isdisjoint(holders.values())
+            if len(holders) > 1 and not (is_excused or context.instances.declared_lost):
+                context.violations.add(_RULE, f"{name} is with {holders}")
+            if holders and holders != before.setdefault(name, holders):
+                before[name] = holders
+                context.frames.met["address-moved"] += 1
+
+
+def _answering(context: SimulationContext, prefix: str) -> dict[str, str]:
+    """Return the hosts on which a guest runs whose rules have an address, each with that instance."""
+    return {
+        node_id: host.guests[key].instance_id
+        for node_id, host in sorted(context.instances.hosts.items())
+        for key in sorted(host.running() & host.rules.keys() & host.taps.keys())
+        if any(one.prefix == prefix for one in host.rules[key].floating_addresses)
+    }
+
+
+def _is_reported(context: SimulationContext, prefix: str) -> bool:
+    """After a restore two entries may have one address. A condition then asks a person to assign it again."""
+    said = context.server.query("SELECT message FROM node_conditions WHERE status = 'true'")
+    return any(f"has {prefix.partition('/')[0]}," in row["message"] for row in said)
