@@ -1,0 +1,74 @@
+"""A customer connects its instances in the console, and a script fails its address over with the Python client."""
+
+import json
+
+import pytest
+from playwright.sync_api import expect
+
+from bettercompute.client import ApiError, Client
+from tests.e2e.conftest import dev_stack
+from tests.e2e.console.conftest import assert_accessible, sign_in
+from tests.e2e.console.steps import button, link, run_as_command, show, submit
+
+pytestmark = pytest.mark.foreign
+
+SETUP = """
+networks add public --range 203.0.113.10-203.0.113.50
+plans add small --vcpus 1 --memory 1GiB --network public
+customers add acme --plans small --quota networks=2,floating=1,ports=2
+capacity ports node-1 --address 192.0.2.10 --range 20000-29999
+instances create web --image demo --owner acme --plan small --node node-2 --wait 1m
+instances create db --image demo --owner acme --node node-1 --wait 1m
+"""
+
+
+@pytest.fixture(scope="module")
+def stack():
+    with dev_stack("--runtime", "files", "--nodes", "2") as running:
+        for line in SETUP.strip().splitlines():
+            running.run(*line.split())
+        yield running
+
+
+def test_a_customer_connects_its_instances_and_moves_an_address(stack, new_page):
+    made = stack.run("api-tokens", "create", "acme", "--role", "operator", "--owner", "acme", "--self-service", "--json")
+    token = json.loads(made.stdout)["token"]
+    page = sign_in(new_page(), stack, token=token, view="networks")
+    picture, dialog = page.get_by_role("table", name="networks of the instances"), page.get_by_role("dialog")
+    web, db = (picture.get_by_role("row").filter(has=page.get_by_role("link", name=name)) for name in ("web", "db"))
+
+    button(page, "Add a private network…").click()
+    submit(page, "Add", {"Name": "backend"})
+    expect(picture).to_contain_text("10.0.0.0/24")
+    for row, ports in ((web, ""), (db, "tcp/22")):
+        button(row, "Connect…").click()
+        dialog.get_by_label("In backend").check()
+        expect(dialog).to_contain_text("The guest is restarted")
+        submit(page, "Save", {"Public ports, behind NAT": ports})
+    expect(web).to_contain_text("10.0.0.1")
+    expect(db).to_contain_text("192.0.2.10:20000 to tcp/22")
+    button(page, "Add an address…").click()
+    submit(page, "Add", {"Name": "shop-ip"})
+    button(page, "Assign…").click()
+    dialog.get_by_label("To the instance").select_option(label="web")
+    submit(page, "Assign")
+    expect(web).to_contain_text("203.0.113.12 shop-ip")
+    assert "node-" not in page.content()
+    assert_accessible(page)
+
+    with Client(stack.ready["api"], token=token) as client:
+        assert client.addresses.assign("shop-ip", "db", wait="1m").instance_name == "db"
+        with pytest.raises(ApiError, match="quota floating"):
+            client.addresses.add("more")
+    expect(db).to_contain_text("203.0.113.12 shop-ip")
+    with Client(stack.ready["api"], token=stack.ready["operator_token"]) as client:
+        assert [one.instance_name for one in client.addresses.history("203.0.113.12")] == ["db", "web"]
+        assert client.capacity.ports("node-1").ports_used == 1
+
+    provider = sign_in(new_page(), stack, view="networks")
+    link(provider, "acme").click()
+    button(provider, "Unassign…").click()
+    run_as_command(stack, provider.get_by_role("dialog"))
+    expect(provider.get_by_text("unassigned")).to_be_visible()
+    show(provider, "networks")
+    assert_accessible(provider)
