@@ -1,7 +1,7 @@
 """From the start of `addresses assign` until the router hears from the address's new host.
 
 Everything is real, in the namespaces of tests/hosts, so it needs root and libvirt. The address passes back and forth
-between running guests of two hosts, with the old host's signature and with `--force`.
+between running guests of two hosts, with the old host's signature and with `--now`.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def measure(site: Any, provider: Any, second: Any, *, turns: int) -> Figures:
     """Return the medians, and the slowest handover."""
     waiting, forced = (
         [handover_s(site, provider, host, *flags) for _ in range(turns) for host in (second, provider)]
-        for flags in ((), ("--force",))
+        for flags in ((), ("--now",))
     )
     return {
         "handover_s": statistics.median(waiting),

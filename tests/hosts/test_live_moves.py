@@ -143,6 +143,17 @@ def test_a_guest_with_uefi_moves(pair, times):
     pair.provider.run("instances", "delete", "efi", *WAIT)
 
 
+def pci_buses(host):
+    """Return the bus and the kind of each device behind a port of the host's only guest, as the guest has them."""
+    domain = host.machine.virsh("list", "--name")
+
+    def numbered():
+        listed = host.machine.virsh("qemu-monitor-command", "--hmp", domain, "info pci")
+        return re.findall(r"Bus +([1-9]\d*), device.*\n.*PCI device (\S+)", listed)
+
+    return until(numbered, what="the firmware")
+
+
 def test_a_real_guest_has_its_private_card_on_each_host(pair):
     def bridged(host):
         listed = json.loads(host.machine.network.run("ip", "-json", "link"))
@@ -157,7 +168,9 @@ def test_a_real_guest_has_its_private_card_on_each_host(pair):
     until(lambda: bridged(old) == bridged(new) == ["bcpn", "bcvx"], what="the network")
     xml = new.machine.virsh("dumpxml", new.machine.virsh("list", "--name"))
     assert ("52:55:0a:00:00:02" in xml, "<mtu size='1350'/>" in xml, pair.echoes("goes")) == (True, True, True)
+    with_card = pci_buses(new)
     pair.provider.run("instances", "set", "goes", "--leave", "backend", "--restart", "--shutdown-timeout", "1s", *WAIT)
+    assert with_card[:-1] == pci_buses(new), "the card comes last, and moves no other device"
     until(lambda: (bridged(old), bridged(new)) == (["bcpn"], []), what="the end of the card")
     pair.provider.run("instances", "delete", "stays", "goes", *WAIT)
     pair.provider.run("networks", "remove", "backend", "--private")

@@ -108,6 +108,7 @@ async def test_the_new_host_gets_an_address_when_the_old_one_has_signed(shop, se
     assert "web has not let go of it" in (await shop.ask("GET", "addresses/shop-ip"))["message"]
     await served.sign("h1")
     await served.sign("h2")
+    assert "has not come yet" in await shop.refused("GET", "address-history", address=SHOP, at="2999-01-01T00:00:00Z")
     assert (await served.address(SHOP), await served.holders()) == (("assigned", "standby"), ["standby"])
     assert await served.events() == [("web", "h1"), ("standby", "h2")]
     assert await served.history() == [("standby", "h2", True), ("web", "h1", False)]
@@ -119,7 +120,7 @@ async def test_the_new_host_gets_an_address_when_the_old_one_has_signed(shop, se
 async def test_force_serves_one_owner_and_another_waits_for_the_dead_host(shop, served, end):
     await served.vanish("h1")
     await served.assign("standby")
-    assert "whose host is offline" in (await shop.ask("GET", "addresses/shop-ip"))["message"]
+    assert "`better-compute capacity lost h1`" in (await shop.ask("GET", "addresses/shop-ip"))["message"]
     await served.assign("standby", force=True)
     await served.sign("h2")
     assert (await served.address(), await served.holders()) == (("assigned", "standby"), ["standby"])
@@ -141,7 +142,7 @@ async def test_an_address_leaves_a_lost_instance_for_good(shop, served):
 
 async def test_an_address_outlives_its_instance(shop, served):
     await shop.ask("DELETE", "instances/web")
-    assert await served.address() == ("unassigned", None)
+    assert await served.address() == ("releasing", None)
     await served.assign("standby")
     assert await served.address() == ("waiting", "standby")
     await served.sign("h1")
@@ -271,6 +272,7 @@ async def test_what_cannot_work_is_refused_with_its_cure(shop, served):
         ({"network": "far", "version": 6}, "leave out --ipv6"),
         ({"network": "far", "address": SHOP}, "not of the network far"),
         ({"network": "far", "name": "six"}, "there is an address six"),
+        ({"address": "198.51.100.7", "version": 6}, "no IPv6 address"),
         ({"name": "1.2.3.4"}, "not a name for an address"),
     ):
         assert said in await shop.refused("POST", "addresses", {"name": "new", "owner": "acme", **fields})
@@ -344,7 +346,7 @@ async def test_a_port_is_one_instances_until_its_host_has_let_go(shop, site):
     for fields, said in (
         ({"publish": ["udp/1=20001"]}, "the port 20001 of 192.0.2.1 is in use: choose another from 20000 to 20002"),
         ({"publish": ["tcp/1=80"]}, "is not given out"),
-        ({"publish": ["tcp/1", "tcp/2"]}, "all ports of 192.0.2.1:20000-20002 are in use"),
+        ({"publish": ["tcp/1", "tcp/2"]}, "too few ports of 192.0.2.1:20000-20002 are free"),
         ({"publish": ["22"]}, "write tcp/22"),
     ):
         assert said in await shop.refused("PATCH", "instances/db", fields)
@@ -353,6 +355,10 @@ async def test_a_port_is_one_instances_until_its_host_has_let_go(shop, site):
     assert [port for *_, port in await site.publish("db", "tcp/1", "tcp/2")] == [20_002, 20_001]
     assert await site.history("192.0.2.1", port=20_001) == [("db", "h1", True), ("web", "h1", False)]
     assert "h1 gives out" in await shop.refused("POST", "capacity/h2/ports", {"address": "192.0.2.1", "range": "20002"})
+    assert "the network public has it" in await shop.refused(
+        "POST", "capacity/h2/ports", {"address": SHOP, "range": "1"}
+    )
+    assert "h1 has its public ports" in await shop.refused("PATCH", "networks/public", {"add_ranges": ["192.0.2.0/24"]})
     order = {"name": "new", "image": "demo", "publish": ["tcp/22"]}
     assert "gives a host public ports" in await shop.refused("POST", "instances", order | {"node_id": "h2"})
     assert "its own address" in await shop.refused("POST", "instances", order | {"network": "public"})
@@ -375,3 +381,5 @@ async def test_public_ports_change_hosts_only_when_that_is_asked_for(shop, site,
         await site.sign(node_id)
     assert await site.publish("web") == [("tcp", 22, "192.0.2.2", 20_002)]
     assert (await shop.ask("GET", "capacity/h1/ports"))["ports_used"] == 0
+    changes = await shop.database.query("SELECT payload::text FROM outbox WHERE payload ->> 'why' = 'it has moved'")
+    assert [json.loads(text)["after"] for (text,) in changes] == [{"ports": ["192.0.2.2:20002 to tcp/22"]}]

@@ -8,12 +8,12 @@ from tests.sim.conftest import explain, until_noticed
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed == 3 else pytest.mark.long) for seed in range(1, 301)]
+    "seed", [pytest.param(seed, marks=() if seed == 2 else pytest.mark.long) for seed in range(1, 301)]
 )
 def test_no_guest_runs_twice_loses_a_write_or_stays_off_unnoticed(simulate, seed):
     outcome = simulate("live-moves", seed)
     assert not outcome.violations, explain(outcome)
-    assert seed != 3 or (outcome.met["live-move-succeeded"] and outcome.met["handover-hit"])
+    assert seed != 2 or (outcome.met["live-move-succeeded"] and outcome.met["handover-hit"])
 
 
 def new_host_resumes_unasked(own, stage, troubled):

@@ -30,7 +30,7 @@ from bettercompute.models.fields import Id, Text
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.instances import drains, floating_addresses, lookup, ports
-from bettercompute.store import address_uses, instances
+from bettercompute.store import address_uses, controller_runs, instances
 from bettercompute.store import floating_addresses as stored
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.floating_addresses import Floating, Step
@@ -49,6 +49,7 @@ _Buyer = Annotated[Principal, Depends(require(Role.OPERATOR, customers=Customers
 _HostAdmin = Annotated[Principal, Depends(require(Role.ADMIN, LabelScope.BY_ID))]
 
 _BEFORE_ALL: Final = IPv4Network("0.0.0.0/32")
+_AHEAD_MS: Final = 60_000
 _BAD_CURSOR: Final = "after: invalid cursor; pass the previous page's `next` unchanged"
 # The reasons for which a guest runs without one of its floating addresses.
 _WITHHELD: Final = ("address-in-use", "no-uplink", "no-ipv6")
@@ -146,6 +147,8 @@ async def list_address_history(
     """List which instances have had a public address, the latest first. Entries are kept as long as deleted ones."""
     if after is not None and not (after.isascii() and after.isdigit() and len(after) < 19):
         raise refuse(Reason.BAD_REQUEST, _BAD_CURSOR)
+    if at is not None and at.timestamp() * 1000 > await controller_runs.now_ms(context.database) + _AHEAD_MS:
+        raise refuse(Reason.BAD_REQUEST, f"{at.isoformat()} has not come yet: check the year and the time zone")
     page = await address_uses.history(
         context.database,
         addresses.leases_around(address),
@@ -246,14 +249,12 @@ def _standing(address: Floating, involved: Sequence[Instance], caller: Principal
     """Return an address's state, instance and message. `involved` begins with its target, then its latest users."""
     target = next((one for one in involved if one.instance_id == address.target_id), None)
     holder = next((one for one in involved if floating.has(one.entry, address.prefix)), None)
+    last = next((one for one in involved if one is not target), None)
     if address.step is not Step.DONE and (holder is None or holder is not target):
-        last = next((one for one in involved if one is not target), None)
-        problem = "another instance has not let go of it"
-        if last is not None:
-            away = ", whose host is offline," if last.host_away_since_ms is not None else ""
-            problem = f"{last.entry.name}{away} has not let go of it"
-        cure = ": assign it with --force to go on without that" if last and target and not address.forced else ""
-        return "removing" if address.removing else "waiting", target, problem + cure
+        cure = "; --now goes on without that" if last and target and not address.forced else ""
+        return "removing" if address.removing else "waiting", target, _held_by(last, caller) + cure
+    if holder is None and last is not None and not address.problem:
+        return "releasing", None, _held_by(last, caller)
     if holder is None:
         problem = address.problem and (address.problem if caller.owner is None else "assign it again to see why")
         return "unassigned", None, problem and f"its last request was given up: {problem}"
@@ -262,3 +263,13 @@ def _standing(address: Floating, involved: Sequence[Instance], caller: Principal
     if holder.state in (State.STARTING, State.STOPPING):
         return "assigning", holder, "" if holder.host_away_since_ms is None else "its host is offline"
     return "assigned", holder, "" if holder.state is State.RUNNING else f"the instance is {holder.state}"
+
+
+def _held_by(last: Instance | None, caller: Principal) -> str:
+    if last is None:
+        return "an instance that is moving, or one of another owner, is in the way"
+    problem = f"{last.entry.name} has not let go of it"
+    if last.host_away_since_ms is None:
+        return problem
+    cure = f": bring {last.node_id} back, or run `better-compute capacity lost {last.node_id}`"
+    return f"{problem}, because its host is offline{cure if caller.owner is None else ''}"

@@ -49,7 +49,7 @@ def parse_wish(text: str) -> Wish:
     parts = _WISH.fullmatch(text.strip().lower())
     if parts is None or any(int(number) not in _PORTS for number in parts.groups()[1:] if number is not None):
         cure = "write tcp/22 or udp/53, or tcp/22=20022 to choose the public port too; ports go from 1 to 65535"
-        raise refuse(Reason.BAD_REQUEST, f"{shown(text)} is no port to publish: {cure}")
+        raise refuse(Reason.BAD_REQUEST, f"{shown(text)} is no port of a guest: {cure}")
     return Wish(parts[1], int(parts[2]), int(parts[3] or 0))
 
 

@@ -14,7 +14,7 @@ from bettercompute.models.addresses import AddressShape, AddressUseShape
 
 __all__ = ["Addresses"]
 
-_UNDER_WAY = ("waiting", "assigning")
+_UNDER_WAY = ("waiting", "assigning", "releasing")
 
 
 class Addresses(Area[Transport]):
@@ -67,10 +67,10 @@ class Addresses(Area[Transport]):
 
     @listing
     def history(
-        self, address: str, *, at: datetime | None = None, port: int | None = None
+        self, address: str, *, at: datetime | str | None = None, port: int | None = None
     ) -> AsyncGenerator[AddressUseShape]:
-        """List which instances have had a public address, the latest first. A time without a zone is local."""
-        moment = None if at is None else at.astimezone().isoformat()
+        """List which instances have had a public address, the latest first. A text needs a time zone."""
+        moment = at.astimezone().isoformat() if isinstance(at, datetime) else at
         return self._session.pages(AddressUseShape, "/v1/address-history", address=address, at=moment, port=port)
 
     async def _wait(self, sent: AddressShape, wanted: str, wait_ms: int | None) -> AddressShape:

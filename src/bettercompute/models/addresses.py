@@ -51,8 +51,8 @@ class AddressShape(Model):
     """The address itself. Of IPv6, the first in `prefix`."""
     prefix: str
     """All that is routed to the guest, in CIDR form."""
-    state: Annotated[str, OneOf(("unassigned", "waiting", "assigning", "assigned", "failed", "removing"))]
-    """`waiting`: another instance or its host has not let go. `assigning`: the new host has not confirmed."""
+    state: Annotated[str, OneOf(("unassigned", "waiting", "assigning", "assigned", "failed", "releasing", "removing"))]
+    """`waiting`, `releasing`, `removing`: its last host has not let go. `assigning`: the new one has not confirmed."""
     message: str
     """What it waits for, or why its last request has failed. May be empty."""
     instance_id: str | None

@@ -31,7 +31,9 @@ def stack():
 
 
 def test_a_customer_connects_its_instances_and_moves_an_address(stack, new_page):
-    made = stack.run("api-tokens", "create", "acme", "--role", "operator", "--owner", "acme", "--self-service", "--json")
+    made = stack.run(
+        "api-tokens", "create", "acme", "--role", "operator", "--owner", "acme", "--self-service", "--json"
+    )
     token = json.loads(made.stdout)["token"]
     page = sign_in(new_page(), stack, token=token, view="networks")
     picture, dialog = page.get_by_role("table", name="networks of the instances"), page.get_by_role("dialog")

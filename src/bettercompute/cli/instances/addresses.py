@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Mapping
 from datetime import datetime
@@ -18,6 +19,8 @@ from bettercompute.cli.instances.options import NoWait, OverQuota, Wait, given
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, parse_past
+from bettercompute.errors import Refused
+from bettercompute.protocol.statuses import Reason
 from bettercompute.text.quantities import format_duration
 
 __all__ = ["app", "ports"]
@@ -26,7 +29,8 @@ app = typer.Typer(no_args_is_help=True, help="Public addresses that belong to an
 
 _Name = Annotated[str, typer.Argument(help="Its name as `addresses list` shows it, or the address itself.")]
 _Owner = Annotated[str | None, typer.Option(help="The customer whose address it is.")]
-_UNDER_WAY: Final = ("waiting", "assigning")
+_EPHEMERAL_FROM: Final = 32_768
+_UNDER_WAY: Final = ("waiting", "assigning", "releasing")
 
 
 @app.command()
@@ -63,7 +67,7 @@ def assign(
     name: _Name,
     instance: Annotated[str, typer.Argument(help="An instance of the address's owner.")],
     force: Annotated[
-        bool, typer.Option("--force", help="Do not wait for the host of its last instance, which may be dead.")
+        bool, typer.Option("--now", "--force", help="Do not wait for the host of its last instance, which may be dead.")
     ] = False,
     owner: _Owner = None,
     wait: Wait = None,
@@ -75,7 +79,7 @@ def assign(
     \b
     Examples:
       better-compute addresses assign shop-ip web-1 --wait 1m
-      better-compute addresses assign shop-ip standby --force --wait 1m
+      better-compute addresses assign shop-ip standby --now --wait 1m
     """
     client = ApiClient.from_environment(api)
     sent = post(client, _target(name, owner, "assign"), {"instance": instance, "force": force})
@@ -105,10 +109,10 @@ def list_addresses(owner: _Owner = None, api: Api = None, json: Json = False, wi
         for address in found:
             output.print_json(address)
         return
-    fields = ("name", "address", "state", "instance_name", "owner", "network")
+    fields = ("state", "instance_name", "owner", "network")
     output.print_table(
         ("name", "address", Column(name="state", state=True), "instance", "owner", "network"),
-        ([one[field] for field in fields] for one in found),
+        ([one["name"], _shown(one), *(one[field] for field in fields)] for one in found),
         wide=wide,
         empty="no floating addresses: `better-compute addresses add NAME` adds one",
     )
@@ -136,7 +140,7 @@ def remove(
     name: Annotated[list[str], typer.Argument(help="As `addresses list` shows it; one or several.")],
     owner: _Owner = None,
     yes: Yes = False,
-    _wait: NoWait = None,
+    wait: Wait = None,
     api: Api = None,
     json: Json = False,
 ) -> None:
@@ -146,19 +150,30 @@ def remove(
         lines = [f"  {_summary(client.get(_target(one, owner)))}" for one in name]
         confirm("\n".join(["This gives up for good:", *lines]))
 
-    def remove_one(one: str) -> None:
+    def remove_one(one: str) -> bool:
+        left = client.get(_target(one, owner))
         client.delete(_target(one, owner))
-        output.print_done("name", one, "removed", json=json)
+        for _ in polls(until_s=time.monotonic() + (wait or 0) / 1000):
+            try:
+                left = client.get(_target(one, owner))
+            except Refused as refusal:
+                if refusal.reason != Reason.NOT_FOUND:
+                    raise
+                output.print_done("name", one, "removed", json=json)
+                return True
+        _print(left, json=json)
+        return wait is None
 
-    if exit_code := send_each(name, remove_one)[1]:
-        raise typer.Exit(exit_code)
+    done, exit_code = send_each(name, remove_one)
+    if exit_code or not all(done):
+        raise typer.Exit(exit_code or output.EXIT_FAILED)
 
 
 @app.command()
 def history(
     address: Annotated[str, typer.Argument(help="Any public address of an instance, or a host's with public ports.")],
     at: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Only who had it then, e.g. 2027-01-05T14:30:00Z, or 2h ago.")
+        str | None, typer.Option(metavar="TIME", help="Only who had it then, e.g. 2026-12-24T14:30:00Z, or 2h ago.")
     ] = None,
     port: Annotated[int | None, typer.Option(min=1, max=65_535, help="Of a host's ports, only this one.")] = None,
     api: Api = None,
@@ -169,10 +184,12 @@ def history(
 
     \b
     Examples:
-      better-compute addresses history 203.0.113.9 --at 2027-01-05T14:30:00Z
+      better-compute addresses history 203.0.113.9 --at 2026-12-24T14:30:00Z
       better-compute addresses history 192.0.2.10 --port 20000
     """
     moment = None if at is None else parse_past(at, now=datetime.now().astimezone()).isoformat()
+    if with_port := re.fullmatch(r"([0-9.]+):([0-9]{1,5})", address.strip()):
+        address, port = with_port[1], int(with_port[2])
     found = ApiClient.from_environment(api).pages("/v1/address-history", address=address, port=port, at=moment)
     if json:
         for use in found:
@@ -188,15 +205,16 @@ def history(
             for one in found
         ),
         wide=wide,
-        empty=f"no instance had {output.one_line(address)}{' then' if at else ''}",
+        empty=f"no instance had {output.one_line(address)}{f' at {moment[:19]}{moment[-6:]}' if moment else ''}",
     )
 
 
 def ports(
     node: Annotated[str, typer.Argument(help="The host.")],
     address: Annotated[str | None, typer.Option(help="The IPv4 address at which clients reach it.")] = None,
-    within: Annotated[str | None, typer.Option("--range", metavar="FIRST-LAST", help="Such as 20000-29999.")] = None,
-    off: Annotated[bool, typer.Option("--off", help="Give out no more ports.")] = False,
+    within: Annotated[
+        str | None, typer.Option("--range", metavar="FIRST-LAST", help="Such as 20000-29999, or `none`.")
+    ] = None,
     _wait: NoWait = None,
     api: Api = None,
     json: Json = False,
@@ -207,10 +225,11 @@ def ports(
     Example:
       better-compute capacity ports host-1 --address 192.0.2.10 --range 20000-29999
     """
-    if (address is None) != (within is None) or (off and address is not None):
-        raise typer.BadParameter("give both --address and --range, or only --off")
+    is_off = within is not None and within.lower() == "none"
+    if (address is None) != (within is None or is_off):
+        raise typer.BadParameter("give both --address and --range, or only `--range none`")
     client, path = ApiClient.from_environment(api), path_of("capacity", node, "ports")
-    if off:
+    if is_off:
         client.delete(path)
     found = client.get(path) if address is None else post(client, path, {"address": address, "range": within})
     if json:
@@ -220,6 +239,10 @@ def ports(
     else:
         used = f"{found['ports_used']:,} of {found['ports_total']:,} in use"
         output.console.print(f"{found['node_id']}: {found['address']}, ports {found['range']}, {used}")
+        if address is not None and int(found["range"].partition("-")[2]) >= _EPHEMERAL_FROM:
+            output.note(
+                f"Linux takes ports from {_EPHEMERAL_FROM} on for the host's own connections: better stay below"
+            )
 
 
 def _target(name: str, owner: str | None, *action: str) -> str:
@@ -245,7 +268,11 @@ def _why_not(address: Mapping[str, Any], *, waited_ms: int) -> str:
 def _summary(address: Mapping[str, Any]) -> str:
     link = {"waiting": "for", "failed": "at"}.get(address["state"], "to")
     where = f" {link} {address['instance_name']}" if address["instance_name"] else ""
-    return f"{address['name']}: {address['address']}, {address['state']}{where}"
+    return f"{address['name']}: {_shown(address)}, {address['state']}{where}"
+
+
+def _shown(address: Mapping[str, Any]) -> str:
+    return str(address["prefix"]).removesuffix("/32")
 
 
 def _print(address: Mapping[str, Any], *, json: bool) -> None:

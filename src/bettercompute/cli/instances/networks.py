@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any
 
 import typer
@@ -15,6 +16,8 @@ from bettercompute.cli.instances.changes import post, remove_each
 from bettercompute.cli.instances.options import NoWait, OverQuota, given, split
 from bettercompute.cli.instances.private_networks import Owner, Private
 from bettercompute.cli.options import Api, Json, Wide
+from bettercompute.errors import Refused
+from bettercompute.protocol.statuses import Reason, refuse
 
 __all__ = ["app"]
 
@@ -68,7 +71,8 @@ def add(
         "selector": selector,
         "nameservers": split(nameservers),
     }
-    network = post(ApiClient.from_environment(api), "/v1/networks", given(request))
+    with _or_private():
+        network = post(ApiClient.from_environment(api), "/v1/networks", given(request))
     if json:
         output.print_json(network)
         return
@@ -124,6 +128,17 @@ def set_network(
         output.note("new instances get these name servers; in an existing guest, change them by hand")
 
 
+@contextlib.contextmanager
+def _or_private() -> Iterator[None]:
+    """A customer may have private networks, and no others."""
+    try:
+        yield
+    except Refused as refusal:
+        if refusal.reason != Reason.ACCESS_DENIED:
+            raise
+        raise refuse(Reason.ACCESS_DENIED, f"{refusal.message}; for a private network, add --private") from None
+
+
 def _warn_of_whole_subnets(network: Mapping[str, Any], ranges: Iterable[str]) -> None:
     if not network["nat"] and any(re.fullmatch(r"[0-9.]+/([12]?[0-9]|30)", text) for text in ranges):
         output.note(
@@ -172,7 +187,7 @@ def list_networks(
             for network in found
         ),
         wide=wide,
-        empty="no networks: `better-compute networks add` adds one",
+        empty="no networks: `better-compute networks add` adds one; --private lists private ones",
     )
 
 
@@ -188,7 +203,8 @@ def show(
     if private or owner is not None:
         private_networks.show(ApiClient.from_environment(api), name, owner=owner, json=json)
         return
-    network = ApiClient.from_environment(api).get(path_of("networks", name))
+    with _or_private():
+        network = ApiClient.from_environment(api).get(path_of("networks", name))
     if json:
         output.print_json(network)
         return

@@ -24,7 +24,13 @@ def summary(instance: Mapping[str, Any]) -> str:
     if instance["state"] == "deleted":
         return f"{instance['name']}: deleted"
     where = f" on {instance['node_id']}" if instance["node_id"] else ""
-    return ", ".join([f"{instance['name']}: {instance['state']}{where}", *instance["addresses"], *ports_of(instance)])
+    private = (f"{one['address'].partition('/')[0]} in {one['name']}" for one in instance.get("private_networks", ()))
+    reached_at = (*_on_first_card(instance), *private, *ports_of(instance))
+    return ", ".join([f"{instance['name']}: {instance['state']}{where}", *reached_at])
+
+
+def _on_first_card(instance: Mapping[str, Any]) -> list[str]:
+    return [*instance["addresses"], *(one["address"] for one in instance.get("floating_addresses", ()))]
 
 
 def ports_of(instance: Mapping[str, Any]) -> list[str]:
@@ -57,7 +63,9 @@ def print_list(instances: Iterable[Mapping[str, Any]], *, wide: bool, empty: str
         "created_at": Column(name="created", show=relative),
         "instance_id": "id",
     }
-    cells = ({**one, "addresses": output.cell(one["addresses"]), "notes": ", ".join(_notes(one))} for one in instances)
+    cells = (
+        {**one, "addresses": output.cell(_on_first_card(one)), "notes": ", ".join(_notes(one))} for one in instances
+    )
     output.print_table(
         list(columns.values()), ([row[name] for name in columns] for row in cells), wide=wide, empty=empty
     )

@@ -237,7 +237,7 @@ function assignDialog(address, instances) {
       checkbox("Do not wait for the host of its last instance", values, "force"),
       h("p", null, "No guest is restarted. In the guest, run ", h("code", null, guest_command)),
     ],
-    command: () => addressCommand(address, "assign", values.instance, ...values.force ? ["--force"] : []),
+    command: () => addressCommand(address, "assign", values.instance, ...values.force ? ["--now"] : []),
     submit: (key) => ask(whose(`/v1/addresses/${name}/assign`, owner), { method: "POST", body: values, key }),
   });
 }

@@ -127,8 +127,8 @@ def domain_xml(
             # libvirt adds vhost wherever the host has it.
             _add(interface, "driver", queues=plan.tap.queues)
         _add(interface, "rom", enabled="no")
-    _add_private_cards(devices, entry)
     _add_cards(devices, cards)
+    _add_private_cards(devices, entry, first_port=len(cards) + 1)
     serial = _add(devices, "serial", type="unix")
     _add(serial, "source", mode="bind", path=serial_socket)
     _add(serial, "log", file=serial_log, append="on")
@@ -204,16 +204,19 @@ def _add_firmware(domain: Element, plan: Plan, cards: Sequence[Card]) -> None:
             _add(arguments, "qemu:arg", value=argument)
 
 
-def _add_private_cards(devices: Element, entry: messages.InstanceSpec) -> None:
-    for card in entry.private_cards:
+def _add_private_cards(devices: Element, entry: messages.InstanceSpec, *, first_port: int) -> None:
+    """Give each card a port behind all others. On the root bus, Linux would find it first and call it eth0."""
+    for port, card in enumerate(entry.private_cards, first_port):
+        # With a place that libvirt chooses, the port would move the disks to other PCI addresses.
+        controller = _add(devices, "controller", type="pci", index=port, model="pcie-root-port")
+        _add(controller, "address", type="pci", domain=0, bus=0, slot=17 + card.slot, function=0)
         interface = _add(devices, "interface", type="ethernet")
         _add(interface, "mac", address=private_cards.mac_address(card))
         _add(interface, "target", dev=private_cards.tap_name(entry.allocation_id, card), managed="no")
         _add(interface, "model", type="virtio")
         _add(interface, "mtu", size=private_cards.MTU)
         _add(interface, "rom", enabled="no")
-        # With a place that libvirt chooses, the card would move the disks to other PCI addresses.
-        _add(interface, "address", type="pci", domain=0, bus=0, slot=17 + card.slot, function=0)
+        _add(interface, "address", type="pci", domain=0, bus=port, slot=0, function=0)
 
 
 def _add_cards(devices: Element, cards: Sequence[Card]) -> None:

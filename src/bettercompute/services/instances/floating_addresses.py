@@ -46,16 +46,21 @@ async def add(
     """Give an owner an address of a public network: the one that is asked for, or else a free one."""
     entries.check_owner(owner)
     customer = await owners.admit(transaction, owner)
-    pool = await _pool(transaction, network, ordered_by=customer, is_customer=asker.is_customer)
     wished = addresses.leases_around(asked) if asked else []
+    if wished and wished[0].version < version:
+        raise refuse(Reason.BAD_REQUEST, f"{asked} is no IPv6 address: leave out --ipv6 or --address")
     version = wished[0].version if wished else version
+    for other in await stored.named(transaction, name, owner=owner):
+        cure = "wait until its last host has let go of it" if other.removing else "remove it first"
+        raise refuse(Reason.CONFLICT, f"there is an address {name} already: choose another name, or {cure}")
+    pool = await _pool(transaction, network, wished, ordered_by=customer, is_customer=asker.is_customer)
     if not asker.over_quota:
         await owners.check_quota(transaction, customer, Holding(floating=1, addresses=int(version == 4)))
     id_of = partial(floating.id_of, owner=owner, name=name)
     prefix = await networks.lease_floating(transaction, pool, version=version, among=wished, owner=owner, id_of=id_of)
     address = Floating(prefix=prefix, address_id=id_of(prefix), owner=owner, name=name, network=pool)
     if not await stored.insert(transaction, address):
-        raise refuse(Reason.CONFLICT, f"there is an address {name} already: choose another name, or remove it first")
+        raise refuse(Reason.CONFLICT, f"the address {name} has just been added: choose another name")
     await intervals.change(transaction, begun=[Change(_interval(address))])
     await _record(asker, transaction, address, "add")
     return (await stored.get(transaction, [prefix]))[prefix]
@@ -162,22 +167,27 @@ async def _doubled(queries: Queries, held: Mapping[Lease, messages.InstanceSpec]
     ]
 
 
-async def _pool(queries: Queries, name: str | None, *, ordered_by: Customer | None, is_customer: bool) -> str:
+async def _pool(
+    queries: Queries, name: str | None, wished: Sequence[Lease], *, ordered_by: Customer | None, is_customer: bool
+) -> str:
     """Return the network. A customer has those of the plans that it may order."""
     found: Sequence[Network] = [one for one in await pools.page(queries) if not one.nat]
     if is_customer:
         plans = [await catalog.plan(queries, plan) for plan in (ordered_by.plans if ordered_by else ())]
         found = [one for one in found if any(plan is not None and plan.network == one.name for plan in plans)]
     names = [one.name for one in found]
+    giving = (one.name for one in found if any(within.gives(lease) for within in one.ranges for lease in wished))
+    name = name or next(giving, None)
     if name in names or (name is None and len(names) == 1):
         return name or names[0]
     problem = "a floating address needs a public network" if name is None else f"{shown(name)} is no public network"
+    problem += " of your plans" if is_customer else ""
     if names:
         raise refuse(Reason.BAD_REQUEST, f"{problem}: give --network with one of {', '.join(names[:10])}")
     raise refuse(
         Reason.CONFLICT,
         f"{problem}: `better-compute networks add` adds one",
-        for_customer="none of your plans has public addresses: ask your provider",
+        for_customer="none of your plans has public addresses: ask your provider to add the address for you",
     )
 
 
@@ -243,10 +253,9 @@ async def _advance(asker: Asker, transaction: Transaction, address: Floating) ->
     if address.removing and not is_held:
         await stored.delete(transaction, prefix)
         await pools.release(transaction, instance_id=address.address_id)
-    else:
-        await stored.update(
-            transaction, replace(address, step=step or (Step.WAITING if address.removing else Step.DONE))
-        )
+        return
+    step = step or (Step.WAITING if address.removing else Step.DONE)
+    await stored.update(transaction, replace(address, step=step, target_id=step and address.target_id))
 
 
 async def _edit(asker: Asker, transaction: Transaction, instance: Instance, address: Floating, *, keeps: bool) -> None:

@@ -17,7 +17,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import recovery
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import floating_addresses, networks
+from bettercompute.store import address_uses, floating_addresses, networks
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.networks import Network
 from bettercompute.text.quoting import shown
@@ -54,6 +54,7 @@ async def add(context: ServiceContext, transaction: Transaction, network: Networ
     if len(others) >= NETWORKS_MAX:
         raise refuse(Reason.CONFLICT, f"there are {NETWORKS_MAX} networks, which is the limit: remove one first")
     addresses.check_apart(network.ranges, others)
+    await _check_no_ports(transaction, network.ranges)
     await networks.insert(transaction, network, created_by=added_by)
     await _record(context, transaction, network, actor=added_by, action="network.add")
 
@@ -83,6 +84,7 @@ async def change(
             f"{addresses.RANGES_MAX}: {'add another network' if kept or new else 'remove the network instead'}",
         )
     addresses.check_apart(new, {other.name: other.ranges for other in await networks.page(transaction)} | {name: kept})
+    await _check_no_ports(transaction, new)
     network = replace(
         before, ranges=(*kept, *new), nameservers=before.nameservers if nameservers is None else nameservers
     )
@@ -90,6 +92,12 @@ async def change(
         await networks.update(transaction, network, removed=removed_ranges)
         await _record(context, transaction, network, actor=changed_by, action="network.change")
     return network
+
+
+async def _check_no_ports(queries: Queries, ranges: Sequence[Range]) -> None:
+    for node_id, (within, _) in (await address_uses.port_ranges(queries, None)).items():
+        if any(one.overlaps(addresses.parse_range(within.address)) for one in ranges):
+            raise refuse(Reason.CONFLICT, f"{node_id} has its public ports at {within.address}: leave that address out")
 
 
 async def _check_removable(queries: Queries, network: Network, ranges: Sequence[Range]) -> None:
@@ -250,7 +258,8 @@ async def _take(
         await networks.release(transaction, instance_id=passer)
     if found is None:
         if not passed:
-            raise refuse(Reason.NO_ROOM, _exhausted(name, ranges))
+            sold_out = "addresses are sold out at the moment: try again later, or ask your provider"
+            raise refuse(Reason.NO_ROOM, _exhausted(name, ranges), for_customer=sold_out)
         await networks.take(transaction, found := passed[0], network=name, instance_id=id_of(found))
     return found
 
@@ -282,7 +291,7 @@ async def _next_lease(queries: Queries, ranges: Sequence[Range]) -> Lease | None
 def _exhausted(name: str, ranges: Sequence[Range]) -> str:
     return (
         f"the network {name} has no free IPv{ranges[0].version} address: all {sum(one.count for one in ranges)} are "
-        "in use; delete an instance, or add a network with `better-compute networks add`"
+        "in use; delete an instance or a floating address, or add a network with `better-compute networks add`"
     )
 
 
@@ -295,7 +304,8 @@ async def find(queries: Queries, name: str) -> Network:
 
 
 def _no_network(name: str) -> Refused:
-    return refuse(Reason.NOT_FOUND, f"no network {shown(name)}: `better-compute networks list` shows all networks")
+    cure = "`better-compute networks list` shows all networks; a private one goes with --private, or with --join"
+    return refuse(Reason.NOT_FOUND, f"no network {shown(name)}: {cure}")
 
 
 async def _record(context: ServiceContext, queries: Queries, network: Network, *, actor: str, action: str) -> None:

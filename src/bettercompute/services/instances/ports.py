@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from bettercompute.capacity import floating, placement, published_ports
+from bettercompute.capacity import addresses, floating, placement, published_ports
 from bettercompute.capacity.placement import Demand
 from bettercompute.capacity.published_ports import PortRange, Wish
 from bettercompute.errors import Refused
@@ -14,7 +14,7 @@ from bettercompute.protocol.limits import MAX_PUBLISHED_PORTS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import address_uses
+from bettercompute.store import address_uses, networks
 from bettercompute.store.database import Queries, Transaction
 
 __all__ = ["follow", "not_behind_nat", "publish", "set_range", "steer", "unpublish"]
@@ -27,6 +27,13 @@ async def set_range(
     if await room.lock_host(transaction, node_id, mark=False) is None:
         cure = f"first run `better-compute capacity enable {node_id}`"
         raise refuse(Reason.CONFLICT, f"node {node_id} was never enabled for instances: {cure}")
+    if within is not None:
+        await networks.lock_all(transaction)
+        own = addresses.parse_range(within.address)
+        for network in await networks.page(transaction):
+            if any(one.overlaps(own) for one in network.ranges):
+                problem = f"{within.address} is for instances, because the network {network.name} has it"
+                raise refuse(Reason.CONFLICT, f"{problem}: give the host's own address")
     if other := await address_uses.set_port_range(transaction, node_id, within):
         raise refuse(Reason.CONFLICT, f"{other} gives out some of {within} already: choose another address or range")
     details = {"range": "" if within is None else str(within)}
@@ -61,7 +68,8 @@ async def publish(queries: Queries, entry: messages.InstanceSpec, texts: Sequenc
             ports.check_free(wish)
         if not ports.give(wish):
             cure = f"unpublish one, or widen the range with `better-compute capacity ports {node_id}`"
-            raise refuse(Reason.NO_ROOM, f"all ports of {ports.within} are in use: {cure}")
+            sold_out = f"too few public ports are left for instance {entry.name}: unpublish one, or ask your provider"
+            raise refuse(Reason.NO_ROOM, f"too few ports of {ports.within} are free: {cure}", for_customer=sold_out)
     if len(entry.ports) > MAX_PUBLISHED_PORTS:
         raise refuse(Reason.CONFLICT, f"an instance can have {MAX_PUBLISHED_PORTS} public ports: unpublish some first")
 

@@ -94,8 +94,8 @@ async def find(queries: Queries, name: str, *, owner: str | None) -> PrivateNetw
         raise refuse(Reason.CONFLICT, f"several owners have a private network {name}: add --owner")
     if not found:
         whose = "there is" if owner is None else f"{shown(owner)} has" if owner else "instances without an owner have"
-        option = f" --owner {owner}" if owner else ""
-        cure = f"`better-compute networks add NAME --private{option} --range 10.0.0.0/24` adds one"
+        cure = "`better-compute networks list --private` shows them, and `networks add --private` adds one"
+        cure += "; a customer's needs --owner" if owner == "" else ""
         raise refuse(Reason.NOT_FOUND, f"{whose} no private network {shown(name)}: {cure}")
     return found[0]
 

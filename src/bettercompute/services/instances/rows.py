@@ -74,7 +74,7 @@ async def write(
     for item in changed:
         entry, old = item.entry, before.get(item.entry.instance_id)
         if entry.instance_id not in wholes:
-            await uses.announce_moves(context, transaction, item, node_id=node_id, before=old)
+            await uses.announce_moves(context, transaction, item, node_id=node_id, before=old, by=created_by)
         state, old_state = state_of(wanted=entry.state, reported=item.reported), None if old is None else old.state
         if old is not None and (state, entry.instance_id, node_id) == (old.state, old.instance_id, old.node_id):
             continue

@@ -7,7 +7,7 @@ from ipaddress import ip_network
 from typing import Final
 
 from bettercompute import telemetry
-from bettercompute.capacity import floating
+from bettercompute.capacity import floating, published_ports
 from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State, state_of
 from bettercompute.protocol import messages
@@ -40,15 +40,24 @@ async def follow(transaction: Transaction, items: Sequence[Learned], *, wholes: 
 
 
 async def announce_moves(
-    context: ServiceContext, transaction: Transaction, item: Learned, *, node_id: str, before: Instance | None
+    context: ServiceContext, transaction: Transaction, item: Learned, *, node_id: str, before: Instance | None, by: str
 ) -> None:
-    """Tell of each floating address that has come to an instance, or with it to another host.
+    """Tell of floating addresses that have come to an instance or its new host, and of the ports that it has there.
 
     A webhook may change a route for it, so a host's word is not enough.
     """
+    if item.adopted:
+        return
     entry = item.entry
+    if before is not None and before.entry.allocation_id != entry.allocation_id and before.entry.ports != entry.ports:
+        old, new = ({"ports": list(map(published_ports.text_of, one.ports))} for one in (before.entry, entry))
+        subject = {"instanceId": entry.instance_id, "name": entry.name, "owner": entry.owner, "nodeId": node_id}
+        changed = {"reference": entry.reference, "by": by, "why": "it has moved", "before": old, "after": new}
+        await context.announce(
+            transaction, telemetry.EVENT_INSTANCE_SETTINGS_CHANGED, subject | changed, node_id=node_id
+        )
     had = () if before is None or before.node_id != node_id else [one.prefix for one in before.entry.floating_addresses]
-    for one in () if item.adopted else entry.floating_addresses:
+    for one in entry.floating_addresses:
         if one.prefix not in had:
             payload = {"name": one.name, "prefix": one.prefix, "network": one.network, "owner": entry.owner}
             payload |= {"instanceId": entry.instance_id, "instanceName": entry.name, "nodeId": node_id}

@@ -19,7 +19,7 @@ ON CONFLICT DO NOTHING;
 SELECT u.use_id, u.prefix, u.protocol, u.port, coalesce(i.part_of, i.instance_id, u.instance_id) AS instance_id, u.name,
        u.owner, u.node_id, to_ms(u.since) AS since_ms, NULL::bigint AS until_ms
   FROM address_uses u LEFT JOIN instances i USING (allocation_id)
- WHERE u.prefix = ANY (:prefixes::cidr[]) AND u.until IS NULL ORDER BY u.use_id;
+ WHERE u.prefix = ANY (:prefixes::cidr[]) AND u.until IS NULL AND u.port = 0 ORDER BY u.use_id;
 
 -- name: address_uses.history
 -- other: read

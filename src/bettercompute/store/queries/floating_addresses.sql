@@ -49,7 +49,7 @@ SELECT f.prefix FROM floating_addresses f
  WHERE f.step <> ''
    AND (f.step = 'dropping' OR NOT EXISTS (
          SELECT FROM address_uses u
-          WHERE u.prefix = f.prefix AND u.until IS NULL AND u.instance_id <> f.target_id
+          WHERE u.prefix = f.prefix AND u.until IS NULL AND u.port = 0 AND u.instance_id <> f.target_id
             AND CASE WHEN u.owner = f.owner THEN NOT f.forced ELSE NOT f.removing END))
  ORDER BY f.prefix LIMIT :page_size;
 
