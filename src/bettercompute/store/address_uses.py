@@ -78,11 +78,10 @@ async def port_ranges(queries: Queries, node_ids: Sequence[str] | None) -> dict[
 
 
 async def set_port_range(transaction: Transaction, node_id: str, within: PortRange | None) -> str | None:
-    """Give a locked host a range, or none. If another host has some of those ports, return that host instead."""
+    """Give a locked host a range, under `networks.lock_all`, or none. Return any other host that has some of it."""
     if within is None:
         await transaction.execute("address_uses.delete_range", node_id=node_id)
         return None
-    await transaction.execute("address_uses.lock_ranges")
     if other := await transaction.fetch_one("address_uses.overlapping_range", node_id=node_id, **within._asdict()):
         return str(other["node_id"])
     await transaction.execute("address_uses.put_range", node_id=node_id, **within._asdict())

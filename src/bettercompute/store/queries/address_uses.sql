@@ -51,13 +51,9 @@ SELECT r.node_id, host(r.address) AS address, r.first, r.last,
   FROM port_ranges r WHERE :node_ids::text[] IS NULL OR r.node_id = ANY (:node_ids::text[]);
 
 -- name: address_uses.overlapping_range
--- other: under the lock of all ranges
+-- other: under networks.lock_all
 SELECT node_id FROM port_ranges
  WHERE address = :address::text::inet AND first <= :last AND last >= :first AND node_id <> :node_id LIMIT 1;
-
--- name: address_uses.lock_ranges
--- other: one range is set at a time, so that no two overlap; taken after the host's lock
-SELECT pg_advisory_xact_lock(hashtextextended('port-ranges', 1)) AS locked;
 
 -- name: address_uses.put_range
 -- other: under the host's lock
