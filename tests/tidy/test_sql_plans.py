@@ -177,6 +177,11 @@ INSERT INTO private_networks (network_id, owner, name, range, number, created_by
   SELECT 'p' || i, 'o' || i % 5000, 'net' || i, '10.0.0.0/24', i, 'ops' FROM generate_series(1, {NODES}) i;
 INSERT INTO private_members SELECT 'p' || i, '10.0.0.1', 'i' || i FROM generate_series(1, {NODES}) i;
 INSERT INTO private_hosts SELECT 'p' || i, 'n' || i, 'x' FROM generate_series(1, {NODES}) i;
+INSERT INTO floating_addresses (prefix, address_id, owner, name, network)
+  SELECT ('11.0.0.0'::inet + i)::cidr, 'f' || i, 'o' || i % 5000, 'ip' || i, 'public' FROM generate_series(1, {NODES}) i;
+INSERT INTO address_uses (prefix, port, allocation_id, instance_id, name, owner, node_id, until)
+  SELECT ('11.0.0.0'::inet + i)::cidr, i % 2, 'a' || i, 'i' || i, 'vm', 'o' || i % 5000, 'n' || i,
+         CASE WHEN i % 3 = 0 THEN now() END FROM generate_series(1, {NODES}) i;
 INSERT INTO usage SELECT 'a' || i, current_date - i % 400, 'i' || i, 1, 1, 1, 1 FROM generate_series(1, {NODES}) i;
 INSERT INTO instance_samples SELECT compute_now(), 1, 1, 1, 1, 1, 1, 0, instance_id FROM instances;
 INSERT INTO images (name, owner, url, sha256, format, firmware, created_by, backup_of)
