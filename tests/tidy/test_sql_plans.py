@@ -178,7 +178,8 @@ INSERT INTO private_networks (network_id, owner, name, range, number, created_by
 INSERT INTO private_members SELECT 'p' || i, '10.0.0.1', 'i' || i FROM generate_series(1, {NODES}) i;
 INSERT INTO private_hosts SELECT 'p' || i, 'n' || i, 'x' FROM generate_series(1, {NODES}) i;
 INSERT INTO floating_addresses (prefix, address_id, owner, name, network)
-  SELECT ('11.0.0.0'::inet + i)::cidr, 'f' || i, 'o' || i % 5000, 'ip' || i, 'public' FROM generate_series(1, {NODES}) i;
+  SELECT ('11.0.0.0'::inet + i)::cidr, 'f' || i, 'o' || i % 5000, 'ip' || i, 'public'
+    FROM generate_series(1, {NODES}) i;
 INSERT INTO address_uses (prefix, port, allocation_id, instance_id, name, owner, node_id, until)
   SELECT ('11.0.0.0'::inet + i)::cidr, i % 2, 'a' || i, 'i' || i, 'vm', 'o' || i % 5000, 'n' || i,
          CASE WHEN i % 3 = 0 THEN now() END FROM generate_series(1, {NODES}) i;
