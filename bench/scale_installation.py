@@ -101,7 +101,7 @@ class Installation:
         for number, port in enumerate(ports):
             settings = (
                 f'[gateway]\nname = "gateway{number}"\nhost = "127.0.0.1"\nport = {port}\n'
-                f'advertise_url = "https://127.0.0.1:{port}"\nmax_streams = {streams}\n'
+                f'advertise_url = "https://127.0.0.1:{port}"\nmax_streams = {streams}\nprocesses = 1\n'
             )
             self.serve(f"gateway{number}", role="gateway", settings=settings)
         joined = []

@@ -59,6 +59,7 @@ class BenchStack:
     world: World
     keys: KeyFolder
     roles: tuple[str, ...]
+    processes: int = 1
     process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -171,7 +172,7 @@ class BenchNode:
 
 @contextlib.contextmanager
 def stack(
-    *, roles: Sequence[str] = ("gateway",), handshakes_per_s: int = 10_000, streams: int = 10_000
+    *, roles: Sequence[str] = ("gateway",), handshakes_per_s: int = 10_000, streams: int = 10_000, processes: int = 1
 ) -> Iterator[BenchStack]:
     """Run a stack until the block ends. Called by the main thread, outside the event loop.
 
@@ -194,7 +195,7 @@ def stack(
                 f'[api]\nhost = "127.0.0.1"\nport = {api_port}\n'
                 f'[gateway]\nname = "bench"\nhost = "127.0.0.1"\nport = {port}\n'
                 f'advertise_url = "https://127.0.0.1:{port}"\n'
-                f"max_streams = {streams}\nhandshakes_per_s = {handshakes_per_s}\n"
+                f"max_streams = {streams}\nhandshakes_per_s = {handshakes_per_s}\nprocesses = {processes}\n"
                 "[webhooks]\nallow_loopback = true\n",
                 encoding="utf-8",
             )
@@ -207,6 +208,7 @@ def stack(
                 world=world,
                 keys=keys,
                 roles=tuple(roles),
+                processes=processes,
             )
             running.start()
             try:

@@ -118,7 +118,13 @@ class Site:
     running: list[asyncio.Task[None]] = field(default_factory=list)
 
     def add_gateway(
-        self, name: str, *, handshakes_per_s: int = 200, roles: tuple[str, ...] = ("gateway",), more: str = ""
+        self,
+        name: str,
+        *,
+        handshakes_per_s: int = 200,
+        roles: tuple[str, ...] = ("gateway",),
+        more: str = "",
+        processes: int = 1,
     ) -> GatewayProcess:
         """Write the configuration of a gateway; its connections say whose they are by the setting `bc.process`."""
         port = free_port()
@@ -126,7 +132,7 @@ class Site:
         config.write_text(
             f'state_dir = "{self.folder}"\n[database]\ndsn = "{self.gateway_dsn or self.dsn}&bc.process={name}"\n'
             f'[gateway]\nname = "{name}"\nhost = "127.0.0.1"\nport = {port}\nhandshakes_per_s = {handshakes_per_s}\n'
-            f'advertise_url = "https://127.0.0.1:{port}"\n{more}'
+            f'advertise_url = "https://127.0.0.1:{port}"\nprocesses = {processes}\n{more}'
         )
         gateway = GatewayProcess(name, config, self.folder / f"{name}.log", port, roles)
         self.gateways.append(gateway)

@@ -27,7 +27,7 @@ from tests.ports import free_port
 class Site:
     """An api with the worker under `keys`, and a gateway under `gateway`, over a database that outlives both."""
 
-    def __init__(self, folder: Path, *, dsn: str, of_api: str = "") -> None:
+    def __init__(self, folder: Path, *, dsn: str, of_api: str = "", of_gateway: str = "processes = 1\n") -> None:
         self.folder = folder
         self.processes: list[subprocess.Popen[bytes]] = []
         self.clients: list[ApiClient] = []
@@ -47,7 +47,7 @@ class Site:
         self.gateway_config = self.write(
             "gateway",
             f'[database]\ndsn = "{dsn}&role={GATEWAY}"\n[gateway]\nhost = "127.0.0.1"\nport = {self.gateway_port}\n'
-            f'services_url = "https://localhost:{self.internal_port}"\n',
+            f'services_url = "https://localhost:{self.internal_port}"\n{of_gateway}',
         )
         pki_setup.issue_gateway(self.keys, names=["127.0.0.1"], world=world, out=KeyFolder(folder / "gateway" / "pki"))
         # The gateway's process reaches the database under the role that can make no command.

@@ -53,6 +53,8 @@ class GatewayShape(Model):
     """When it last renewed the lease."""
     retired_at: Time | None
     """When it stopped, or was given up for dead. Null: it is in service."""
+    server: str = ""
+    """The same for the processes of one `serve`, which share a port and drain together. Empty: it runs alone."""
 
 
 class GatewayList(Model):
@@ -63,7 +65,10 @@ class GatewayList(Model):
 
 
 class GatewayDetail(GatewayShape):
-    """A gateway and its connected nodes. The nodes are current; `sessions` may lag by one lease renewal."""
+    """A gateway and its connected nodes. The nodes are current; `sessions` may lag by one lease renewal.
+
+    While it drains, the nodes, `tunnels` and `refuses` are those of all gateways with its `server`.
+    """
 
     nodes: int
     """How many nodes it holds now."""
@@ -112,13 +117,16 @@ async def undo_drain(
 
 
 async def _detail(context: ApiContext, lease: GatewayLease) -> GatewayDetail:
-    connected = await leases.held(context.database, name=lease.name)
-    moved = await leases.arrivals(context.database, name=lease.name)
+    siblings = await leases.siblings_of(context.database, lease) if lease.draining else []
+    names = [sibling.name for sibling in siblings]
+    connected = await leases.held(context.database, name=lease.name, siblings=names)
+    moved = await leases.arrivals(context.database, name=lease.name, siblings=names)
+    running = [lease, *(sibling for sibling in siblings if sibling.live)]
     return GatewayDetail(
-        **_fields(lease),
+        **_fields(lease) | {"tunnels": sum(process.tunnel_count for process in running)},
         nodes=connected.nodes,
         node_ids=list(connected.names),
-        refuses=lease.refuses,
+        refuses=all(process.refuses for process in running),
         arrived=moved.arrived,
         missing=moved.missing,
         missing_node_ids=moved.names,
@@ -130,6 +138,7 @@ def _fields(lease: GatewayLease) -> dict[str, Any]:
     """Return the fields of a `GatewayShape`."""
     return {
         "gateway_id": lease.name,
+        "server": lease.server,
         "live": lease.live,
         "draining": lease.draining,
         "advertise_url": lease.advertise_url,

@@ -72,6 +72,7 @@ def drain(
     """Move a gateway's sessions to the others and wait until they arrive. Exit code 1 if some remain or do not arrive.
 
     It takes no new session from now on, until it is stopped or the drain is undone. Running commands continue.
+    The gateway processes of one server share a port, so all of them are drained.
     """
     timeout_s = parse_duration_ms(timeout, option="--wait") / 1000
     client = output.run(lambda: ApiClient.from_environment(api))
@@ -79,15 +80,18 @@ def drain(
         gateway = output.run(lambda: client.delete(path_of("gateways", gateway_id, "drain")))
         _say(gateway, "undone", f"{gateway_id} takes sessions again", json=json)
         return
-    is_last_gateway = not output.run(lambda: _has_other_gateway(client, gateway_id))
+    drained, others = output.run(lambda: _split_by_server(client, gateway_id))
+    is_last_gateway = not any(item["live"] and not item["draining"] for item in others)
     if is_last_gateway and confirmation.should_prompt(yes=force):
-        nodes = output.run(lambda: client.get(path_of("gateways", gateway_id)))["nodes"]
+        nodes = output.run(lambda: _count_nodes(client, drained))
         if nodes:
             confirmation.confirm_nodes(
                 f"{_NO_OTHER_GATEWAY}: its {output.pluralize(nodes, 'node')} will stay offline until another starts",
                 nodes,
             )
     gateway = output.run(lambda: client.post(path_of("gateways", gateway_id, "drain"), {}))
+    if len(drained) > 1:
+        output.note(f"{gateway_id} shares its port: draining all {len(drained)} gateway processes of its server")
     if is_last_gateway:
         output.note(f"{_NO_OTHER_GATEWAY}: these nodes stay offline until another starts")
     deadline = time.monotonic() + timeout_s
@@ -126,11 +130,19 @@ def _tunnels(gateway: dict[str, Any]) -> str:
     return f"{count} open tunnel{'' if count == 1 else 's'}" if count else ""
 
 
-def _has_other_gateway(client: ApiClient, gateway_id: str) -> bool:
-    return any(
-        item["live"] and not item["draining"] and item["gateway_id"] != gateway_id
-        for item in client.get("/v1/gateways")["items"]
-    )
+def _split_by_server(client: ApiClient, gateway_id: str) -> tuple[list[str], list[dict[str, Any]]]:
+    """Return the ids that a drain of this gateway covers, and the other gateways."""
+    items = client.get("/v1/gateways")["items"]
+    server = next((item.get("server") for item in items if item["gateway_id"] == gateway_id), None)
+    drained = [item["gateway_id"] for item in items if item["server"] == server] if server else [gateway_id]
+    return drained, [item for item in items if item["gateway_id"] not in drained]
+
+
+def _count_nodes(client: ApiClient, gateway_ids: list[str]) -> int:
+    gateways = [client.get(path_of("gateways", gateway_id)) for gateway_id in gateway_ids]
+    counts: list[int] = [gateway["nodes"] for gateway in gateways]
+    # Each process of a draining server reports the nodes of all.
+    return max(counts) if gateways[0]["draining"] else sum(counts)
 
 
 def _wait_until_empty(client: ApiClient, gateway: dict[str, Any], *, timeout_s: float, json: bool) -> dict[str, Any]:

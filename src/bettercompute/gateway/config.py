@@ -24,6 +24,11 @@ class GatewayConfig:
     """Where daemons reach this gateway; empty: `https://<host>:<port>`."""
     internal_url: str = ""
     """A second listener, on which the API opens tunnels. Empty: only an API in this process can open them."""
+    server: str = ""
+    """The id that this gateway shares with the other processes on its port. Empty: it runs alone.
+
+    With an id, the supervisor listens at `internal_url`, and the gateway's own second listener is on loopback.
+    """
     archives: str = ""
     """The folder with the archives of `bcd` that new machines may download. Empty: only added releases."""
     version: str = "0"

@@ -24,6 +24,7 @@ from bettercompute.gateway.http_entrance import HttpEndpoint
 from bettercompute.gateway.incarnation import GatewayIncarnation
 from bettercompute.gateway.join_relay import JoinRelay
 from bettercompute.gateway.lease import new_fencing_token
+from bettercompute.gateway.listeners import listen_for_calls, listen_for_tunnels
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.node_requests import NO_REQUESTS, NodeRequests
 from bettercompute.gateway.overload import OverloadWatch
@@ -38,14 +39,12 @@ from bettercompute.gateway.trust import PublishedTrust
 from bettercompute.gateway.trust_refresh import TrustRefresh
 from bettercompute.gateway.tunnels import GatewayTunnels
 from bettercompute.gateway.turns import in_turns
-from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session.gateway.inputs import GatewaysChanged
 from bettercompute.store import channels
 from bettercompute.store.database import Database
 from bettercompute.store.leases import Health, HeldCertificates
 from bettercompute.store.notifications import NotificationListener
 from bettercompute.store.sessions import server_time_ms
-from bettercompute.transport.http1 import Get
 from bettercompute.transport.streams import Handler, Server, serve
 from bettercompute.transport.tls import ServerSecrets
 from bettercompute.world import World
@@ -167,6 +166,11 @@ class Gateway:
         return self._port
 
     @property
+    def internal_port(self) -> int:
+        """Return the port on which tunnels are opened. 0: there is no such listener."""
+        return 0 if self._internal_server is None else self._internal_server.port
+
+    @property
     def gateway_id(self) -> str:
         """Return the current gateway id. It is empty between two incarnations."""
         return "" if self.incarnation is None else self.incarnation.lease.gateway_id
@@ -187,17 +191,24 @@ class Gateway:
 
         Raises `Refused` if it cannot listen.
         """
+        config = self.config
         if self._tls is not None:
-            self._server = await self._listen(
-                self.handler, self.config.port, tls=self._tls, config_keys="host and port", get=self._downloads.get
+            self._server = await listen_for_calls(
+                self.handler,
+                (config.host, config.port),
+                tls=self._tls,
+                world=self._world,
+                config_keys="host and port",
+                get=self._downloads.get,
+                shared=bool(config.server),
             )
             self._port = self._server.port
-        if self._internal_tls is not None and self.config.internal_url:
-            origin, _, port = self.config.internal_url.rpartition(":")
-            self._internal_server = await self._listen(
-                self.tunnels.relay, int(port), tls=self._internal_tls, config_keys="host and internal_url"
+        if self._internal_tls is not None and config.server:
+            self._internal_server = await serve(self.tunnels.relay, tls=self._internal_tls, world=self._world)
+        elif self._internal_tls is not None and config.internal_url:
+            self._internal_server, self._internal_url = await listen_for_tunnels(
+                self.tunnels.relay, host=config.host, url=config.internal_url, tls=self._internal_tls, world=self._world
             )
-            self._internal_url = f"{origin}:{self._internal_server.port}"
         listener = NotificationListener(
             self._database,
             application_name=f"{self.config.name} notifications",
@@ -232,25 +243,6 @@ class Gateway:
                 clock=self._world.clock,
             )
             self._tasks.append(asyncio.create_task(self._supervise("overload", watch.run), name="gateway-overload"))
-
-    async def _listen(
-        self,
-        handler: Handler,
-        port: int,
-        *,
-        tls: Callable[[], ssl.SSLContext],
-        config_keys: str,
-        get: Get | None = None,
-    ) -> Server:
-        host = self.config.host
-        try:
-            return await serve(handler, host=host, port=port, tls=tls, world=self._world, get=get)
-        except OSError as error:
-            raise refuse(
-                Reason.INVALID_CONFIG,
-                f"gateway: cannot listen on {host} port {port}: {error.strerror or error}; choose another address "
-                f"with {config_keys} under [gateway]",
-            ) from None
 
     async def _supervise(self, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run an endless loop and restart it after a bug. The loop reloads its state from the database.

@@ -140,6 +140,7 @@ class GatewayIncarnation:
                 version=config.version,
                 stream_limit=config.streams_max,
                 drain_requested_by=drain_requested_by,
+                server=config.server,
             ),
             draining=lambda: self.handover.draining,
             health=health,

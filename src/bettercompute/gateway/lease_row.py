@@ -46,7 +46,9 @@ class LeaseRow:
             # An earlier claim may have committed though its reply was lost, so this is an upsert by name and token.
             claimed = await leases.claim(self._connection, self._lease)
             self.claimed = claimed and self._same_database(await leases.timeline(self._connection))
-            return self.claimed
+            # A process with siblings renews at once, to learn of its server's drain before it admits a session.
+            if not (self.claimed and self._lease.server):
+                return self.claimed
         renewal = await leases.renew(
             self._connection,
             name=self._lease.name,

@@ -12,7 +12,7 @@ that a slow reader slows the writer.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from bettercompute.errors import BetterComputeError
@@ -232,24 +232,31 @@ class GatewayTunnels:
                 tunnel.end(refusal)
 
     async def relay(self, call: ServerCall) -> None:
-        """Serve a call of an API process on the internal listener: open a tunnel, and relay until either side ends.
+        """Serve a call on the internal listener."""
+        await relay_tunnel(call, self.open)
 
-        Any process with a certificate of the serving CA may ask: the ticket is the permission.
-        """
-        if not call.peer.certificate_chain:
-            raise refuse(Reason.NO_CERTIFICATE, "present a certificate from the serving CA, as the api role does")
-        if call.path != RELAY:
-            refuse_unknown_method(call)
-            return
-        call.never_bill(RELAY)  # the API opens many tunnels, so exempt them from the abuse limit
-        opening = decode_message(messages.OpenTunnel, await _first_message(call, what="an OpenTunnel"))
-        tunnel = await self.open(call.metadata.get(NODE_METADATA, ""), opening)
-        try:
-            call.send(ACCEPTED)
-            await _relay_both_ways(call, tunnel)
-        finally:
-            tunnel.cancel()
-        call.finish(tunnel.status or Status.OK, tunnel.status_message, tunnel.trailers)
+
+async def relay_tunnel(
+    call: ServerCall, open_tunnel: Callable[[str, messages.OpenTunnel], Awaitable[ClientCall]]
+) -> None:
+    """Serve a call of an API process on the internal listener: open a tunnel, and relay until either side ends.
+
+    Any process with a certificate of the serving CA may ask: the ticket is the permission.
+    """
+    if not call.peer.certificate_chain:
+        raise refuse(Reason.NO_CERTIFICATE, "present a certificate from the serving CA, as the api role does")
+    if call.path != RELAY:
+        refuse_unknown_method(call)
+        return
+    call.never_bill(RELAY)  # the API opens many tunnels, so exempt them from the abuse limit
+    opening = decode_message(messages.OpenTunnel, await _first_message(call, what="an OpenTunnel"))
+    tunnel = await open_tunnel(call.metadata.get(NODE_METADATA, ""), opening)
+    try:
+        call.send(ACCEPTED)
+        await _relay_both_ways(call, tunnel)
+    finally:
+        tunnel.cancel()
+    call.finish(tunnel.status or Status.OK, tunnel.status_message, tunnel.trailers)
 
 
 async def _first_message(call: ServerCall, *, what: str) -> bytes:
@@ -263,7 +270,7 @@ async def _first_message(call: ServerCall, *, what: str) -> bytes:
     return first
 
 
-async def _relay_both_ways(call: ServerCall, tunnel: NodeTunnel) -> None:
+async def _relay_both_ways(call: ServerCall, tunnel: ClientCall) -> None:
     """Relay both ways until the node ends the tunnel. Raises `CallEnded` if either side is aborted."""
 
     async def to_node() -> None:

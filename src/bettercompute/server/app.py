@@ -24,16 +24,19 @@ from bettercompute.controllers.retention import RetentionRule
 from bettercompute.controllers.worker import Worker
 from bettercompute.errors import Unavailable
 from bettercompute.gateway.config import GatewayConfig
-from bettercompute.gateway.gateway import Gateway
+from bettercompute.gateway.gateway import STOP_DRAIN_MS, Gateway
+from bettercompute.gateway.listeners import listen_for_tunnels
 from bettercompute.gateway.metrics import GatewayMetrics
 from bettercompute.gateway.node_requests import NodeRequests
 from bettercompute.gateway.services import GatewayServices
+from bettercompute.gateway.tunnels import relay_tunnel
 from bettercompute.pki import keyfiles
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol.statuses import Reason
 from bettercompute.protocol.versions import ProtocolRange
 from bettercompute.server.cloud_signers import CloudSignerFiles
 from bettercompute.server.config import ServerConfig
+from bettercompute.server.gateway_processes import GatewayProcesses
 from bettercompute.server.gateway_renewal import GatewayRenewalController
 from bettercompute.server.health import Check, create_health_app, process_registry
 from bettercompute.server.host_checks import held_authorities, held_certificates, make_doctor
@@ -113,9 +116,15 @@ def needs_service_keys(roles: frozenset[ServerRole], config: ServerConfig) -> bo
 
 @contextlib.asynccontextmanager
 async def control_plane(
-    config: ServerConfig, *, dsn: str, roles: frozenset[ServerRole], world: World
+    config: ServerConfig,
+    *,
+    dsn: str,
+    roles: frozenset[ServerRole],
+    world: World,
+    gateway_processes: int = 1,
+    log_level: str = "info",
 ) -> AsyncIterator[RunningServer]:
-    """Run `roles` until the block ends.
+    """Run `roles` until the block ends. Several `gateway_processes` run beside this one, and log at `log_level`.
 
     Raises `Refused` if keys are missing, a port is taken or the schema is not current, and Unavailable if the database
     does not answer.
@@ -160,20 +169,20 @@ async def control_plane(
                 store_client=store_client,
             )
             checks.append(lambda: _check_database_ready(worker_database))
-        gateway = gateway_url = websocket_url = None
+        gateway = gateway_url = websocket_url = processes = None
         if ServerRole.GATEWAY in roles:
-            services, requests = _services(stack, config, joining=joining, world=world)
-            gateway, websocket_url = await _start_gateway(
-                stack,
-                config,
-                dsn=dsn,
-                services=services,
-                requests=requests,
-                metrics=GatewayMetrics(registry),
-                world=world,
-            )
-            gateway_url = gateway.config.advertise_url
-            checks.append(functools.partial(_check_gateway_ready, gateway))
+            gateway_url = advertised_url(config, KeyFolder(config.pki_path), gateway_is_here=True)
+            if gateway_processes > 1:
+                processes = await _start_gateway_processes(
+                    stack, config, dsn=dsn, joining=joining, count=gateway_processes, log_level=log_level, world=world
+                )
+                registry.of_children, websocket_url = processes.metrics, processes.websocket_url
+                checks.append(functools.partial(_check_gateway_ready, processes))
+            else:
+                gateway, websocket_url = await _start_gateway(
+                    stack, config, dsn=dsn, joining=joining, registry=registry, world=world
+                )
+                checks.append(functools.partial(_check_gateway_ready, gateway))
         api_url = internal_url = operator_token = None
         if ServerRole.API in roles:
             assert joining is not None, "the api needs the service keys"
@@ -189,12 +198,7 @@ async def control_plane(
                 registry=registry,
                 signing=await _signing(config, database=joining.database, world=world),
                 world=world,
-                relay=GatewayRelay(
-                    joining.database,
-                    gateway=gateway,
-                    tls=dialer_tls(_peer_secrets(config), alpn=tls.ALPN),
-                    world=world,
-                ),
+                relay=_relay(config, joining.database, gateway=gateway, processes=processes, world=world),
             )
             if config.internal.host:
                 internal_url = _start_internal(stack, config, joining=joining)
@@ -226,7 +230,7 @@ async def _check_database_ready(database: Database) -> None:
     await controller_runs.now_ms(database)
 
 
-async def _check_gateway_ready(gateway: Gateway) -> None:
+async def _check_gateway_ready(gateway: Gateway | GatewayProcesses) -> None:
     if not gateway.ready:
         raise Unavailable("the gateway admits no sessions: it has no lease, or is draining", reason=Reason.STARTING)
 
@@ -396,17 +400,76 @@ def _start_worker(
     stack.push_async_callback(worker.stop)
 
 
+def _relay(
+    config: ServerConfig,
+    database: Database,
+    *,
+    gateway: Gateway | None,
+    processes: GatewayProcesses | None,
+    world: World,
+) -> GatewayRelay:
+    dialer = dialer_tls(_peer_secrets(config), alpn=tls.ALPN)
+    return GatewayRelay(database, gateway=gateway, processes=processes, tls=dialer, world=world)
+
+
+async def _start_gateway_processes(
+    stack: contextlib.AsyncExitStack,
+    config: ServerConfig,
+    *,
+    dsn: str,
+    joining: JoinParts | None,
+    count: int,
+    log_level: str,
+    world: World,
+) -> GatewayProcesses:
+    """Start the processes, and listen at `internal_url` for all of them."""
+    processes = GatewayProcesses(f"{config.gateway.name}-{world.ids.random_bytes(4).hex()}")
+    if config.gateway.internal_url:
+        database = joining.database if joining is not None else await _open_database(stack, config, dsn, world)
+        relay = _relay(config, database, gateway=None, processes=processes, world=world)
+        listener, url = await listen_for_tunnels(
+            lambda call: relay_tunnel(call, relay.open_here),
+            host=config.gateway.host,
+            url=config.gateway.internal_url,
+            tls=reloading_context(_peer_secrets(config)),
+            world=world,
+        )
+        stack.push_async_callback(listener.close, drain_ms=STOP_DRAIN_MS)
+        config = config.model_copy(update={"gateway": config.gateway.model_copy(update={"internal_url": url})})
+    stack.push_async_callback(processes.stop)
+    await processes.start(config, dsn=dsn, count=count, log_level=log_level)
+    return processes
+
+
+async def start_supervised_gateway(
+    stack: contextlib.AsyncExitStack,
+    config: ServerConfig,
+    *,
+    dsn: str,
+    server: str,
+    registry: CollectorRegistry,
+    world: World,
+) -> tuple[Gateway, str | None]:
+    """Start the gateway of one of a server's processes. Return it and its WebSocket URL."""
+    await migrations.require_current(dsn)  # the package may have been upgraded since the supervisor started
+    roles, joining = frozenset({ServerRole.GATEWAY}), None
+    if needs_service_keys(roles, config):
+        joining = await _open_join_parts(stack, config, dsn=dsn, roles=roles, world=world)
+    return await _start_gateway(stack, config, dsn=dsn, joining=joining, registry=registry, world=world, server=server)
+
+
 async def _start_gateway(
     stack: contextlib.AsyncExitStack,
     config: ServerConfig,
     *,
     dsn: str,
-    services: GatewayServices,
-    requests: NodeRequests,
-    metrics: GatewayMetrics,
+    joining: JoinParts | None,
+    registry: CollectorRegistry,
     world: World,
+    server: str = "",
 ) -> tuple[Gateway, str | None]:
     """Start the gateway. Return it and its WebSocket URL, which is None if that listener is off."""
+    services, requests = _services(stack, config, joining=joining, world=world)
     folder = KeyFolder(config.pki_path)
     advertised = advertised_url(config, folder, gateway_is_here=True)
     # A separate pool with timeouts on the server, so that a hung gateway does not hold locks for long.
@@ -427,6 +490,7 @@ async def _start_gateway(
             port=config.gateway.port,
             advertise_url=advertised,
             internal_url=config.gateway.internal_url,
+            server=server,
             archives=config.install.archives,
             version=bettercompute.__version__,
             trust_domain=config.pki.trust_domain,
@@ -443,7 +507,7 @@ async def _start_gateway(
         world=world,
         tls=reloading_context(serving_secrets(folder)),
         internal_tls=reloading_context(_peer_secrets(config)),
-        metrics=metrics,
+        metrics=GatewayMetrics(registry),
         # Called from the thread that renews the lease, so it gets its own loader: a loader's cache has no lock.
         certificates=held_certificates(serving_secrets(folder)),
     )

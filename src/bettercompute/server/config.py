@@ -35,6 +35,7 @@ from bettercompute.text import files, quantities, spelling
 from bettercompute.text.redaction import redacted
 
 CONFIG_BYTES_MAX = 1 << 20
+GATEWAY_PROCESSES_MAX = 64
 
 PORT_MAX = 65_535
 Port = Annotated[int, Field(ge=0, le=PORT_MAX)]
@@ -139,6 +140,15 @@ def _auto_or_bool(value: object) -> object:
         raise ValueError('write true, false or "auto"') from None
 
 
+def _auto_or_count(value: object) -> object:
+    text = str(value).strip().lower()
+    if text == "auto":
+        return text
+    if not (re.fullmatch(r"[0-9]{1,3}", text) and 1 <= int(text) <= GATEWAY_PROCESSES_MAX):
+        raise ValueError(f'write a number from 1 to {GATEWAY_PROCESSES_MAX}, or "auto"')
+    return int(text)
+
+
 def _expand_home(path: str) -> str:
     # The first release took `~` as a folder's name. Keys and data that it stored there must still be found.
     if not path.startswith("~") or os.path.lexists(path):
@@ -216,6 +226,7 @@ class GatewaySection(_Section):
     port: Port = 8443
     advertise_url: str = ""
     internal_url: Annotated[str, AfterValidator(_internal_url)] = ""
+    processes: Annotated[Literal["auto"] | int, BeforeValidator(_auto_or_count)] = "auto"
     max_streams: Annotated[int, Field(ge=1, le=100_000)] = 5_000
     handshakes_per_s: Annotated[int, Field(ge=1, le=10_000)] = 200
     services_url: Annotated[str, AfterValidator(_services_url)] = ""

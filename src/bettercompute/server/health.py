@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 from prometheus_client.gc_collector import GCCollector
+from prometheus_client.metrics_core import Metric
 from prometheus_client.platform_collector import PlatformCollector
 from prometheus_client.process_collector import ProcessCollector
 from starlette.applications import Starlette
@@ -19,9 +20,26 @@ from bettercompute.errors import BetterComputeError
 Check = Callable[[], Awaitable[None]]
 
 
-def process_registry() -> CollectorRegistry:
+class ProcessRegistry(CollectorRegistry):
+    """The metrics of this process, and of the gateway processes that it supervises."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.of_children: Callable[[], Iterable[Metric]] = tuple
+
+    def collect(self) -> Iterable[Metric]:
+        """Return each family once, as the text format demands."""
+        families: dict[str, Metric] = {}
+        for family in (*super().collect(), *self.of_children()):
+            if family.name not in families:
+                families[family.name] = Metric(family.name, family.documentation, family.type)
+            families[family.name].samples += family.samples
+        return families.values()
+
+
+def process_registry() -> ProcessRegistry:
     """Return the metrics registry of a process, with the process's own metrics."""
-    registry = CollectorRegistry()
+    registry = ProcessRegistry()
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
     GCCollector(registry=registry)

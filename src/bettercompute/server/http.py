@@ -107,11 +107,11 @@ def _websocket_protocol() -> type[asyncio.Protocol]:
     return WebSocketProtocol
 
 
-def listen(host: str, port: int, *, purpose: str) -> socket.socket:
+def listen(host: str, port: int, *, purpose: str, shared: bool = False) -> socket.socket:
     """Return a listening socket. Raises `Refused` if the address is not available."""
     try:
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        listener = _open_listener(family, address[:2])
+        listener = _open_listener(family, address[:2], shared=shared)
     except OSError as error:
         raise Refused(
             f"{purpose}: cannot listen on {host} port {port}: {_reason(error)}; choose another address with "
@@ -126,13 +126,13 @@ def listen(host: str, port: int, *, purpose: str) -> socket.socket:
     return listener
 
 
-def _open_listener(family: socket.AddressFamily, address: tuple[Any, ...]) -> socket.socket:
+def _open_listener(family: socket.AddressFamily, address: tuple[Any, ...], *, shared: bool) -> socket.socket:
     listener = socket.socket(family)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        bind(listener, address)
+        bind(listener, address, shared=shared)
         listener.listen(BACKLOG)
     except OSError:
         listener.close()

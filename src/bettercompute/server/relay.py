@@ -15,6 +15,7 @@ from bettercompute.gateway.gateway import Gateway
 from bettercompute.gateway.tunnels import NODE_METADATA, RELAY
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import encode_message
+from bettercompute.server.gateway_processes import GatewayProcesses
 from bettercompute.session.tunnels import OPEN_S, TunnelReason, refuse_tunnel
 from bettercompute.store import leases
 from bettercompute.store.database import Database
@@ -32,11 +33,18 @@ class GatewayRelay:
     """Opens tunnels through the gateways. It implements `services.tunnel_relay.TunnelRelay`."""
 
     def __init__(
-        self, database: Database, *, gateway: Gateway | None, tls: Callable[[], ssl.SSLContext], world: World
+        self,
+        database: Database,
+        *,
+        gateway: Gateway | None,
+        tls: Callable[[], ssl.SSLContext],
+        world: World,
+        processes: GatewayProcesses | None = None,
     ) -> None:
-        """`gateway` is this process's gateway, if any. `tls` returns the context for dialing the others."""
+        """`gateway` and `processes` are this server's own, if any. `tls` returns the context for dialing."""
         self._database = database
         self._gateway = gateway
+        self._processes = processes
         self._tls = tls
         self._world = world
 
@@ -58,11 +66,24 @@ class GatewayRelay:
                     raise
                 refusal = error
 
+    async def open_here(self, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
+        """Open a tunnel for an API elsewhere, through one of this server's gateway processes."""
+        holder = await leases.session_holder(self._database, node_id=node_id)
+        # Never pass it on: the lease of this server's previous run leads back here.
+        if holder is None or self._processes is None or holder.server != self._processes.server:
+            raise _not_here(node_id)
+        return await self._open_at(holder, node_id, opening)
+
     async def _open_at(self, holder: SessionHolder, node_id: str, opening: messages.OpenTunnel) -> ClientCall:
         if self._gateway is not None and holder.gateway_id == self._gateway.gateway_id:
             return await self._gateway.tunnels.open(node_id, opening)
+        url: str | None = holder.internal_url
+        if self._processes is not None and holder.server == self._processes.server:
+            url = self._processes.tunnels_url(holder.gateway_id)
+        if url is None:
+            raise _not_here(node_id)
         # Gateways of the first release stored their `advertise_url` as `internal_url`.
-        if holder.internal_url in ("", holder.advertise_url):
+        if url in ("", holder.advertise_url):
             raise refuse_tunnel(
                 TunnelReason.NO_TUNNELS,
                 f"{node_id} is connected to {holder.gateway_id}, which this API cannot dial: set internal_url "
@@ -70,7 +91,7 @@ class GatewayRelay:
             )
         try:
             connection = await dial_peer(
-                holder.internal_url,
+                url,
                 server_name=parse_gateway_url(holder.advertise_url)[0],
                 context=self._tls(),
                 world=self._world,
@@ -83,6 +104,10 @@ class GatewayRelay:
                 f"this API cannot reach {holder.gateway_id}, the gateway of {node_id}: {why}",
             ) from error
         return await _request_tunnel(connection, node_id, opening)
+
+
+def _not_here(node_id: str) -> BetterComputeError:
+    return refuse_tunnel(TunnelReason.NOT_CONNECTED, f"{node_id} is not connected to this gateway: try again")
 
 
 async def _request_tunnel(connection: Connection, node_id: str, opening: messages.OpenTunnel) -> ClientCall:

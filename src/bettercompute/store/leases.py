@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from bettercompute.protocol.addresses import gateway_list
@@ -28,6 +28,8 @@ class NewLease:
     stream_limit: int
     drain_requested_by: str | None = None
     """The operator that asked this process to drain under an earlier gateway id. A new id keeps the request."""
+    server: str = ""
+    """The id that the gateway processes of one `serve` share. Empty: the gateway runs alone."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,6 +112,7 @@ class GatewayLease:
     renewed_at_ms: int
     retired_at_ms: int | None
     live: bool
+    server: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,6 +122,7 @@ class SessionHolder:
     gateway_id: str
     advertise_url: str
     internal_url: str
+    server: str = ""
 
 
 async def claim(queries: Queries, lease: NewLease) -> bool:
@@ -136,6 +140,7 @@ async def claim(queries: Queries, lease: NewLease) -> bool:
         version=lease.version,
         stream_limit=lease.stream_limit,
         drain_requested_by=lease.drain_requested_by,
+        server=lease.server,
     )
     return row is not None
 
@@ -176,16 +181,14 @@ async def release(queries: Queries, *, name: str, token: str) -> bool:
 
 
 async def request_drain(queries: Queries, *, name: str, requested_by: str) -> bool:
-    """Ask a gateway to hand over its sessions. False: no gateway has this name, or it is retired."""
-    row = await queries.fetch_one(
-        "leases.request_drain", name=name, requested_by=requested_by, channel=channels.GATEWAYS
-    )
-    return row is not None
+    """Ask a gateway and its siblings to hand over their sessions. False: the name is unknown or retired."""
+    rows = await queries.fetch("leases.request_drain", name=name, requested_by=requested_by, channel=channels.GATEWAYS)
+    return bool(rows)
 
 
 async def undo_drain(queries: Queries, *, name: str) -> bool:
-    """Let a gateway accept sessions again. False: no gateway has this name, or it is retired."""
-    return await queries.fetch_one("leases.undo_drain", name=name, channel=channels.GATEWAYS) is not None
+    """Let a gateway and its siblings accept sessions again. False: the name is unknown or retired."""
+    return bool(await queries.fetch("leases.undo_drain", name=name, channel=channels.GATEWAYS))
 
 
 async def retire(transaction: Transaction, *, name: str, expired_for_ms: int) -> bool:
@@ -217,6 +220,19 @@ async def get(queries: Queries, *, name: str) -> GatewayLease | None:
     return None if row is None else _lease(row)
 
 
+async def siblings_of(queries: Queries, lease: GatewayLease) -> list[GatewayLease]:
+    """Return the other processes of a gateway's server, except retired ones."""
+    if not lease.server:
+        return []
+    return [other for other in await list_all(queries) if other.server == lease.server and other.name != lease.name]
+
+
+async def connections_max(queries: Queries) -> int:
+    """Return how many connections PostgreSQL allows this role in this database."""
+    [row] = await queries.fetch("leases.connections_max")
+    return int(row["allowed"])
+
+
 def _lease(row: Row) -> GatewayLease:
     return GatewayLease(**{name: row[name] for name in GatewayLease.__dataclass_fields__})
 
@@ -227,16 +243,18 @@ async def session_holder(queries: Queries, *, node_id: str) -> SessionHolder | N
     return None if row is None else SessionHolder(**{name: row[name] for name in SessionHolder.__dataclass_fields__})
 
 
-async def held(queries: Queries, *, name: str) -> GatewayNodes:
-    """Return the nodes that are connected to a gateway."""
-    row = await queries.fetch_one("leases.held", name=name, names_max=HELD_NAMES_MAX)
+async def held(queries: Queries, *, name: str, siblings: Sequence[str] = ()) -> GatewayNodes:
+    """Return the nodes that are connected to a gateway, or to `siblings`."""
+    row = await queries.fetch_one("leases.held", gateway_ids=[name, *siblings], names_max=HELD_NAMES_MAX)
     assert row is not None, "an aggregate returns one row"
     return GatewayNodes(nodes=row["nodes"], names=tuple(row["names"]))
 
 
-async def arrivals(queries: Queries, *, name: str) -> Arrivals:
-    """Return where the nodes of a draining gateway have gone."""
-    [row] = await queries.fetch("leases.arrivals", name=name, learns=GATEWAY_LIST, names_max=HELD_NAMES_MAX)
+async def arrivals(queries: Queries, *, name: str, siblings: Sequence[str] = ()) -> Arrivals:
+    """Return where the nodes of a draining gateway and of `siblings` have gone."""
+    [row] = await queries.fetch(
+        "leases.arrivals", gateway_ids=[name, *siblings], learns=GATEWAY_LIST, names_max=HELD_NAMES_MAX
+    )
     return Arrivals(**{field: row[field] for field in Arrivals.__dataclass_fields__})
 
 

@@ -15,12 +15,14 @@ _IP_FREEBIND: Final = 15  # for IPv6 too
 _log = structlog.get_logger("bettercompute.transport")
 
 
-def bind(listener: socket.socket, address: tuple[Any, ...]) -> None:
-    """Bind a socket. Raises `OSError`.
+def bind(listener: socket.socket, address: tuple[Any, ...], *, shared: bool = False) -> None:
+    """Bind a socket. Raises `OSError`. The kernel spreads the connections of a `shared` port over its listeners.
 
     During a boot the address of a VPN may come after the service has started. A mistyped address looks the same, so
     the log names it.
     """
+    if shared:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     try:
         listener.bind(address)
     except OSError as error:

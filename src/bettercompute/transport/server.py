@@ -343,11 +343,12 @@ async def serve(
     limits: TransportLimits = DEFAULT_LIMITS,
     admit: Callable[[str], bool] | None = None,
     get: Get | None = None,
+    shared: bool = False,
 ) -> Server:
     """Start a listener. `tls` is called for each connection, so that a new certificate needs no restart.
 
     `admit` may refuse an address before TLS. `get` answers clients of HTTP/1.1, which are dropped without it. Raises
-    OSError if the port is not available.
+    OSError if the port is not available. `shared` lets other processes of this user listen on the port too.
     """
     infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     family, kind, protocol, _, address = infos[0]
@@ -360,7 +361,7 @@ async def serve(
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BUFFER_BYTES)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BUFFER_BYTES)
         listener.setblocking(False)
-        bind(listener, address)
+        bind(listener, address, shared=shared)
         listener.listen(BACKLOG)
     except OSError:
         listener.close()

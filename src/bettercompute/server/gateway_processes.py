@@ -1,0 +1,200 @@
+"""Supervise the gateway processes of one `serve`. They share its ports, and each is a gateway with its own lease.
+
+A process gets its `Assignment` on standard input, and ends when that pipe closes. It writes a `Report` to standard
+output every few seconds. One that ends or falls silent is started again. The supervisor holds no session itself, so the
+API does not delay sessions, and the loss of any one process leaves the others alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Iterator
+from typing import Final
+
+import structlog
+from prometheus_client.metrics_core import Metric
+from prometheus_client.parser import text_string_to_metric_families
+from pydantic import BaseModel, ValidationError
+
+from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.server.config import ServerConfig
+from bettercompute.server.http import listen
+
+__all__ = ["Assignment", "GatewayProcesses", "Report"]
+
+_COMMAND: Final = (sys.executable, "-P", "-m", "bettercompute.server.gateway_process")
+_REPORT_BYTES_MAX: Final = 4 << 20
+# A process that hangs keeps its share of the port, so new connections wait until it is killed.
+SILENT_S = 60
+_RESTART_S: Final = 1.0
+_RESTART_MAX_S: Final = 30.0
+# More than a gateway takes to write its disconnects, and less than systemd waits.
+_STOP_S: Final = 30.0
+
+_log = structlog.get_logger("bettercompute.server")
+
+
+class Assignment(BaseModel):
+    """What a process is to run. It does not read the configuration file, which may have been edited since the start."""
+
+    config: ServerConfig
+    dsn: str
+    server: str
+    log_level: str
+    number: int = 0
+
+
+class Report(BaseModel):
+    """The state of a process, or why it could not start."""
+
+    gateway_id: str = ""
+    ready: bool = False
+    tunnels_port: int = 0
+    websocket_url: str | None = None
+    metrics: str = ""
+    failure: str = ""
+    needs_a_person: bool = False
+
+
+class GatewayProcesses:
+    """The processes of this server, numbered from 1."""
+
+    def __init__(self, server: str) -> None:
+        self.server = server
+        """The id that the leases of the processes share."""
+        self._reports: dict[int, Report] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self, config: ServerConfig, *, dsn: str, count: int, log_level: str) -> None:
+        """Return once every process runs. Raises the reason if one cannot start; then call `stop`."""
+        assignment = Assignment(config=_with_free_ports(config), dsn=dsn, server=self.server, log_level=log_level)
+        starts: list[asyncio.Future[BetterComputeError | None]] = []
+        for number in range(1, count + 1):
+            starts.append(asyncio.get_running_loop().create_future())
+            keeping = self._keep_running(assignment.model_copy(update={"number": number}), first_start=starts[-1])
+            self._tasks.append(asyncio.create_task(keeping, name=f"gateway-process-{number}"))
+        for start in starts:
+            if (error := await start) is not None:
+                raise error
+
+    async def stop(self) -> None:
+        """Stop all processes at once, each as gracefully as a gateway that runs alone."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    @property
+    def ready(self) -> bool:
+        """Return whether the port admits sessions."""
+        return any(report.ready for report in self._reports.values())
+
+    @property
+    def websocket_url(self) -> str | None:
+        """Return the address for nodes behind a proxy, if that listener is on."""
+        return next((report.websocket_url for report in self._reports.values()), None)
+
+    def tunnels_url(self, gateway_id: str) -> str | None:
+        """Return where a process opens tunnels. None: no process has reported this id."""
+        ports = [report.tunnels_port for report in self._reports.values() if report.gateway_id == gateway_id]
+        return f"https://127.0.0.1:{ports[0]}" if ports else None
+
+    def metrics(self) -> Iterator[Metric]:
+        """Yield the metrics of the running processes, with the label `process`."""
+        for number, report in sorted(self._reports.items()):
+            for family in text_string_to_metric_families(report.metrics):
+                family.samples = [
+                    sample._replace(labels={**sample.labels, "process": str(number)}) for sample in family.samples
+                ]
+                yield family
+
+    async def _keep_running(
+        self, assignment: Assignment, *, first_start: asyncio.Future[BetterComputeError | None]
+    ) -> None:
+        loop, delay_s = asyncio.get_running_loop(), _RESTART_S
+        while True:
+            began = loop.time()
+            try:
+                error = await self._run(assignment, first_start=first_start)
+            except OSError as cause:
+                error = Unavailable(f"gateway process {assignment.number} cannot be started: {cause.strerror}")
+            if not first_start.done():
+                first_start.set_result(error)
+                return
+            if loop.time() - began > _RESTART_MAX_S:
+                delay_s = _RESTART_S
+            _log.error("starting a gateway process again", process=assignment.number, why=error.message, in_s=delay_s)
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, _RESTART_MAX_S)
+
+    async def _run(
+        self, assignment: Assignment, *, first_start: asyncio.Future[BetterComputeError | None]
+    ) -> BetterComputeError:
+        """Run one process to its end, and return why it ended."""
+        process = await asyncio.create_subprocess_exec(
+            *_COMMAND,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            limit=_REPORT_BYTES_MAX,
+            start_new_session=True,  # Ctrl-C is for the supervisor, which would take an earlier end for a crash
+        )
+        assert process.stdin is not None
+        assert process.stdout is not None
+        name = f"gateway process {assignment.number}"
+        try:
+            process.stdin.write(assignment.model_dump_json().encode() + b"\n")
+            while line := await _read_line(process.stdout):
+                report = Report.model_validate_json(line)
+                if report.needs_a_person:
+                    return refuse(Reason.INVALID_CONFIG, report.failure)
+                if report.failure:
+                    return Unavailable(report.failure)
+                self._reports[assignment.number] = report
+                if not first_start.done():
+                    first_start.set_result(None)
+            code = await process.wait()
+            return Unavailable(f"{name} ended with " + (f"signal {-code}" if code < 0 else f"exit code {code}"))
+        except (TimeoutError, ValidationError):
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+            return Unavailable(f"{name} was killed, because it has stopped reporting")
+        finally:
+            self._reports.pop(assignment.number, None)
+            await _stop(process)
+
+
+async def _read_line(reader: asyncio.StreamReader) -> bytes:
+    # Seconds are counted one by one, so that a pause of the supervisor is not taken for silence of its processes.
+    for _ in range(SILENT_S):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                return await reader.readline()
+    raise TimeoutError
+
+
+async def _stop(process: asyncio.subprocess.Process) -> None:
+    try:
+        with contextlib.suppress(ProcessLookupError, TimeoutError):
+            process.terminate()
+            async with asyncio.timeout(_STOP_S):
+                await process.wait()
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        if process.stdin is not None:
+            process.stdin.close()
+    await process.wait()
+
+
+def _with_free_ports(config: ServerConfig) -> ServerConfig:
+    """Refuse a port that is taken, and replace 0 by a free one.
+
+    The processes cannot do that: the kernel would let them share the port with those of another `serve`.
+    """
+    for name, section in (("gateway", config.gateway), ("websocket", config.websocket)):
+        if section.host or name == "gateway":
+            with listen(section.host, section.port, purpose=name) as probe:
+                config = config.model_copy(update={name: section.model_copy(update={"port": probe.getsockname()[1]})})
+    return config
