@@ -26,7 +26,7 @@ from bench import bcd_idle, events
 from bench.fakes import connected_fleet
 from bench.made_up_fleet import operator_token
 from bench.measure import allow_many_files, options, report
-from bench.scale_fleet import add_certified_nodes, answer_like_bcd
+from bench.scale_fleet import answer_like_bcd
 from bench.scale_installation import operator_environment
 from bench.scale_meter import CLI
 from bench.stack import BenchStack, add_nodes, stack
@@ -117,7 +117,7 @@ async def measure(running: BenchStack, sizes: Sizes) -> None:
         daemons: list[FakeDaemon] = []
 
         async def join() -> int:
-            nodes = await add_certified_nodes(running, database, count=sizes.nodes, prefix=f"n{len(daemons)}")
+            nodes = await add_nodes(running, database, count=sizes.nodes, prefix=f"n{len(daemons)}")
             joined = await fleets.enter_async_context(connected_fleet(nodes, world=running.world, inventory=inventory))
             answer_like_bcd(nodes, joined)
             daemons.extend(joined)

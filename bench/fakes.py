@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from functools import cache, partial
 
 from bench.stack import BenchNode
+from bettercompute.pki import certificates, keyfiles, signatures
+from bettercompute.protocol import messages
 from bettercompute.testing.fake_daemon import FakeDaemon
 from bettercompute.testing.fake_dial import over_tls
 from bettercompute.transport.streams import tune_garbage_collector
@@ -15,6 +18,9 @@ from bettercompute.world import World
 # Dials at once: more than 64 pending Hellos are refused and would come back later.
 CONNECTS_AT_ONCE = 32
 CONNECT_S = 120.0
+
+# The nodes of a fleet share one key.
+_read_key = cache(partial(keyfiles.key_from_pem, name="the nodes' key"))
 
 
 @contextlib.asynccontextmanager
@@ -25,9 +31,11 @@ async def connected_fleet(
     limit_s: float = CONNECT_S,
     inventory: Mapping[str, bytes] | None = None,
 ) -> AsyncIterator[list[FakeDaemon]]:
-    """Give one connected FakeDaemon for each node, until the block ends."""
+    """Give one connected FakeDaemon for each node, until the block ends. Each signs its status reports, as bcd does."""
     daemons = [
-        FakeDaemon(node.node_id, dial=over_tls(node.target, world=world), world=world, sections=inventory)
+        FakeDaemon(
+            node.node_id, dial=over_tls(node.target, world=world), world=world, sections=inventory, signer=_signer(node)
+        )
         for node in nodes
     ]
     tasks: list[asyncio.Task[None]] = []
@@ -49,3 +57,10 @@ async def connected_fleet(
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _signer(node: BenchNode) -> Callable[[bytes], messages.Signature]:
+    identity = node.target.identity
+    assert identity is not None
+    chain = certificates.chain_from_pem(identity.certificate_chain_pem)
+    return partial(signatures.sign, _read_key(identity.private_key_pem), chain_der=chain)

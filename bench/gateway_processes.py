@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import uvloop
@@ -35,7 +35,7 @@ FULL = Sizes(nodes=2_000, idle_s=10, repeats=7)
 QUICK = Sizes(nodes=60, idle_s=0.5, repeats=1)
 
 
-async def measure(running: BenchStack, sizes: Sizes) -> Figures:
+async def costs(running: BenchStack, sizes: Sizes) -> Figures:
     """Return the milliseconds of processor time for a session, by what it does."""
     async with running.database() as database:
         while len(await database.query("SELECT FROM leases")) < running.processes:  # noqa: ASYNC110 - other processes
@@ -62,7 +62,7 @@ def turn(sizes: Sizes) -> Figures:
     figures = []
     for processes in (1, PROCESSES):
         with stack(processes=processes) as running:
-            figures.append(uvloop.run(measure(running, sizes)))
+            figures.append(uvloop.run(costs(running, sizes)))
     one, several = figures
     ratios = {
         f"{name}_ratio": several[f"{name}_ms"] / max(one[f"{name}_ms"], 1e-3) for name in ("connect", "idle", "session")
@@ -75,13 +75,18 @@ def turn(sizes: Sizes) -> Figures:
     }
 
 
+def measure(sizes: Sizes) -> None:
+    """Measure the row."""
+    runs = [turn(sizes) for _ in range(sizes.repeats)]
+    report("gateway_processes", runs, nodes=sizes.nodes, processes=PROCESSES, idle_s=sizes.idle_s)
+
+
 def main() -> None:
     """Print the row."""
     wanted = options(__doc__).parse_args()
     sizes = QUICK if wanted.quick else FULL
     allow_many_files()
-    runs = [turn(sizes) for _ in range(wanted.repeats or sizes.repeats)]
-    report("gateway_processes", runs, nodes=sizes.nodes, processes=PROCESSES, idle_s=sizes.idle_s)
+    measure(replace(sizes, repeats=wanted.repeats or sizes.repeats))
 
 
 if __name__ == "__main__":

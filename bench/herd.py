@@ -1,7 +1,8 @@
 """The herd over real TLS: FakeDaemons whose gateway is killed and started again; when are all of them back?
 
 Time counts from the moment the new process listens. The bucket lets in `rate` a second, so N/rate is the least.
-`attempts_max` is the most refusals that one node had from the living gateway before it was welcomed.
+`attempts_max` is the most refusals that one node had from the living gateway before it was welcomed. Processor time is
+for each node, and apart for the gateway (`cpu_us`), PostgreSQL and the simulated nodes (`bench_cpu_us`).
 """
 
 from __future__ import annotations
@@ -51,8 +52,8 @@ def _is_back(daemon: FakeDaemon, welcomes: int) -> Callable[[], bool]:
 
 async def come_back(
     running: BenchStack, daemons: Sequence[FakeDaemon], *, limit_s: float
-) -> tuple[float, list[list[str]]]:
-    """Kill the gateway, start it anew, and return when all are back and why each was refused before."""
+) -> tuple[float, Figures, list[list[str]]]:
+    """Kill the gateway, start it anew, and return when all are back, at what cost, and why each was refused."""
     before = {daemon.node_id: daemon.welcomes for daemon in daemons}
     for daemon in daemons:
         daemon.endings.clear()
@@ -60,14 +61,14 @@ async def come_back(
     await asyncio.gather(*(daemon.until(_is_down(daemon)) for daemon in daemons))
     running.start()
     await running.listening()
-    began = time.perf_counter()
+    shares, began = running.shares(), time.perf_counter()
     async with asyncio.timeout(limit_s):
         await asyncio.gather(*(daemon.until(_is_back(daemon, before[daemon.node_id])) for daemon in daemons))
-    took_s = time.perf_counter() - began
+    took_s, spent = time.perf_counter() - began, shares.per(len(daemons))
     refusals = [
         [end.reason for end in daemon.endings if end.status is not None and not end.welcomed] for daemon in daemons
     ]
-    return took_s, [[reason for reason in told if reason not in NOT_LIVING] for told in refusals]
+    return took_s, spent, [[reason for reason in told if reason not in NOT_LIVING] for told in refusals]
 
 
 async def measure(running: BenchStack, sizes: Sizes) -> None:
@@ -79,7 +80,7 @@ async def measure(running: BenchStack, sizes: Sizes) -> None:
             runs: list[Figures] = []
             reasons: Counter[str] = Counter()
             for _ in range(sizes.repeats):
-                took_s, refusals = await come_back(running, daemons, limit_s=3 * least_s + 60)
+                took_s, spent, refusals = await come_back(running, daemons, limit_s=3 * least_s + 60)
                 runs.append(
                     {
                         "nodes": sizes.nodes,
@@ -87,6 +88,7 @@ async def measure(running: BenchStack, sizes: Sizes) -> None:
                         "all_connected_s": took_s,
                         "ratio_to_n_over_rate": took_s / least_s,
                         "attempts_max": max(len(told) for told in refusals),
+                        **spent,
                     }
                 )
                 reasons.update(reason for told in refusals for reason in told)

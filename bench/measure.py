@@ -25,6 +25,10 @@ import psutil
 ROOT = Path(__file__).resolve().parents[1]
 Figures = Mapping[str, float]
 
+UNTIL_STEADY = 0
+TURNS_MIN, TURNS_MAX = 7, 31
+STEADY_WITHIN = 0.1
+
 
 @dataclass(frozen=True, slots=True)
 class Usage:
@@ -117,6 +121,23 @@ def percentile(values: Sequence[float], share: float) -> float:
     """Return the value below which `share` of all lie."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
+
+
+def needs_more_turns(turns: Sequence[Figures], *, repeats: int) -> bool:
+    """Return whether to measure again: `repeats` times, or with `UNTIL_STEADY` until each ratio's median is steady."""
+    if repeats != UNTIL_STEADY:
+        return len(turns) < repeats
+    if not TURNS_MIN <= len(turns) < TURNS_MAX:
+        return len(turns) < TURNS_MIN
+    return not all(_is_steady([turn[name] for turn in turns]) for name in turns[0] if "_to_" in name)
+
+
+def _is_steady(values: Sequence[float]) -> bool:
+    """Return whether the median's confidence interval of about 90 % lies within `STEADY_WITHIN` of it."""
+    ordered, median = sorted(values), statistics.median(values)
+    # By ranks, which assumes no distribution: the number of values below the true median is binomial.
+    rank = max(0, round(len(ordered) / 2 - 1.645 * len(ordered) ** 0.5 / 2) - 1)
+    return median * (1 - STEADY_WITHIN) <= ordered[rank] and ordered[-1 - rank] <= median * (1 + STEADY_WITHIN)
 
 
 def fdatasync_ms(folder: Path, *, times: int = 200) -> list[float]:

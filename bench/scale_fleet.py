@@ -11,11 +11,10 @@ from multiprocessing.connection import Connection
 import uvloop
 
 from bench.fakes import connected_fleet
-from bench.stack import BenchNode, BenchStack, add_nodes
+from bench.stack import BenchNode
 from bettercompute.pki import certificates, keyfiles, signatures
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import command_update_input
-from bettercompute.store.database import Database
 from bettercompute.system import system_world
 from bettercompute.testing.fake_daemon import FakeDaemon
 from bettercompute.testing.profiles import Answer
@@ -69,18 +68,6 @@ def answer_like_bcd(nodes: Sequence[BenchNode], daemons: Sequence[FakeDaemon]) -
     for identity, daemon in zip(identities, daemons, strict=True):
         daemon.levers.answers = answers
         daemon.levers.rewrite = partial(signed, certificates.chain_from_pem(identity.certificate_chain_pem))
-
-
-async def add_certified_nodes(running: BenchStack, database: Database, *, count: int, prefix: str) -> list[BenchNode]:
-    """Join nodes in bulk, and store their certificates, by which the worker verifies results."""
-    nodes = await add_nodes(running, database, count=count, prefix=prefix)
-    await database.query(
-        "UPDATE node_certs SET chain = made.chain FROM unnest($1::text[], $2::bytea[]) AS made (node_id, chain)"
-        " WHERE node_certs.node_id = made.node_id",
-        [node.node_id for node in nodes],
-        [node.target.identity.certificate_chain_pem for node in nodes if node.target.identity is not None],
-    )
-    return nodes
 
 
 def _play(nodes: Sequence[BenchNode], pipe: Connection) -> None:

@@ -22,8 +22,8 @@ import asyncpg
 
 from bench.made_up_fleet import add_fleet, operator_token
 from bench.measure import allow_many_files
-from bench.scale_fleet import FleetProcess, add_certified_nodes
-from bench.stack import SERVE, BenchStack, stack
+from bench.scale_fleet import FleetProcess
+from bench.stack import SERVE, BenchStack, add_nodes, stack
 from bettercompute.server.config import GatewaySection
 from bettercompute.store.database import Database
 
@@ -107,7 +107,7 @@ class Installation:
         joined = []
         for number, port in enumerate(ports):
             share = len(range(number, self.nodes, len(ports)))
-            join = partial(add_certified_nodes, replace(self.running, port=port), count=share, prefix=f"n{number}")
+            join = partial(add_nodes, replace(self.running, port=port), count=share, prefix=f"n{number}")
             joined.append(self.with_database(join))
         self.wait_until_ready()
         for nodes in joined:

@@ -227,7 +227,7 @@ async def add_nodes(running: BenchStack, database: Database, *, count: int, pref
     # One key for all: making keys is no part of any figure.
     key = certificates.generate_key()
     key_pem = keyfiles.key_to_pem(key)
-    made, serials = [], []
+    made, serials, chains = [], [], []
     for number in range(count):
         node_id = f"{prefix}-{number:05}"
         leaf = certificates.make_node_leaf(
@@ -240,6 +240,7 @@ async def add_nodes(running: BenchStack, database: Database, *, count: int, pref
         chain = certificates.chain_to_pem((leaf.public_bytes(Encoding.DER),))
         made.append(BenchNode(node_id, running.target(TlsIdentity(chain, key_pem))))
         serials.append(certificates.serial_text(leaf))
+        chains.append(chain)  # by these the worker verifies reports and results
     node_ids = [node.node_id for node in made]
     async with database.transaction() as transaction:
         await transaction.query(
@@ -249,10 +250,12 @@ async def add_nodes(running: BenchStack, database: Database, *, count: int, pref
         await transaction.query("INSERT INTO node_sessions (node_id) SELECT unnest($1::text[])", node_ids)
         await transaction.query(
             "INSERT INTO node_certs (serial, node_id, identity_generation, csr_sha256, chain, not_before, not_after)"
-            " SELECT serial, node_id, 1, sha256(serial::bytea), '', compute_now() - interval '1 hour',"
-            " compute_now() + interval '1 day' FROM unnest($1::text[], $2::text[]) AS made (serial, node_id)",
+            " SELECT serial, node_id, 1, sha256(serial::bytea), chain, compute_now() - interval '1 hour',"
+            " compute_now() + interval '1 day'"
+            " FROM unnest($1::text[], $2::text[], $3::bytea[]) AS made (serial, node_id, chain)",
             serials,
             node_ids,
+            chains,
         )
     await database.query("ANALYZE nodes, node_sessions, node_certs")
     return made

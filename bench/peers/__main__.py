@@ -10,7 +10,7 @@ import signal
 import sys
 
 from bench.commands import FULL, QUICK
-from bench.measure import allow_many_files, options
+from bench.measure import UNTIL_STEADY, allow_many_files, options
 from bench.peers import backups, command_rate, live_moves, waits
 from bench.peers.sandbox import Missing, isolate
 
@@ -31,17 +31,17 @@ def main() -> None:
         return given or (quick if wanted.quick else full)
 
     parts = {
-        "cp": lambda: waits.copy(mib=size(wanted.mib, full=300), repeats=size(wanted.repeats, full=3)),
-        "one-node": lambda: waits.one_node(repeats=size(wanted.repeats, full=15)),
+        "cp": lambda: waits.copy(mib=size(wanted.mib, full=300), repeats=size(wanted.repeats, full=UNTIL_STEADY)),
+        "one-node": lambda: waits.one_node(repeats=size(wanted.repeats, full=UNTIL_STEADY)),
         "fleet": lambda: waits.fleet(
             nodes=size(wanted.nodes, full=30, quick=2),
-            repeats=size(wanted.repeats, full=5),
+            repeats=size(wanted.repeats, full=UNTIL_STEADY),
             peers=wanted.peer or FLEET_PEERS,
         ),
         "commands": lambda: command_rate.measure(
             nodes=size(wanted.nodes, full=FULL.daemons, quick=QUICK.daemons),
             count=QUICK.commands if wanted.quick else FULL.commands,
-            repeats=size(wanted.repeats, full=5),
+            repeats=size(wanted.repeats, full=UNTIL_STEADY),
         ),
         "backups": lambda: backups.beside_restic(
             mib=size(wanted.mib, full=2048, quick=64), repeats=size(wanted.repeats, full=3)

@@ -9,7 +9,7 @@ import uvloop
 
 from bench.commands import Acks, saturated
 from bench.fakes import connected_fleet
-from bench.measure import Figures, report
+from bench.measure import Figures, needs_more_turns, report
 from bench.peers.jetstream import jetstream
 from bench.peers.sandbox import Sandbox, program, sandbox
 from bench.stack import BenchStack, add_nodes, stack
@@ -41,7 +41,7 @@ async def _turns(box: Sandbox, running: BenchStack, *, nodes: int, count: int, r
             connected_fleet(joined, world=world) as daemons,
         ):
             acks, shares = Acks(daemons), running.shares()
-            for _ in range(1 + repeats):
+            while needs_more_turns(turns[1:], repeats=repeats):
                 ours = await saturated(services, daemons, count=count, shares=shares, acks=acks)
                 theirs = await peer.saturated(count=count)
                 ratio = {"commands_to_jetstream": ours["per_s"] / theirs["per_s"]}

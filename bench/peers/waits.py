@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from bench.measure import Figures, TreeMeter, report
+from bench.measure import Figures, TreeMeter, needs_more_turns, report
 from bench.peers import tools
 from bench.peers.sandbox import Missing, Sandbox, sandbox
 
@@ -99,7 +99,7 @@ def _take_copy(source: Path, target: Path, _output: str) -> bool:
 def _turns(box: Sandbox, jobs: Mapping[str, Job], *, ours: Sequence[str], repeats: int) -> list[Figures]:
     """Return the times of each turn, and those of `ours` divided by those of each peer."""
     turns: list[Figures] = []
-    for _ in range(1 + repeats):
+    while needs_more_turns(turns[1:], repeats=repeats):
         took = {f"{name}_{what}": value for name, job in jobs.items() for what, value in _time(box, job).items()}
         peers = [name for name in jobs if name not in ours]
         turns.append(

@@ -23,7 +23,7 @@ WebSocket and memory. This table lists all differences from bcd.
 | tunnels | programs and sockets | `levers.tunnel`, if `node_key` is given: see `fake_tunnels` |
 | instances | a runtime, disks and taps | the same worker and `instance.snapshot` on `host`, if given |
 | GPUs | NVML, resets and slices | the same part on `gpus`, if given: see `fake_host` |
-| status reports, attested results | signed | signed only with `host` or `gpus` |
+| status reports, attested results | signed | signed only with `host` or `gpus`; reports also with `signer` |
 | secrets, tokens | asked for and answered | ignored |
 | load, conditions, pressure | measured and reported | only `SectionUnsupported`, and those of `host` and `gpus` |
 | a frame that does not decode | ends the session | raises: a test has found a bug |
@@ -42,6 +42,7 @@ from bettercompute.errors import BetterComputeError
 from bettercompute.pki.quorum import approver_set_of
 from bettercompute.protocol import messages, service
 from bettercompute.protocol.capabilities import TUNNEL
+from bettercompute.protocol.envelopes import attested_report_input
 from bettercompute.protocol.frames import encode_message
 from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.limits import HELLO_NONCE_BYTES
@@ -74,7 +75,7 @@ from bettercompute.session.node.state import Advertised, DaemonFacts, DaemonSess
 from bettercompute.testing.fake_commands import FakeCommands
 from bettercompute.testing.fake_dial import Dial
 from bettercompute.testing.fake_holdings import FakeEvents, empty_journal, hashes_of, read_desired, section_of
-from bettercompute.testing.fake_host import FakeHost, inventory_of
+from bettercompute.testing.fake_host import FakeHost, inventory_of, statement_of
 from bettercompute.testing.fake_outgoing import FakeOutgoing
 from bettercompute.testing.fake_tunnels import FakeTunnels
 from bettercompute.testing.memory_gpus import MemoryGpus
@@ -120,6 +121,7 @@ class FakeDaemon:
         node_key: ec.EllipticCurvePrivateKey | None = None,
         host: MemoryHost | None = None,
         gpus: MemoryGpus | None = None,
+        signer: Callable[[bytes], messages.Signature] | None = None,
     ) -> None:
         self.node_id = node_id
         self.dial = dial
@@ -138,6 +140,7 @@ class FakeDaemon:
         self.on_ack: Callable[[messages.Ack], None] = lambda _: None
         self._world = world
         self._role = role
+        self._signer = signer
         self._outgoing = FakeOutgoing(profile=profile, levers=self.levers)
         self._connection: Connection | None = None
         self._local_end: node_effects.EndSession | None = None
@@ -434,6 +437,10 @@ class FakeDaemon:
         report.approver_set_epoch, report.approver_set_sha256 = approvers.epoch, approvers.sha256
         if self.instances is not None:
             self.instances.complete(report, self.state, at_ms=self._session_time_ms())
+        elif self._signer is not None:
+            body = statement_of(self.state, at_ms=self._session_time_ms()).SerializeToString(deterministic=True)
+            report.attested.body = body
+            report.attested.signature.CopyFrom(self._signer(attested_report_input(body)))
 
     def _take_spec(self, desired: messages.DesiredState) -> None:
         for part in (self.tunnels, self.instances):

@@ -35,6 +35,21 @@ from bettercompute.world import Clock
 __all__ = ["FakeHost", "inventory_of"]
 
 
+def statement_of(session: DaemonSession, *, at_ms: int) -> messages.AttestedReportBody:
+    """Return what every node states about itself in a status report."""
+    hashes = sorted(session.advertised.inventory_hashes.items())
+    return messages.AttestedReportBody(
+        node_id=session.facts.node_id,
+        boot_id=session.facts.boot_id,
+        at_ms=at_ms,
+        daemon_version=session.facts.daemon_version,
+        applied_generation=session.advertised.applied_generation,
+        spec_sha256=session.advertised.spec_sha256,
+        inventory=[messages.SectionHash(name=name, sha256=digest) for name, digest in hashes],
+        session_id=session.session_id,
+    )
+
+
 class FakeHost:
     """Hosts instances and hands GPUs over between `start` and `close`.
 
@@ -124,18 +139,8 @@ class FakeHost:
 
     def complete(self, report: messages.StatusReport, session: DaemonSession, *, at_ms: int) -> None:
         """Add instances, conditions and the signed statement to a report that is being sent."""
-        hashes = sorted(session.advertised.inventory_hashes.items())
-        statement = messages.AttestedReportBody(
-            node_id=session.facts.node_id,
-            boot_id=session.facts.boot_id,
-            at_ms=at_ms,
-            daemon_version=session.facts.daemon_version,
-            applied_generation=session.advertised.applied_generation,
-            spec_sha256=session.advertised.spec_sha256,
-            inventory=[messages.SectionHash(name=name, sha256=digest) for name, digest in hashes],
-            session_id=session.session_id,
-            knows_assignments=self._knows_assignments,
-        )
+        statement = statement_of(session, at_ms=at_ms)
+        statement.knows_assignments = self._knows_assignments
         if self._instances is not None:
             self._instances.add_to_report(report)
         for part in self._parts():

@@ -26,6 +26,7 @@ from bench import (
     database_growth,
     deploy_image,
     events,
+    gateway_processes,
     gateway_streams,
     herd,
     herd_sim,
@@ -48,6 +49,7 @@ from bettercompute.testing import postgres
 ROWS = {
     "session_open": {"gateway_cpu_ms", "ratio_to_bare_h2"},
     "gateway_streams": {"streams", "cpu_percent", "ratio_to_bare_h2", "rss_kb_per_stream"},
+    "gateway_processes": {"session_ratio", "connect_ratio", "idle_ratio", "imbalance"},
     "commands": {"per_s", "cpu_us", "paced_cpu_us", "p50_ms", "p99_ms"},
     "caller_limit": {"p50_ms", "alone_p50_ms", "refused"},
     "client_import": {"import_ms", "import_cpu_ms", "first_use_ms"},
@@ -69,7 +71,7 @@ ROWS = {
     },
     "overload_herd_within_0s": {"all_connected_s", "cpu_ms", "refusals_max", "dials_given_up", "slowest_command_s"},
     **{f"overload_ping_{seconds}s": {"slowest_s", "refused", "slowest_command_s"} for seconds in (0.5, 2)},
-    "herd": {"nodes", "rate", "all_connected_s", "ratio_to_n_over_rate", "attempts_max"},
+    "herd": {"nodes", "rate", "all_connected_s", "ratio_to_n_over_rate", "attempts_max", "cpu_us", "bench_cpu_us"},
     **{
         herd_sim.row_name(story): {
             *("nodes", "rate", "n_over_rate_s", "all_connected_s", "ratio_to_n_over_rate"),
@@ -110,6 +112,12 @@ def test_gateway_streams(running: BenchStack, printed: Printed) -> None:
     rows = printed()
     assert rows.keys() == {"session_open", "gateway_streams"}
     assert rows["gateway_streams"]["streams"] == gateway_streams.QUICK.streams
+
+
+@pytest.mark.long
+def test_gateway_processes(printed: Printed) -> None:
+    gateway_processes.measure(gateway_processes.QUICK)
+    assert printed()["gateway_processes"]["imbalance"] >= 1
 
 
 @pytest.mark.long
