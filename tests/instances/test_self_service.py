@@ -10,13 +10,16 @@ from tests.instances.two_customers import ENDS_AT, clients, context, provider  #
 from tests.unit.api.test_route_access import PUBLIC
 
 # ruff: noqa: F811 - fixtures
-# What tokens with an owner could reach in 0.2.0. Lists of the provider's things are empty for them.
+# What every token with an owner reaches: what it did in 0.2.0, and the use of addresses that it was sold.
+# Lists of the provider's things are empty for them.
 FOR_ALL = """
 GET fleet nodes node-table events kinds commands rollouts capacity networks me sessions usage instance-table images
 GET images/{name} instances instances/{id} instances/{id}/tunnel instances/{id}/timeline instances/{id}/metrics
 GET instances/{id}/workflows instances/{id}/workflows/{id} bookings bookings/{id} booking-usage booking-table
 POST sessions instances/{id}/start instances/{id}/stop instances/{id}/restart instances/{id}/rebuild
 POST instances/{id}/rebuild/cancel instances/{id}/revert instances/{id}/password instances/{id}/rescue
+GET private-networks private-networks/{name} addresses addresses/{name}
+POST addresses/{name}/assign addresses/{name}/unassign
 DELETE sessions/{id}
 WS instances/{id}/tunnel
 """
@@ -25,18 +28,22 @@ GET account plans plans/{name} prices ledger ledger/costs api-tokens api-tokens/
 GET servers/{name}/requests/{id}
 POST instances instances/{id}/snapshots instances/{id}/backup instances/{id}/backup/cancel bookings
 POST bookings/{id}/extend bookings/{id}/end api-tokens servers/{name}/power servers/{name}/console
+POST private-networks addresses
+DELETE private-networks/{name} addresses/{name}
 PATCH instances/{id}
 DELETE instances/{id} instances/{id}/snapshots/{name} images/{name} api-tokens/{name}
 """
 LIMITS = "bandwidth_bits_per_second disk_iops disk_bytes_per_second cpu_percent connections shutdown_timeout_ms"
 SETTINGS = f"vcpus memory_bytes disk_bytes deny_out protected backup_plan over_quota {LIMITS}"
 PROVIDERS_FIELDS = {
-    "InstanceRequest": f"{SETTINGS} network dedicated huge_pages runtime node_id selector gpus gpu_model join",
-    "SettingsRequest": f"{SETTINGS} suspended join leave",
+    "InstanceRequest": f"{SETTINGS} network dedicated huge_pages runtime node_id selector gpus gpu_model",
+    "SettingsRequest": f"{SETTINGS} suspended",
     "SnapshotRequest": "over_quota",
     "BackupRequest": "name store whole over_quota",
     "BookingRequest": "vcpus memory_bytes binding selector node_ids over_quota",
     "ApiTokenRequest": "labels login",
+    "PrivateNetworkRequest": "over_quota",
+    "AddressRequest": "address over_quota",
 }
 PROVIDERS_PARAMETERS = {"node_id", "keep_work"}
 

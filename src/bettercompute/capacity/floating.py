@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
-import uuid
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Final
 
 from bettercompute.capacity.addresses import Lease, lease_of, parse_range
+from bettercompute.capacity.hardware import uuid_text
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_FLOATING_ADDRESSES
@@ -43,7 +43,7 @@ def prefix_of(text: str) -> Lease | None:
 
 def id_of(prefix: Lease, *, owner: str, name: str) -> str:
     """Return the id in the ledger. It follows from the rest, so that a restored database finds the same again."""
-    return str(uuid.UUID(bytes=hashlib.sha256(f"{prefix} {owner} {name}".encode()).digest()[:16], version=4))
+    return uuid_text(hashlib.sha256(f"{prefix} {owner} {name}".encode()).hexdigest(), version=4)
 
 
 def address_in(prefix: Lease) -> IPv4Address | IPv6Address:

@@ -17,10 +17,15 @@ _CPU_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 def first_uuid(allocation_id: str) -> str:
     """Return the UUID of a machine that was first started in this allocation."""
-    # Version 5 of RFC 9562. The module `uuid` also reads clocks and randomness, which pure packages may not import.
     digits = hashlib.sha1(_UUID_NAMESPACE + allocation_id.encode(), usedforsecurity=False).hexdigest()
+    return uuid_text(digits, version=5)
+
+
+def uuid_text(digits: str, *, version: int) -> str:
+    """Return a UUID of RFC 9562 from the hexadecimal digits of a hash."""
+    # The module `uuid` also reads clocks and randomness, which pure packages may not import.
     variant = "89ab"[int(digits[16], 16) % 4]
-    return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
+    return f"{digits[:8]}-{digits[8:12]}-{version}{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
 
 
 def machine_uuid(entry: messages.InstanceSpec) -> str:

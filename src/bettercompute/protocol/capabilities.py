@@ -115,6 +115,9 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
             Capability(
                 INSTANCE_PRIVATE_NETWORKS, "a host with libvirt and wireguard-tools", "an instance with `--join`"
             ),
+            Capability(INSTANCE_ADDRESSES, _INSTANCE_HOST, "`addresses assign`"),
+            Capability(INSTANCE_PORTS, _INSTANCE_HOST, "an instance with `--publish`"),
+            Capability(INSTANCE_DHCP, "a host with dnsmasq", "an instance with `--dhcp`"),
             Capability(INSTANCE_SNAPSHOTS, "a host with libvirt and qemu-storage-daemon", "`instances snapshot`"),
         )
     }

@@ -74,6 +74,6 @@ def test_a_file_is_named_by_its_path(tmp_path: Path) -> None:
     with pytest.raises(Refused, match=r"absent\.toml cannot be read: No such file"):
         scenario.load(str(tmp_path / "absent.toml"))
     with pytest.raises(
-        Refused, match=r"no scenario .absent.: name a \.toml file, or a shipped one; the shipped ones are all, days"
+        Refused, match=r"no scenario .absent.: name a \.toml file, or a shipped one; the shipped ones are addresses,"
     ):
         scenario.load("absent")

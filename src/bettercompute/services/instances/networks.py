@@ -164,10 +164,7 @@ async def lease(transaction: Transaction, name: str, *, instance_id: str, owner:
     if not network.nat:
         await recovery.check_addresses(transaction)
 
-    async def is_floating(pair: Lease) -> bool:
-        found = {} if network.nat else await floating_addresses.get(transaction, [pair])
-        return any(one.owner == owner for one in found.values())
-
+    is_floating = partial(_is_floating, network=network, owner=owner)
     leased = [
         addresses.guest_address(await _take(transaction, name, ranges, lambda _: instance_id, pairs_with=is_floating))
         for ranges in network.families
@@ -200,7 +197,7 @@ async def lease_floating(
         cure = f"{'add' if version == 4 else 'leave out'} --ipv6, or choose another network"
         raise refuse(Reason.CONFLICT, f"the network {name} has no IPv{version} addresses: {cure}")
     if not among:
-        is_first_address = partial(floating_addresses.is_first_address_of, transaction, owner=owner)
+        is_first_address = partial(floating_addresses.is_first_address_of, owner=owner)
         return await _take(transaction, name, ranges, id_of, pairs_with=is_first_address)
     found = next((lease for lease in among if any(one.gives(lease) for one in ranges)), None)
     if found is None or not await networks.take(transaction, found, network=name, instance_id=id_of(found)):
@@ -233,13 +230,18 @@ async def release(transaction: Transaction, instance_id: str) -> None:
     await networks.release(transaction, instance_id=instance_id)
 
 
+async def _is_floating(queries: Queries, pair: Lease, *, network: Network, owner: str) -> bool:
+    found = {} if network.nat else await floating_addresses.get(queries, [pair])
+    return any(one.owner == owner for one in found.values())
+
+
 async def _take(
     transaction: Transaction,
     name: str,
     ranges: Sequence[Range],
     id_of: Callable[[Lease], str],
     *,
-    pairs_with: Callable[[Lease], Awaitable[bool]],
+    pairs_with: Callable[[Queries, Lease], Awaitable[bool]],
 ) -> Lease:
     """Take the next lease of a locked network.
 
@@ -248,7 +250,7 @@ async def _take(
     """
     passer, passed = f"passed-over/{name}", list[Lease]()
     while (found := await _next_lease(transaction, ranges)) is not None:
-        is_unsuited = (pair := floating.pair_of(found)) is not None and await pairs_with(pair)
+        is_unsuited = (pair := floating.pair_of(found)) is not None and await pairs_with(transaction, pair)
         # Only `adopt` can have taken it meanwhile, because it does not lock the network.
         if await networks.take(transaction, found, network=name, instance_id=passer if is_unsuited else id_of(found)):
             if not is_unsuited:

@@ -11,6 +11,7 @@ from bettercompute.services.instances import floating_addresses, lookup, network
 from bettercompute.services.instances.editing import Asker
 from bettercompute.store.database import Transaction
 from bettercompute.store.networks import Network
+from bettercompute.store.statements import statements
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
 
 __all__ = ["add_network", "assign_for_ever", "unsettled"]
@@ -103,5 +104,6 @@ def _answering(context: SimulationContext, prefix: str) -> dict[str, str]:
 
 def _is_reported(context: SimulationContext, prefix: str) -> bool:
     """After a restore two entries may have one address. A condition then asks a person to assign it again."""
-    said = context.server.query("SELECT message FROM node_conditions WHERE status = 'true'")
-    return any(f"has {prefix.partition('/')[0]}," in row["message"] for row in said)
+    sql = statements()["conditions.of_node"].sql
+    said = [row for node_id in context.instances.hosts for row in context.server.query(sql, node_id)]
+    return any(row["status"] == "true" and f"has {prefix.partition('/')[0]}," in row["message"] for row in said)
