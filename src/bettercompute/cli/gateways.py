@@ -142,7 +142,7 @@ def _count_nodes(client: ApiClient, gateway_ids: list[str]) -> int:
     gateways = [client.get(path_of("gateways", gateway_id)) for gateway_id in gateway_ids]
     counts: list[int] = [gateway["nodes"] for gateway in gateways]
     # Each process of a draining server reports the nodes of all.
-    return max(counts) if gateways[0]["draining"] else sum(counts)
+    return max(counts) if any(gateway.get("draining") for gateway in gateways) else sum(counts)
 
 
 def _wait_until_empty(client: ApiClient, gateway: dict[str, Any], *, timeout_s: float, json: bool) -> dict[str, Any]:
