@@ -181,13 +181,15 @@ def test_an_api_elsewhere_opens_tunnels_and_drains_the_whole_server(apart):
     idle = next(one["gateway_id"] for one in listed() if not client.get(f"/v1/gateways/{one['gateway_id']}")["nodes"])
     done = run(apart, "gateways", "drain", idle)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "draining all 3 gateway processes" in done.stderr
+    assert "draining all gateway processes" in done.stderr
     assert "no other gateway takes sessions" in done.stderr
     assert client.get("/v1/nodes/web")["state"] != "connected"
 
     processes_of(server)[0].kill()
     until(lambda: len(listed()) == 4, what="the successor")
     assert all(item["draining"] for item in listed())
+    [dead] = [item["gateway_id"] for item in listed() if not item["live"]]
+    assert run(apart, "gateways", "drain", dead).returncode == 0
     client.delete(f"/v1/gateways/{idle}/drain")
     connected(client, "web")
     until(lambda: sum(not item["draining"] for item in listed()) >= 3, what="the end of the drain")

@@ -99,6 +99,7 @@ ALSO_ALLOWED = frozenset(
             "inventory.forget_hashes",
         ),
         *(
+            "leases.expire",
             "leases.retire",
             "leases.retire_abandoned",
             "liveness.mark_disconnected",

@@ -121,7 +121,7 @@ async def _detail(context: ApiContext, lease: GatewayLease) -> GatewayDetail:
     names = [sibling.name for sibling in siblings]
     connected = await leases.held(context.database, name=lease.name, siblings=names)
     moved = await leases.arrivals(context.database, name=lease.name, siblings=names)
-    running = [lease, *(sibling for sibling in siblings if sibling.live)]
+    running = [process for process in (lease, *siblings) if process.live] or [lease]
     return GatewayDetail(
         **_fields(lease) | {"tunnels": sum(process.tunnel_count for process in running)},
         nodes=connected.nodes,

@@ -91,7 +91,7 @@ def drain(
             )
     gateway = output.run(lambda: client.post(path_of("gateways", gateway_id, "drain"), {}))
     if len(drained) > 1:
-        output.note(f"{gateway_id} shares its port: draining all {len(drained)} gateway processes of its server")
+        output.note(f"{gateway_id} shares its port: draining all gateway processes of its server")
     if is_last_gateway:
         output.note(f"{_NO_OTHER_GATEWAY}: these nodes stay offline until another starts")
     deadline = time.monotonic() + timeout_s

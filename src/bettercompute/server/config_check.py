@@ -15,7 +15,9 @@ from bettercompute.server.cloud_signers import CloudSignerFiles
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.keys import advertised_url, read_certificates
 from bettercompute.server.operators_api import read_named_files
+from bettercompute.server.process_count import check_connections
 from bettercompute.server.web_tls import configured_tls
+from bettercompute.store import embedded
 
 __all__ = ["check_start"]
 
@@ -23,6 +25,8 @@ __all__ = ["check_start"]
 def check_start(config: ServerConfig, *, roles: Collection[ServerRole]) -> None:
     """Raise `Refused` for an address, a certificate or another file that these roles could not use."""
     _check_ports(config, roles)
+    if ServerRole.GATEWAY in roles and not config.database.dsn:
+        check_connections(config, allowed=embedded.CONNECTIONS_MAX)
     if config.gateway.advertise_url:
         advertised_url(config, KeyFolder(config.pki_path), gateway_is_here=ServerRole.GATEWAY in roles)
     for role, name, section in (

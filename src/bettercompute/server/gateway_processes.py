@@ -22,6 +22,8 @@ from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.http import listen
+from bettercompute.store import leases
+from bettercompute.store.database import DedicatedConnection
 
 __all__ = ["Assignment", "GatewayProcesses", "Report"]
 
@@ -31,6 +33,7 @@ _REPORT_BYTES_MAX: Final = 4 << 20
 SILENT_S = 60
 _RESTART_S: Final = 1.0
 _RESTART_MAX_S: Final = 30.0
+_EXPIRE_S: Final = 3.0
 # More than a gateway takes to write its disconnects, and less than systemd waits.
 _STOP_S: Final = 30.0
 
@@ -120,12 +123,15 @@ class GatewayProcesses:
                 error = await self._run(assignment, first_start=first_start)
             except OSError as cause:
                 error = Unavailable(f"gateway process {assignment.number} cannot be started: {cause.strerror}")
+            last = self._reports.pop(assignment.number, None)
             if not first_start.done():
                 first_start.set_result(error)
                 return
             if loop.time() - began > _RESTART_MAX_S:
                 delay_s = _RESTART_S
             _log.error("starting a gateway process again", process=assignment.number, why=error.message, in_s=delay_s)
+            if last is not None:
+                await _expire_lease(assignment.dsn, last.gateway_id)
             await asyncio.sleep(delay_s)
             delay_s = min(2 * delay_s, _RESTART_MAX_S)
 
@@ -161,8 +167,18 @@ class GatewayProcesses:
                 process.kill()
             return Unavailable(f"{name} was killed, because it has stopped reporting")
         finally:
-            self._reports.pop(assignment.number, None)
             await _stop(process)
+
+
+async def _expire_lease(dsn: str, gateway_id: str) -> None:
+    """Stop a dead process from being listed as live. If the database is away, the lease runs out by itself."""
+    with contextlib.suppress(BetterComputeError, TimeoutError):
+        async with asyncio.timeout(_EXPIRE_S):
+            connection = await DedicatedConnection.open(dsn, application_name="better-compute")
+            try:
+                await leases.expire(connection, name=gateway_id)
+            finally:
+                await connection.close()
 
 
 async def _read_line(reader: asyncio.StreamReader) -> bytes:

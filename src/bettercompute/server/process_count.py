@@ -12,7 +12,7 @@ from bettercompute.server.config import ServerConfig
 from bettercompute.store import leases
 from bettercompute.store.database import DedicatedConnection
 
-__all__ = ["Resources", "choose_count", "gateway_process_count"]
+__all__ = ["Resources", "check_connections", "choose_count", "gateway_process_count"]
 
 _AUTO_MAX: Final = 8
 # While nodes connect, PostgreSQL needs nearly as much of a core as the gateway.
@@ -48,26 +48,36 @@ async def gateway_process_count(config: ServerConfig, *, dsn: str) -> int:
 
 def choose_count(config: ServerConfig, resources: Resources) -> int:
     """Apply `gateway.processes` to these resources."""
-    # A pool for sessions, one for joins unless the API serves them, the lease's connection and one for notifications.
-    each = config.database.pool_size * (1 if config.gateway.services_url else 2) + 2
+    if config.gateway.processes != "auto":
+        check_connections(config, allowed=resources.connections)
+        return config.gateway.processes
+    share = _EXTERNAL_SHARE if config.database.dsn else _EMBEDDED_SHARE
+    bounds = (
+        resources.cores // _CORES_EACH,
+        resources.memory_bytes // _MEMORY_BYTES_EACH,
+        int(resources.connections * share) // _connections_each(config),
+    )
+    return max(1, min(_AUTO_MAX, *bounds))
+
+
+def check_connections(config: ServerConfig, *, allowed: int) -> None:
+    """Refuse a set number of processes that could open more connections than PostgreSQL allows."""
     wanted = config.gateway.processes
-    if wanted == "auto":
-        share = _EXTERNAL_SHARE if config.database.dsn else _EMBEDDED_SHARE
-        bounds = (
-            resources.cores // _CORES_EACH,
-            resources.memory_bytes // _MEMORY_BYTES_EACH,
-            int(resources.connections * share) // each,
-        )
-        return max(1, min(_AUTO_MAX, *bounds))
-    needed = wanted * each + config.database.pool_size
-    if wanted > 1 and needed > resources.connections:
+    if wanted == "auto" or wanted == 1:
+        return
+    needed = wanted * _connections_each(config) + config.database.pool_size
+    if needed > allowed:
         cure = ", or raise PostgreSQL's max_connections" if config.database.dsn else ""
         raise refuse(
             Reason.INVALID_CONFIG,
-            f"gateway.processes = {wanted} needs up to {needed} connections, and PostgreSQL allows "
-            f"{resources.connections}: lower it or database.pool_size{cure}",
+            f"gateway.processes = {wanted} needs up to {needed} connections, and PostgreSQL allows {allowed}: "
+            f"lower it or database.pool_size{cure}",
         )
-    return wanted
+
+
+def _connections_each(config: ServerConfig) -> int:
+    # A pool for sessions, one for joins unless the API serves them, the lease's connection and one for notifications.
+    return config.database.pool_size * (1 if config.gateway.services_url else 2) + 2
 
 
 def _cores() -> int:

@@ -57,11 +57,13 @@ LOG_BYTES_MAX = 16 * 1024 * 1024
 PREVIOUS = "cluster.previous"
 SUPERSEDED = "cluster.superseded"
 
+CONNECTIONS_MAX = 200
+
 # Settings for a small server. `fsync` stays on. TCP is off, and if an operator turns it on, it needs a password.
 SETTINGS: Mapping[str, str] = {
     "listen_addresses": "",
     "unix_socket_permissions": "0700",
-    "max_connections": "200",
+    "max_connections": str(CONNECTIONS_MAX),
     "fsync": "on",
     "password_encryption": "scram-sha-256",
     "jit": "off",

@@ -180,6 +180,11 @@ async def release(queries: Queries, *, name: str, token: str) -> bool:
     return await queries.fetch_one("leases.release", name=name, token=token) is not None
 
 
+async def expire(queries: Queries, *, name: str) -> None:
+    """End the lease of a process that is known to be dead, without waiting for its time."""
+    await queries.fetch("leases.expire", name=name)
+
+
 async def request_drain(queries: Queries, *, name: str, requested_by: str) -> bool:
     """Ask a gateway and its siblings to hand over their sessions. False: the name is unknown or retired."""
     rows = await queries.fetch("leases.request_drain", name=name, requested_by=requested_by, channel=channels.GATEWAYS)

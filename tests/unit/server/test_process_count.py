@@ -4,7 +4,9 @@ import pytest
 
 from bettercompute.errors import Refused
 from bettercompute.server import process_count
+from bettercompute.server.app import ALL_ROLES
 from bettercompute.server.config import validate
+from bettercompute.server.config_check import check_start
 from bettercompute.server.process_count import Resources, choose_count
 
 EXTERNAL = {"dsn": "postgresql://db/fleet"}
@@ -40,6 +42,11 @@ def test_the_scarcest_resource_decides_unless_a_number_is_set(given, expected):
 def test_a_number_that_postgresql_cannot_serve_is_refused():
     with pytest.raises(Refused, match="needs up to 120 connections, and PostgreSQL allows 100: lower it or database"):
         count(processes=5, connections=100, database=EXTERNAL)
+
+
+def test_a_check_knows_the_connections_of_the_embedded_database():
+    with pytest.raises(Refused, match="needs up to 208 connections, and PostgreSQL allows 200"):
+        check_start(validate({"gateway": {"processes": 9}}, where="config.toml"), roles=ALL_ROLES)
 
 
 @pytest.mark.parametrize("value", [0, 65, -1, True, 1.5, "many", ""])

@@ -37,6 +37,11 @@ UPDATE leases SET retired_at = compute_now(), expires_at = compute_now(), stream
  WHERE name = :name AND token = :token AND retired_at IS NULL
 RETURNING name;
 
+-- name: leases.expire
+-- other: by the supervisor that has seen the gateway's process end; the liveness controller does the rest as ever
+UPDATE leases SET expires_at = least(expires_at, compute_now()), stream_count = 0, tunnel_count = 0
+ WHERE name = :name AND retired_at IS NULL;
+
 -- name: leases.request_drain
 -- other: an operator's request, which a server's processes get at their next renewal; keeps the first operator and time
 WITH locked AS (
