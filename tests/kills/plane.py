@@ -100,7 +100,7 @@ class Plane:
         config = self.folder / f"{name}.toml"
         config.write_text(
             f'state_dir = "{self.folder}"\n[database]\ndsn = "{self.postgres.dsn}"\n'
-            f'[gateway]\nname = "{name}"\nhost = "127.0.0.1"\nport = {port}\n'
+            f'[gateway]\nname = "{name}"\nhost = "127.0.0.1"\nport = {port}\nprocesses = 1\n'
             f'advertise_url = "https://127.0.0.1:{port}"\n[health]\nhost = "127.0.0.1"\nport = {health}\n'
         )
         gateway = Served(
