@@ -216,6 +216,27 @@ async def test_addresses_and_ports_return_from_signed_entries_after_a_restore(sh
     assert (await served.publish("late"))[0][3] == ports[0][3] + 1
 
 
+async def test_a_restored_removal_ends_if_the_address_was_added_and_assigned_again(shop, served):
+    await shop.ask("DELETE", "addresses/shop-ip")
+    put_back = await shop.copy_database()
+    await served.sign("h1")
+    await served.add(address=SHOP)
+    await served.assign("web")
+    held = await served.entries("h1")
+    await put_back()
+    assert await served.address() == ("removing", None)
+    await served.sign("h1", entries=held)
+    assert (await served.address(), await served.holders()) == (("assigned", "web"), ["web"])
+    assert [one["name"] for one in (await shop.ask("GET", "ledger/adopted"))["items"]] == ["shop-ip"]
+
+
+async def test_a_hosts_older_entry_ends_no_request(shop, served):
+    held = await served.entries("h1")
+    await served.assign("standby")
+    await served.sign("h1", entries=held)
+    assert await served.address() == ("waiting", "standby")
+
+
 async def test_two_instances_with_one_address_are_named_until_it_is_assigned_again(shop, served):
     put_back = await shop.copy_database()
     await served.assign("standby", force=True)

@@ -142,14 +142,41 @@ async def adopt(transaction: Transaction, live: Sequence[messages.InstanceSpec],
                 contested.append(f"instance {entry.instance_id} has another address {one.name}: remove the listed one")
                 continue
             known[prefix] = address
-            doubted = Adopted(address_id, Kind.ADDRESS, entry.owner, one.name, node_id, entry.changed_at_ms)
-            await intervals.doubt(transaction, doubted)
-            await intervals.change(transaction, begun=[Change(_interval(address), entry.changed_at_ms)])
+            await _bill_again(transaction, address, entry, node_id=node_id)
+        elif prefix in known and _is_overtaken(known[prefix], entry):
+            await _give_up(transaction, prefix, entry, node_id=node_id)
         if prefix not in known or known[prefix].owner != entry.owner:
             cure = "remove that address, or delete one of the instances"
             contested.append(f"instance {entry.instance_id} has {floating.address_in(prefix)}, as another has: {cure}")
     settled = {prefix: entry for entry, _, prefix in held if prefix in known and known[prefix].step is Step.DONE}
     return contested + await _doubled(transaction, settled)
+
+
+def _is_overtaken(address: Floating, entry: messages.InstanceSpec) -> bool:
+    """Return whether a later request, which a restore has forgotten, gave the address to this instance.
+
+    A request waits only after it has taken the address out of all other entries.
+    """
+    return address.step is Step.WAITING and address.owner == entry.owner and address.target_id != entry.instance_id
+
+
+async def _give_up(transaction: Transaction, prefix: Lease, entry: messages.InstanceSpec, *, node_id: str) -> None:
+    """End a request that was overtaken. It would wait for ever for this instance to let go."""
+    address = await stored.lock(transaction, prefix)
+    if address is None or not _is_overtaken(address, entry):
+        return
+    if address.removing:
+        await _bill_again(transaction, address, entry, node_id=node_id)
+    problem = f"the database was restored, and instance {entry.name} has had the address since"
+    await stored.update(transaction, replace(address, step=Step.DONE, target_id="", removing=False, problem=problem))
+
+
+async def _bill_again(
+    transaction: Transaction, address: Floating, entry: messages.InstanceSpec, *, node_id: str
+) -> None:
+    doubted = Adopted(address.address_id, Kind.ADDRESS, address.owner, address.name, node_id, entry.changed_at_ms)
+    await intervals.doubt(transaction, doubted)
+    await intervals.change(transaction, begun=[Change(_interval(address), entry.changed_at_ms)])
 
 
 async def _doubled(queries: Queries, held: Mapping[Lease, messages.InstanceSpec]) -> list[str]:
