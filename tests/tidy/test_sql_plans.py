@@ -53,6 +53,7 @@ WHOLE = {
     "recovery.unaccounted_hosts": "only from a restore until an administrator confirms the addresses",
     "instance_views.in_use": "it stops at the first row",
     "capacity.roomiest": "a placement sorts the hosts, and reads only the first ones",
+    "address_uses.port_ranges": "a placement with public ports weighs every host that has a range",
     "capacity.node_ids": "a preview or a refusal has a reason for every node",
     "instances.mark_out_of_step": "once, when an instance that hosts have contested is gone",
     "doctor.hosts_away": "an operator's check of all hosts",
@@ -61,6 +62,7 @@ WHOLE = {
     "doctor.drains_stuck": "the same",
     "doctor.instances_left_over": "the same",
     "doctor.processes": "PostgreSQL's own list of databases, which is short",
+    "leases.connections_max": "the same, and its list of roles",
     "fleet_metrics.instances": "one worker counts them for the metrics",
     "fleet_metrics.machines": "the same",
     "fleet_metrics.open_commands": "the planner prefers that to the partial index while one in 100 commands waits",
@@ -183,6 +185,7 @@ INSERT INTO floating_addresses (prefix, address_id, owner, name, network)
 INSERT INTO address_uses (prefix, port, allocation_id, instance_id, name, owner, node_id, until)
   SELECT ('11.0.0.0'::inet + i)::cidr, i % 2, 'a' || i, 'i' || i, 'vm', 'o' || i % 5000, 'n' || i,
          CASE WHEN i % 3 = 0 THEN now() END FROM generate_series(1, {NODES}) i;
+INSERT INTO port_ranges SELECT 'n' || i, '12.0.0.0'::inet + i, 20000, 29999 FROM generate_series(1, {NODES}) i;
 INSERT INTO usage SELECT 'a' || i, current_date - i % 400, 'i' || i, 1, 1, 1, 1 FROM generate_series(1, {NODES}) i;
 INSERT INTO instance_samples SELECT compute_now(), 1, 1, 1, 1, 1, 1, 0, instance_id FROM instances;
 INSERT INTO images (name, owner, url, sha256, format, firmware, created_by, backup_of)

@@ -78,9 +78,8 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str,
 
 async def _run(config: ServerConfig, *, dsn: str, roles: frozenset[ServerRole], log_level: str) -> None:
     from bettercompute.daemon.status.systemd import SystemdNotifier
-    from bettercompute.server.app import ServerRole, control_plane
+    from bettercompute.server.app import control_plane
     from bettercompute.server.keys import OPERATOR_TOKEN_FILE
-    from bettercompute.server.process_count import gateway_process_count
     from bettercompute.store import migrations
     from bettercompute.system import environment, system_world
     from bettercompute.transport.streams import tune_garbage_collector
@@ -89,9 +88,8 @@ async def _run(config: ServerConfig, *, dsn: str, roles: frozenset[ServerRole], 
     if not config.database.dsn:
         # Migrate an embedded database automatically: it has no administrator who would.
         await migrations.migrate(dsn)
-    processes = await gateway_process_count(config, dsn=dsn) if ServerRole.GATEWAY in roles else 1
     async with control_plane(
-        config, dsn=dsn, roles=roles, world=system_world(), gateway_processes=processes, log_level=log_level
+        config, dsn=dsn, roles=roles, world=system_world(), may_supervise=True, log_level=log_level
     ) as running:
         tune_garbage_collector()
         SystemdNotifier(environment()).ready()

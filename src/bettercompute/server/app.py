@@ -56,6 +56,7 @@ from bettercompute.server.keys import (
     warn_about_unneeded_keys,
     worker_signing,
 )
+from bettercompute.server.process_count import gateway_process_count
 from bettercompute.server.relay import GatewayRelay
 from bettercompute.server.service_context import service_context
 from bettercompute.services.doctor.service import DoctorService
@@ -121,10 +122,12 @@ async def control_plane(
     dsn: str,
     roles: frozenset[ServerRole],
     world: World,
-    gateway_processes: int = 1,
+    may_supervise: bool = False,
     log_level: str = "info",
 ) -> AsyncIterator[RunningServer]:
-    """Run `roles` until the block ends. Several `gateway_processes` run beside this one, and log at `log_level`.
+    """Run `roles` until the block ends.
+
+    With `may_supervise`, `gateway.processes` counts, and further processes log at `log_level`.
 
     Raises `Refused` if keys are missing, a port is taken or the schema is not current, and Unavailable if the database
     does not answer.
@@ -172,9 +175,10 @@ async def control_plane(
         gateway = gateway_url = websocket_url = processes = None
         if ServerRole.GATEWAY in roles:
             gateway_url = advertised_url(config, KeyFolder(config.pki_path), gateway_is_here=True)
-            if gateway_processes > 1:
+            count = await gateway_process_count(config, dsn=dsn) if may_supervise else 1
+            if count > 1:
                 processes = await _start_gateway_processes(
-                    stack, config, dsn=dsn, joining=joining, count=gateway_processes, log_level=log_level, world=world
+                    stack, config, dsn=dsn, joining=joining, count=count, log_level=log_level, world=world
                 )
                 registry.of_children, websocket_url = processes.metrics, processes.websocket_url
                 checks.append(functools.partial(_check_gateway_ready, processes))
