@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import signal
 import sys
 import threading
 from typing import Final
@@ -13,7 +14,6 @@ import structlog
 import uvloop
 from prometheus_client import generate_latest
 
-from bettercompute.cli.signals import stop_event
 from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.server.app import start_supervised_gateway
 from bettercompute.server.gateway_processes import Assignment, Report
@@ -41,7 +41,8 @@ def main() -> None:
 
 
 async def _run(assignment: Assignment) -> None:
-    stop, registry = stop_event(), process_registry()
+    stop, registry = asyncio.Event(), process_registry()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with contextlib.AsyncExitStack() as stack:
         gateway, websocket_url = await start_supervised_gateway(
             stack,
