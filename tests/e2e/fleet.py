@@ -15,6 +15,7 @@ import pytest
 from bettercompute.cli.provisioning import write_identity
 from tests.e2e.conftest import BCD, BETTER_COMPUTE, WAIT_S, until
 from tests.e2e.test_roles import Site, connected
+from tests.node_programs import started_by
 from tests.ports import free_port
 from tests.unit.cli.window import Window
 
@@ -87,7 +88,8 @@ class Fleet:
 
     def programs(self) -> list[psutil.Process]:
         """Return the processes that run below bcd."""
-        return psutil.Process(self.processes["bcd"].pid).children(recursive=True)
+        programs = started_by(psutil.Process(self.processes["bcd"].pid))
+        return [one for program in programs for one in (program, *program.children(recursive=True))]
 
 
 def all_ended(processes: list[psutil.Process]) -> bool:

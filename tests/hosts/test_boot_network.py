@@ -22,6 +22,7 @@ from bettercompute.daemon.site.host import search_path
 from bettercompute.metal.boot_file import BootFile, GivenAddress
 from bettercompute.metal.boot_script import folder_of
 from tests.hosts.namespaces import Namespace
+from tests.node_programs import started_by
 from tests.unit.daemon.fake_gateway import join
 from tests.unit.daemon.site.site_bench import FILES, LEASE_MS, MAC, OTHER_MAC, archive, site_bench, source, until
 from tests.unit.metal.test_dhcp import UUID, firmware, request
@@ -284,7 +285,7 @@ async def test_a_lease_expires_without_the_control_plane(host, rack, tmp_path, m
 
 
 def dnsmasq_of(process):
-    return next((child for child in process.children() if child.name() == "dnsmasq"), None)
+    return next((child for child in started_by(process) if child.name() == "dnsmasq"), None)
 
 
 async def test_malformed_packets_stop_nothing_and_a_dead_dnsmasq_is_replaced(host, rack, tmp_path, monkeypatch):

@@ -23,6 +23,7 @@ import structlog
 from bettercompute import __version__
 from bettercompute.daemon.commands.execution import ExecutorParts
 from bettercompute.daemon.commands.executor import Executor
+from bettercompute.daemon.commands.forkserver import ForkServer
 from bettercompute.daemon.commands.process_groups import process_space
 from bettercompute.daemon.commands.programs import Programs, ProgramStarter, stop_leftover_programs
 from bettercompute.daemon.config import DaemonConfig
@@ -156,6 +157,7 @@ class NodeRuntime:
         self._parts = parts
         self._journal = journal
         self._boot_id = boot_id
+        self._forkserver = ForkServer()
         documents, clock = journal.contents.documents, parts.world.clock
         self.identity = IdentityRotator(
             identity,
@@ -398,6 +400,7 @@ class NodeRuntime:
                 report=self.driver.submit,
                 busy=self.driver.is_busy,
                 secret=self._secret,
+                forkserver=self._forkserver,
             ),
             {**handlers, **{handler.kind: handler for handler in real}} if real else handlers,
         )
@@ -408,7 +411,7 @@ class NodeRuntime:
             access=self.spec.tunnel_access,
             settings=lambda: self._parts.config.value.access,
             approvers=lambda: bool(self.driver.state.authority.approvers.keys),
-            starter=ProgramStarter(space=space, write=writes.write_if_possible),
+            starter=ProgramStarter(space=space, write=writes.write_if_possible, forkserver=self._forkserver),
             instances=lambda: self._instances,
         )
         return Tunnels(
@@ -569,6 +572,7 @@ class NodeRuntime:
                 write=self._journal.write,
                 cancelled=asyncio.Event(),
                 interruptible=False,
+                forkserver=self._forkserver,
             ),
             joins_cluster=lambda: self.spec.desired.joins_cluster,
         )
@@ -603,7 +607,7 @@ class NodeRuntime:
                 spec=lambda: self.spec.desired.site,
                 fetch_join_string=self.secrets.fetch_for_boot,
                 documents=self._journal.contents.documents,
-                starter=ProgramStarter(space=process_space(self._boot_id), write=self._journal.write),
+                starter=ProgramStarter(process_space(self._boot_id), self._journal.write, self._forkserver),
                 conditions=self.conditions,
                 reconcile_soon=self.spec.desired.reconcile_soon,
                 clock=self._parts.world.clock,
@@ -792,6 +796,7 @@ class NodeRuntime:
                 write=record_program,
                 cancelled=asyncio.Event(),
                 interruptible=False,
+                forkserver=self._forkserver,
             ),
             secret=self._unit_secret,
             load=self._load,

@@ -16,6 +16,7 @@ from bettercompute.testing.fake_tunnels import FakeTunnel
 from bettercompute.testing.tunnel_caller import CalledTunnel
 from bettercompute.transport.calls import CallEnded
 from tests.contract.gateway.test_tunnels import Site, site  # noqa: F401  # a fixture
+from tests.node_programs import started_by
 
 INPUT_END = messages.TunnelFrame(input_end=messages.TunnelInputEnd())
 # Tunnels that are ending still count at the node.
@@ -27,7 +28,7 @@ LONG = [pytest.mark.long, pytest.mark.timeout(3_600)]
 def held() -> tuple[int, int, int]:
     """Open files, tasks and child processes."""
     gc.collect()
-    return len(list(Path("/proc/self/fd").iterdir())), len(asyncio.all_tasks()), len(psutil.Process().children())
+    return len(list(Path("/proc/self/fd").iterdir())), len(asyncio.all_tasks()), len(started_by(psutil.Process()))
 
 
 async def leaves_nothing(site: Site, lives: Iterable[Callable[[], Awaitable[None]]]) -> None:  # noqa: F811

@@ -15,7 +15,7 @@ import pytest
 
 from bettercompute.daemon.commands import process_groups
 from bettercompute.daemon.commands.process_groups import end_session, process_space, session_is_alive, start_ticks
-from bettercompute.daemon.commands.programs import _GATE, Programs, stop_leftover_programs
+from bettercompute.daemon.commands.programs import Programs, stop_leftover_programs
 from bettercompute.daemon.handlers import HandlerCancelled
 from bettercompute.daemon.journal.records import DropProcess, NoteProcess, ProcessMark, Write
 from bettercompute.errors import Unavailable
@@ -391,12 +391,3 @@ async def test_the_search_for_a_session_reads_only_its_own_processes(monkeypatch
     assert session_is_alive(process.pid)
     process.kill()
     await process.wait()
-
-
-def test_the_gate_loads_no_module_that_is_written_in_python():
-    def loaded(*arguments):
-        command = [sys.executable, "-X", "importtime", *arguments]
-        ended = subprocess.run(command, input="", capture_output=True, text=True, timeout=30, check=False)
-        return {line.split()[-1] for line in ended.stderr.splitlines()}
-
-    assert loaded(*_GATE, "0") - loaded("-I", "-S", "-c", "") - {"errno", "resource"} == {"gate"}

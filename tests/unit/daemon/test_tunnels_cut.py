@@ -11,6 +11,7 @@ import pytest
 
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.tunnel_requests import ExecRequest, TcpRequest, TerminalSize
+from tests.node_programs import started_by
 from tests.unit.daemon.tunnel_bench import BOUND_S, Bench, Tunnel, bench_in
 
 
@@ -35,7 +36,7 @@ async def stand(tunnel: Tunnel, where: str) -> None:
 
 def held() -> tuple[int, int, int]:
     """Return how many files, tasks and processes there are."""
-    children = psutil.Process().children()
+    children = started_by(psutil.Process())
     return len(list(Path("/proc/self/fd").iterdir())), len(asyncio.all_tasks()), len(children)
 
 
@@ -58,9 +59,9 @@ async def test_cut_tunnels_leave_nothing(tmp_path, rounds):
     others = held()[2]  # such as the database of earlier tests
     async with server, bench_in(tmp_path).running() as bench:
         epoch = bench.agent.node.driver.state.epoch
-        await cut(bench, requests[1], "opened")  # what is made once and kept
+        await cut(bench, requests[1], "data in flight")  # what is made once and kept
         async with asyncio.timeout(BOUND_S):
-            while held()[2] > others:  # noqa: ASYNC110 - the kernel counts
+            while held()[2] > others or bench.agent.node.tunnels.names():  # noqa: ASYNC110 - the kernel counts
                 await asyncio.sleep(0.05)
         base = held()
         for _ in range(rounds):

@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 from google.protobuf.message import Message
 
+from bettercompute.daemon.commands.forkserver import ForkServer
 from bettercompute.daemon.commands.programs import Programs
 from bettercompute.daemon.commands.progress import ProgressReporter
 from bettercompute.daemon.handlers import HandlerConfig, HandlerDependencies
@@ -43,6 +44,7 @@ class ExecutorParts:
     """Returns whether the session has so many queued inputs that progress reports should wait."""
     signing_blocks: Callable[[], bool] = lambda: False
     """Returns whether `sign` waits for a device, such as a TPM, and so must run in a thread."""
+    forkserver: ForkServer = field(default_factory=ForkServer)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -72,6 +74,7 @@ class CommandExecution:
             cancelled=self.cancelled,
             interruptible=self.command_kind.cancel_ends_program,
             on_output=self.reporter.add_output,
+            forkserver=self.parts.forkserver,
         )
 
     # What the handler sees.

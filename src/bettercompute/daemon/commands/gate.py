@@ -1,24 +1,90 @@
 """The gate: a wrapper that starts each program of a command or tunnel once the journal has recorded it.
 
-`programs.py` runs this module in `python -I -S`. The gate waits on a socket for its launch order, which bcd sends
-once the journal has the gate's process id. Then the gate sets the limits, switches to the user, enters the directory
-and executes the program. If that works, the socket closes without an answer; otherwise the answer is the step that
-failed, its errno and its path.
+`forkserver.py` runs this module in `python -I -S`, where `serve` forks a gate for each program. The gate waits on a
+socket for its launch order, which bcd sends once the journal has the gate's process id. Then the gate sets the limits,
+switches to the user, enters the directory and executes the program. If that works, the socket closes without an answer;
+otherwise the answer is the step that failed, its errno and its path.
 
 The gate is a separate program because `preexec_fn` is unsafe in a process with threads, and uvloop's subprocesses
-cannot do these steps. It needs no memory once the program runs. It imports only modules that are written in C: `os` and
-`signal`, which wrap `posix` and `_signal`, would double its cost.
+cannot do these steps. It imports only modules that are written in C: `os`, `signal` and `socket`, which wrap `posix`,
+`_signal` and `_socket`, would double the cost of its start.
 """
 
 import _signal  # type: ignore[import-not-found]  # typeshed describes only `signal`
+import _socket
 import errno
+import fcntl
 import marshal
 import posix
 import resource
+import select
 import sys
 
 # `os.defpath`
 _DEFAULT_PATH = b"/bin:/usr/bin"
+
+# Linux passes at most 253 descriptors in one message, each as a C int.
+_REQUEST_BYTES = 4096
+
+
+def serve(idle_s: float) -> None:
+    """Fork a gate for each request on standard input, until bcd has ended or no program has run for `idle_s`.
+
+    A request brings the gate's control socket, a socket for the exit status, and the descriptors of the program. Its
+    text lists the numbers that those get.
+    """
+    _set_own("comm", b"bcd-forkserver")  # so that a script's `pkill -9 python` spares it
+    # Only bcd decides when programs end.
+    _signal.pthread_sigmask(_signal.SIG_SETMASK, (_signal.SIGHUP, _signal.SIGINT, _signal.SIGTERM))
+    signalled, wakeup = posix.pipe2(posix.O_NONBLOCK | posix.O_CLOEXEC)
+    _signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+    _signal.signal(_signal.SIGCHLD, lambda *_: None)
+    requests = _socket.socket(fileno=0)
+    statuses: dict[int, int] = {}
+    while ready := select.select((0, signalled), (), (), None if statuses else idle_s)[0]:
+        if signalled in ready:
+            posix.read(signalled, 1 << 16)
+            while statuses and (ended := posix.waitpid(-1, posix.WNOHANG))[0]:
+                _answer(statuses.pop(ended[0]), posix.waitstatus_to_exitcode(ended[1]))
+            continue
+        numbers, rights, _, _ = requests.recvmsg(_REQUEST_BYTES, _REQUEST_BYTES, _socket.MSG_CMSG_CLOEXEC)
+        if not numbers:
+            return
+        control, status, *descriptors = memoryview(rights[0][2]).cast("i")
+        try:
+            process_id = posix.fork()
+        except OSError as error:
+            _answer(control, -(error.errno or errno.EAGAIN))
+            posix.close(status)
+        else:
+            if process_id == 0:
+                _become_gate(control, descriptors, marshal.loads(numbers))  # noqa: S302 - it comes from our parent
+            statuses[process_id] = status
+            posix.close(control)
+        for descriptor in descriptors:
+            posix.close(descriptor)
+
+
+def _answer(descriptor: int, number: int) -> None:
+    try:  # noqa: SIM105 - importing contextlib would slow the start
+        posix.write(descriptor, b"%d" % number)
+    except ConnectionError:  # bcd has given the program up
+        pass
+    posix.close(descriptor)
+
+
+def _become_gate(control: int, descriptors: list[int], numbers: list[int]) -> None:
+    """Take the program's descriptors, tell bcd the process id, and carry out the order. It never returns."""
+    _signal.set_wakeup_fd(-1)
+    _signal.pthread_sigmask(_signal.SIG_SETMASK, ())
+    posix.setsid()
+    # First out of the way, since one may have the number that another is to get.
+    control, *moved = (fcntl.fcntl(one, fcntl.F_DUPFD_CLOEXEC, max(numbers) + 1) for one in (control, *descriptors))
+    for descriptor, number in zip(moved, numbers, strict=True):
+        posix.dup2(descriptor, number)
+    _answer(posix.dup(control), posix.getpid())
+    main(control)
+    sys.exit(127)  # reached only if nothing was executed
 
 
 def main(control: int) -> None:
@@ -54,10 +120,15 @@ def _reset_inherited_state() -> None:
     for number in _signal.valid_signals() - {_signal.SIGKILL, _signal.SIGSTOP}:
         _signal.signal(number, _signal.SIG_DFL)
     _signal.pthread_sigmask(_signal.SIG_SETMASK, ())
+    _set_own("oom_score_adj", b"0")
+
+
+def _set_own(name: str, value: bytes) -> None:
+    """Write a file of /proc/self."""
     try:
-        score = posix.open("/proc/self/oom_score_adj", posix.O_WRONLY)
-        posix.write(score, b"0")
-        posix.close(score)
+        file = posix.open(f"/proc/self/{name}", posix.O_WRONLY)
+        posix.write(file, value)
+        posix.close(file)
     except OSError:  # no /proc, or a container that must not change it
         pass
 

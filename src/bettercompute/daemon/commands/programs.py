@@ -39,7 +39,6 @@ import select
 import shutil
 import signal
 import socket
-import sys
 import termios
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -47,7 +46,8 @@ from pathlib import Path
 from typing import Final
 
 from bettercompute.daemon.access import HostUser
-from bettercompute.daemon.commands import deadline, gate
+from bettercompute.daemon.commands import deadline
+from bettercompute.daemon.commands.forkserver import ForkServer, Gate
 from bettercompute.daemon.commands.process_groups import (
     TERM_GRACE_S,
     end_session,
@@ -62,10 +62,6 @@ from bettercompute.errors import Unavailable
 from bettercompute.protocol.tunnel_requests import TerminalSize
 from bettercompute.session.tunnels import HANGUP_GRACE_S
 from bettercompute.text.secret_mask import SecretMask
-
-# The gate is imported, because Python would compile a script at each start. bcd's own import has cached its bytecode.
-_GATE_CODE: Final = "import sys; sys.path.append(sys.argv[1]); import gate; gate.main(int(sys.argv[2])); sys.exit(127)"
-_GATE: Final = ("-I", "-S", "-B", "-c", _GATE_CODE, str(Path(gate.__file__).parent))
 
 # The size of one read, which equals a pipe's capacity.
 _READ_BYTES: Final = 64 * 1024
@@ -124,6 +120,7 @@ class ProgramStarter:
     """Identifies the boot and pid namespace in which process ids are valid (`process_groups.process_space`)."""
     write: Callable[[Write], Coroutine[None, None, None]]
     """Makes a journal write durable."""
+    forkserver: ForkServer = field(default_factory=ForkServer)
 
     @contextlib.asynccontextmanager
     async def run(
@@ -134,31 +131,21 @@ class ProgramStarter:
         Raises:
             OSError: it cannot be started; `program_ends.explain_start_failure` explains it.
         """
-        control, gate_control = socket.socketpair()
-        with control:
-            with gate_control:
-                running = await _spawn(program, gate_control.fileno(), ending)
-            try:
+        running, control = await _spawn(self.forkserver, program, ending)
+        try:
+            with control:
                 mark = ProcessMark(owner_id, running.process_id, start_ticks(running.process_id) or 0, self.space)
                 await self.write(NoteProcess(mark))
                 await _open_gate(control, program)
-                yield running
+            yield running
+        finally:
+            try:
+                await running.close()
             finally:
-                try:
-                    await running.close()
-                finally:
-                    # This fails if the daemon stops with a full journal. That is harmless: the next daemon finds that
-                    # the program has ended.
-                    with contextlib.suppress(Unavailable):
-                        await asyncio.shield(self.write(DropProcess(running.process_id)))
-
-
-class _Child(asyncio.SubprocessProtocol):
-    def __init__(self) -> None:
-        self.exited = asyncio.Event()
-
-    def process_exited(self) -> None:
-        self.exited.set()
+                # This fails if the daemon stops with a full journal. That is harmless: the next daemon finds that the
+                # program has ended.
+                with contextlib.suppress(Unavailable):
+                    await asyncio.shield(self.write(DropProcess(running.process_id)))
 
 
 class _Stream:
@@ -308,8 +295,7 @@ class RunningProgram:
     errors: ProgramOutput | None
     """None with a terminal."""
     ending: StopPolicy
-    _transport: asyncio.SubprocessTransport
-    _child: _Child
+    _child: Gate
     _terminal: int | None
     """The program's end of its terminal. It stays open here: a terminal that nothing has open cannot be read."""
     _end_task: asyncio.Task[None] | None = None
@@ -319,7 +305,7 @@ class RunningProgram:
     @property
     def process_id(self) -> int:
         """The id of the program and of its session."""
-        return self._transport.get_pid()
+        return self._child.process_id
 
     @property
     def exited(self) -> bool:
@@ -329,7 +315,7 @@ class RunningProgram:
     @property
     def returncode(self) -> int:
         """How the program ended: its exit code, or the negative number of a signal."""
-        code = self._transport.get_returncode()
+        code = self._child.returncode
         assert code is not None, "the program has ended"
         return code
 
@@ -384,11 +370,10 @@ class RunningProgram:
         for stream in (self.input, self.output, self.errors):
             if stream is not None:
                 stream.program_ended()
-        self._transport.close()
 
 
-async def _spawn(program: Program, control: int, ending: StopPolicy) -> RunningProgram:
-    """Start the gate of a program, in a session of its own."""
+async def _spawn(forkserver: ForkServer, program: Program, ending: StopPolicy) -> tuple[RunningProgram, socket.socket]:
+    """Start the gate of a program. Also return the socket that takes its launch order."""
     with contextlib.ExitStack() as stack:
 
         def pipe() -> tuple[int, int]:
@@ -411,26 +396,17 @@ async def _spawn(program: Program, control: int, ending: StopPolicy) -> RunningP
             # The user's programs can reopen these streams by name, such as /dev/stdin, only if the user owns them.
             for end in {stdin, stdout, stderr}:
                 os.fchown(end, program.user.uid, -1)
-        transport, child = await asyncio.get_running_loop().subprocess_exec(
-            _Child,
-            *(sys.executable, *_GATE, str(control)),
-            stdin=stdin,
-            stdout=stdout,
-            stderr=stderr,
-            pass_fds=(control, *program.inherited),
-            start_new_session=True,
-            cwd="/",
-        )
+        child = await forkserver.fork({0: stdin, 1: stdout, 2: stderr} | {one: one for one in program.inherited})
         # Pass duplicates, because the stack closes every descriptor that it opened, including the program's ends.
-        return RunningProgram(
+        running = RunningProgram(
             input=ProgramInput(os.dup(our_input), terminal=terminal is not None),
             output=ProgramOutput(os.dup(our_output)),
             errors=None if terminal is not None else ProgramOutput(os.dup(our_errors)),
             ending=ending,
-            _transport=transport,
             _child=child,
             _terminal=None if terminal is None else os.dup(terminal),
         )
+        return running, child.control
 
 
 def _open_terminal(size: TerminalSize) -> tuple[int, int]:
@@ -462,7 +438,6 @@ async def _open_gate(control: socket.socket, program: Program) -> None:
         "environment": {os.fsencode(name): os.fsencode(value) for name, value in program.environment.items()},
     }
     loop = asyncio.get_running_loop()
-    control.setblocking(False)
     answer = b""
     with contextlib.suppress(ConnectionError):  # the gate was killed; its exit code shows that
         await loop.sock_sendall(control, marshal.dumps(order))
@@ -519,6 +494,7 @@ class Programs:
     on_output: Callable[[bytes], None] = lambda _: None
     """Receives the output of a `live` program while it runs, in the order in which it was printed."""
     grace_s: float = TERM_GRACE_S
+    forkserver: ForkServer = field(default_factory=ForkServer)
 
     async def __call__(
         self,
@@ -542,7 +518,7 @@ class Programs:
             raise HandlerCancelled
         interruptible = heeds_cancel and self.interruptible
         program = Program(argv=argv, environment=environment, user=user, directory=directory, inherited=inherited)
-        starter = ProgramStarter(self.space, self.write)
+        starter = ProgramStarter(self.space, self.write, self.forkserver)
         ending = StopPolicy(TERMINATE.signals, self.grace_s)
         stdout, stderr = (_CapturedOutput(limit_bytes, last=keep_last, copy=copy) for copy in copies or (None, None))
         async with starter.run(program, owner_id=self.command_id, ending=ending) as running:
