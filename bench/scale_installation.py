@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 import asyncpg
 
 from bench.made_up_fleet import add_fleet, operator_token
-from bench.measure import allow_many_files
+from bench.measure import Meter, TreeMeter, allow_many_files, report
 from bench.scale_fleet import FleetProcess
 from bench.stack import SERVE, BenchStack, add_nodes, stack
 from bettercompute.server.config import GatewaySection
@@ -95,7 +95,7 @@ class Installation:
         return (self.running.folder / "serve.log").read_text(encoding="utf-8", errors="replace").splitlines()
 
     def connect(self, *, streams: int) -> None:
-        """Start a worker and as many gateways as the fleet needs, and connect a FakeDaemon for each node."""
+        """Start a worker and the gateways that the fleet needs, connect its FakeDaemons, and print what that cost."""
         self.serve("worker", role="worker")
         ports = [_free_port() for _ in range(math.ceil(self.nodes / streams))]
         for number, port in enumerate(ports):
@@ -110,10 +110,26 @@ class Installation:
             join = partial(add_nodes, replace(self.running, port=port), count=share, prefix=f"n{number}")
             joined.append(self.with_database(join))
         self.wait_until_ready()
+        before, began = self.cpu_s(), time.monotonic()
         for nodes in joined:
             for start in range(0, len(nodes), NODES_PER_FLEET_PROCESS):
                 self.fleet.append(FleetProcess(nodes[start : start + NODES_PER_FLEET_PROCESS]))
         self.sessions()
+        spent = {f"{role}_cpu_s": cpu_s - before.get(role, 0) for role, cpu_s in self.cpu_s().items()}
+        report(f"scale_{self.nodes}_connect", [{"wall_s": time.monotonic() - began, **spent}])
+
+    def processes(self) -> dict[str, tuple[str, int]]:
+        """Return the role and the process id of each server and each part of the fleet, by its name."""
+        servers = {name: (server.role, server.process.pid) for name, server in self.servers.items()}
+        fleet = enumerate(self.fleet)
+        return servers | {f"fakes{number}": ("fakes", fakes.process.pid or 0) for number, fakes in fleet}
+
+    def cpu_s(self) -> dict[str, float]:
+        """Return the processor time that each role has used so far."""
+        spent: dict[str, float] = {}
+        for role, process_id in self.processes().values():
+            spent[role] = spent.get(role, 0) + Meter(process_id).read().cpu_s
+        return spent | {"postgres": TreeMeter(self.running.database_process_id).cpu_s()}
 
     def sessions(self) -> tuple[int, int]:
         """Return how many sessions are open, and how many have ended."""

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import psutil
 
-from bench.measure import Figures, Meter, TreeMeter
+from bench.measure import Figures
 from bench.scale_installation import Installation, Server, operator_environment
 
 CLI = (sys.executable, "-m", "bettercompute.cli.better_compute")
@@ -126,10 +126,7 @@ class StepMeter:
         return text
 
     def _cpu_s(self) -> dict[str, float]:
-        spent: dict[str, float] = {"cli": self._cli_cpu_s}
-        for role, process_id in self._processes().values():
-            spent[role] = spent.get(role, 0) + Meter(process_id).read().cpu_s
-        return spent | {"postgres": TreeMeter(self.whole.running.database_process_id).cpu_s()}
+        return {"cli": self._cli_cpu_s} | self.whole.cpu_s()
 
     def _postgres(self) -> list[psutil.Process]:
         return psutil.Process(self.whole.running.database_process_id).children()
@@ -147,15 +144,10 @@ class StepMeter:
         servers = [(server.role, server.process.pid) for server in self.whole.servers.values()]
         return servers + [("postgres", process.pid) for process in self._postgres()]
 
-    def _processes(self) -> dict[str, tuple[str, int]]:
-        servers = {name: (server.role, server.process.pid) for name, server in self.whole.servers.items()}
-        fleet = enumerate(self.whole.fleet)
-        return servers | {f"fakes{number}": ("fakes", fakes.process.pid or 0) for number, fakes in fleet}
-
     @contextlib.contextmanager
     def _profiled(self) -> Iterator[None]:
         with contextlib.ExitStack() as spies:
-            for name, (_, process_id) in self._processes().items():
+            for name, (_, process_id) in self.whole.processes().items():
                 if not name[-1].isdigit() or name.endswith("0"):  # one of each role
                     spies.enter_context(self._spy(name.removesuffix("0"), process_id))
             yield
