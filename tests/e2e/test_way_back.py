@@ -75,7 +75,8 @@ async def test_the_installed_version_needs_no_release_and_need_not_know_downgrad
 
 
 async def test_an_upgrade_begins_again_if_bcd_was_killed_before_the_switch(host, tmp_path):
-    release = make_release("9.0.0", KEY, script=f"mkdir {tmp_path}/checked 2>/dev/null && kill -KILL $PPID && exit")
+    kill_bcd = "kill -KILL $(cut -d' ' -f4 /proc/$PPID/stat)"  # the parent of the fork server
+    release = make_release("9.0.0", KEY, script=f"mkdir {tmp_path}/checked 2>/dev/null && {kill_bcd} && exit")
     host.upgrade(await host.session(__version__), release, "c1")
     session = await host.session(__version__)
     assert not session.hello.done_results
