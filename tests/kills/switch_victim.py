@@ -12,6 +12,10 @@ from pathlib import Path
 CHANGES = {"os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.chmod", "shutil.rmtree", "os.fsync"}
 
 
+def parent_of(process_id: int) -> int:
+    return int(Path(f"/proc/{process_id}/stat").read_text().rpartition(")")[2].split()[1])
+
+
 def arm(folder: Path) -> None:
     releases, steps = folder / "state/releases", folder / "steps"
     fsync, setitimer = os.fsync, signal.setitimer
@@ -20,8 +24,8 @@ def arm(folder: Path) -> None:
         with steps.open("a") as file:
             file.write(f"{name}\n")
         if str(steps.read_text().count("\n")) in (folder / "fatal").read_text().split():
-            # `bcd check` is a child of the daemon.
-            os.kill(os.getppid() if name == "check" else os.getpid(), signal.SIGKILL)
+            # `bcd check` is a child of the daemon's fork server.
+            os.kill(parent_of(os.getppid()) if name == "check" else os.getpid(), signal.SIGKILL)
 
     def audited(event, given):
         changes = event in CHANGES or (event == "open" and given[2] & os.O_CREAT)
