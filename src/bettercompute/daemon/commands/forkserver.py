@@ -34,24 +34,39 @@ _ARGUMENTS: Final = ("-I", "-S", "-B", "-c", _CODE, str(Path(gate.__file__).pare
 _NUMBER_BYTES: Final = 16
 
 
-class Gate:
+class Gate(asyncio.SubprocessTransport):
     """A forked gate, and later the program that it has become."""
 
-    def __init__(self, process_id: int, control: socket.socket, status: socket.socket) -> None:
-        self.process_id = process_id
+    def __init__(
+        self, protocol: asyncio.SubprocessProtocol, process_id: int, control: socket.socket, status: socket.socket
+    ) -> None:
+        super().__init__()
         self.control = control
         """Takes the launch order. The gate ends if it is closed without one."""
-        self.exited = asyncio.Event()
-        self.returncode: int | None = None
+        self._protocol = protocol
+        self._process_id = process_id
+        self._returncode: int | None = None
         self._status = status
         asyncio.get_running_loop().add_reader(status.fileno(), self._read_status)
+
+    def get_pid(self) -> int:
+        """Return the id of the process and of its session."""
+        return self._process_id
+
+    def get_returncode(self) -> int | None:
+        """Return the exit code or the negative number of a signal, or None while the process runs."""
+        return self._returncode
+
+    def close(self) -> None:
+        """Close the socket of the launch order."""
+        self.control.close()
 
     def _read_status(self) -> None:
         asyncio.get_running_loop().remove_reader(self._status.fileno())
         with self._status:
             # No status: the server was killed. The program counts as killed too, and its owner ends what is left of it.
-            self.returncode = int(self._status.recv(_NUMBER_BYTES) or -signal.SIGKILL)
-        self.exited.set()
+            self._returncode = int(self._status.recv(_NUMBER_BYTES) or -signal.SIGKILL)
+        self._protocol.process_exited()
 
 
 class ForkServer:
@@ -62,19 +77,21 @@ class ForkServer:
         self._requests: socket.socket | None = None
         self._close_requests: Callable[[], object] = lambda: None
 
-    async def fork(self, descriptors: Mapping[int, int]) -> Gate:
+    async def fork(self, protocol: asyncio.SubprocessProtocol, descriptors: Mapping[int, int]) -> Gate:
         """Return a gate in a session of its own, which has each of these descriptors under the number of its key.
+
+        The protocol is told when the process has ended.
 
         Raises:
             OSError: no process can be started.
         """
         # The first request may have met a server that was just ending.
-        forked = await self._try_fork(descriptors) or await self._try_fork(descriptors)
+        forked = await self._try_fork(protocol, descriptors) or await self._try_fork(protocol, descriptors)
         if forked is None:
             raise OSError(errno.ECHILD, "bcd's fork server ends at its start: install bcd again, and restart it")
         return forked
 
-    async def _try_fork(self, descriptors: Mapping[int, int]) -> Gate | None:
+    async def _try_fork(self, protocol: asyncio.SubprocessProtocol, descriptors: Mapping[int, int]) -> Gate | None:
         with contextlib.ExitStack() as ours:
             with contextlib.ExitStack() as theirs:
                 control, their_control = _socket_pair(ours, theirs)
@@ -87,7 +104,7 @@ class ForkServer:
             if (number := int(answer)) < 0:
                 raise OSError(-number, os.strerror(-number))
             ours.pop_all()
-            return Gate(number, control, status)
+            return Gate(protocol, number, control, status)
 
     def _send(self, request: bytes, descriptors: list[int]) -> None:
         if self._requests is not None:

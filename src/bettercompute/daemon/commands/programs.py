@@ -47,7 +47,7 @@ from typing import Final
 
 from bettercompute.daemon.access import HostUser
 from bettercompute.daemon.commands import deadline
-from bettercompute.daemon.commands.forkserver import ForkServer, Gate
+from bettercompute.daemon.commands.forkserver import ForkServer
 from bettercompute.daemon.commands.process_groups import (
     TERM_GRACE_S,
     end_session,
@@ -146,6 +146,14 @@ class ProgramStarter:
                 # program has ended.
                 with contextlib.suppress(Unavailable):
                     await asyncio.shield(self.write(DropProcess(running.process_id)))
+
+
+class _Child(asyncio.SubprocessProtocol):
+    def __init__(self) -> None:
+        self.exited = asyncio.Event()
+
+    def process_exited(self) -> None:
+        self.exited.set()
 
 
 class _Stream:
@@ -295,7 +303,8 @@ class RunningProgram:
     errors: ProgramOutput | None
     """None with a terminal."""
     ending: StopPolicy
-    _child: Gate
+    _transport: asyncio.SubprocessTransport
+    _child: _Child
     _terminal: int | None
     """The program's end of its terminal. It stays open here: a terminal that nothing has open cannot be read."""
     _end_task: asyncio.Task[None] | None = None
@@ -305,7 +314,7 @@ class RunningProgram:
     @property
     def process_id(self) -> int:
         """The id of the program and of its session."""
-        return self._child.process_id
+        return self._transport.get_pid()
 
     @property
     def exited(self) -> bool:
@@ -315,7 +324,7 @@ class RunningProgram:
     @property
     def returncode(self) -> int:
         """How the program ended: its exit code, or the negative number of a signal."""
-        code = self._child.returncode
+        code = self._transport.get_returncode()
         assert code is not None, "the program has ended"
         return code
 
@@ -370,6 +379,7 @@ class RunningProgram:
         for stream in (self.input, self.output, self.errors):
             if stream is not None:
                 stream.program_ended()
+        self._transport.close()
 
 
 async def _spawn(forkserver: ForkServer, program: Program, ending: StopPolicy) -> tuple[RunningProgram, socket.socket]:
@@ -396,17 +406,19 @@ async def _spawn(forkserver: ForkServer, program: Program, ending: StopPolicy) -
             # The user's programs can reopen these streams by name, such as /dev/stdin, only if the user owns them.
             for end in {stdin, stdout, stderr}:
                 os.fchown(end, program.user.uid, -1)
-        child = await forkserver.fork({0: stdin, 1: stdout, 2: stderr} | {one: one for one in program.inherited})
+        child = _Child()
+        gate = await forkserver.fork(child, {0: stdin, 1: stdout, 2: stderr} | {one: one for one in program.inherited})
         # Pass duplicates, because the stack closes every descriptor that it opened, including the program's ends.
         running = RunningProgram(
             input=ProgramInput(os.dup(our_input), terminal=terminal is not None),
             output=ProgramOutput(os.dup(our_output)),
             errors=None if terminal is not None else ProgramOutput(os.dup(our_errors)),
             ending=ending,
+            _transport=gate,
             _child=child,
             _terminal=None if terminal is None else os.dup(terminal),
         )
-        return running, child.control
+        return running, gate.control
 
 
 def _open_terminal(size: TerminalSize) -> tuple[int, int]:
