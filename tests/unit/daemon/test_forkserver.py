@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import psutil
 import pytest
+from structlog.testing import capture_logs
 
 from bettercompute.daemon.commands import forkserver
 from bettercompute.daemon.commands.forkserver import ForkServer
@@ -29,6 +30,7 @@ async def test_programs_that_run_at_once_share_a_server_and_keep_their_own_exit_
     assert [outcome.exit_code for outcome in outcomes] == list(range(40))
     [server] = {int(outcome.stdout) for outcome in outcomes}
     assert psutil.Process(server).name() == FORKSERVER
+    assert FORKSERVER in psutil.Process(server).cmdline()
     assert psutil.Process(server).children() == []
 
 
@@ -57,8 +59,10 @@ async def test_a_request_that_an_ending_server_has_not_read_goes_to_the_next():
 async def test_a_program_whose_server_is_killed_is_ended_and_counts_as_killed():
     marks = Marks()
     runner = programs(marks)
-    outcome = await run(runner, "sh", "-c", "kill -9 $PPID; exec sleep 600")
-    assert (outcome.exit_code, outcome.timed_out) == (-signal.SIGKILL, False)
+    with capture_logs() as logs:
+        outcome = await run(runner, "sh", "-c", "kill -9 $PPID; exec sleep 600")
+    assert (outcome.exit_code, outcome.timed_out, outcome.left_running) == (-signal.SIGKILL, False, ())
+    assert [line["log_level"] for line in logs if FORKSERVER in line["event"]] == ["warning"]
     assert not session_is_alive(group_of(marks))
     assert (await run(runner, "true")).exit_code == 0
 
@@ -95,8 +99,8 @@ async def test_a_program_gets_its_own_descriptors_and_none_of_another(tmp_path):
 
 
 def change_server(monkeypatch, statement):
-    *options, code, folder = forkserver._ARGUMENTS
-    monkeypatch.setattr(forkserver, "_ARGUMENTS", (*options, f"{statement}\n{code}", folder))
+    *options, code, name, folder = forkserver._ARGUMENTS
+    monkeypatch.setattr(forkserver, "_ARGUMENTS", (*options, f"{statement}\n{code}", name, folder))
 
 
 async def test_a_fork_that_fails_is_the_error_of_its_program(monkeypatch):

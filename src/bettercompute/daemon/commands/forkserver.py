@@ -21,26 +21,35 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
+import structlog
+
 from bettercompute.daemon.commands import gate
 
 __all__ = ["ForkServer", "Gate"]
 
+log = structlog.get_logger("bcd.forkserver")
+
 IDLE_S: Final = 30.0
 
 # The gate is imported, because Python would compile a script at each start. bcd's own import has cached its bytecode.
-_CODE: Final = "import sys; sys.path.append(sys.argv[1]); import gate; gate.serve(float(sys.argv[2]))"
-_ARGUMENTS: Final = ("-I", "-S", "-B", "-c", _CODE, str(Path(gate.__file__).parent))
+_CODE: Final = "import sys; sys.path.append(sys.argv[2]); import gate; gate.serve(float(sys.argv[3]))"
+# The name is only for whoever reads `ps`.
+_ARGUMENTS: Final = ("-I", "-S", "-B", "-c", _CODE, "bcd-forkserver", str(Path(gate.__file__).parent))
 
 _NUMBER_BYTES: Final = 16
 
 
 class Gate(asyncio.SubprocessTransport):
-    """A forked gate, and later the program that it has become."""
+    """A forked gate, and later the program that it has become.
+
+    If the server is killed, the program counts as killed too, but may still run: the extra info `orphaned` says so.
+    """
 
     def __init__(
         self, protocol: asyncio.SubprocessProtocol, process_id: int, control: socket.socket, status: socket.socket
     ) -> None:
-        super().__init__()
+        self._info = {"orphaned": False}
+        super().__init__(self._info)
         self.control = control
         """Takes the launch order. The gate ends if it is closed without one."""
         self._protocol = protocol
@@ -64,8 +73,11 @@ class Gate(asyncio.SubprocessTransport):
     def _read_status(self) -> None:
         asyncio.get_running_loop().remove_reader(self._status.fileno())
         with self._status:
-            # No status: the server was killed. The program counts as killed too, and its owner ends what is left of it.
-            self._returncode = int(self._status.recv(_NUMBER_BYTES) or -signal.SIGKILL)
+            status = self._status.recv(_NUMBER_BYTES)
+        if not status:
+            log.warning("bcd-forkserver was killed, so its program is ended too", process_id=self._process_id)
+            self._info["orphaned"] = True
+        self._returncode = int(status or -signal.SIGKILL)
         self._protocol.process_exited()
 
 

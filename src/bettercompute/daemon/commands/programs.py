@@ -368,7 +368,7 @@ class RunningProgram:
                     stream.close()
 
     async def _end(self) -> None:
-        if exited := self.exited:
+        if exited := self.exited and not self._transport.get_extra_info("orphaned"):
             self.left_running = await left_running(self.process_id)
         if self.left_running or not exited:
             await end_session(self.process_id, signals=self.ending.signals, grace_s=self.ending.grace_s)
