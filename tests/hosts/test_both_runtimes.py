@@ -32,6 +32,7 @@ class BothRuntimes(Provider):
     def __init__(self, machine, folder):
         super().__init__(machine, folder)
         self.bus, self.notes = PciBus(folder / "root"), folder / "notes"
+        self.program = (sys.executable, "-c", WITH_ANOTHER_ROOT, self.bus.folder)
         self.bus.add_card()
         self.bus.bind(GPU, "nouveau")  # With NVIDIA's driver, bcd would insist on asking NVML.
         install(self.bus.folder / "usr/local/bin", self.notes)
@@ -59,7 +60,6 @@ class BothRuntimes(Provider):
 def provider(machine, images, tmp_path, monkeypatch):
     made = BothRuntimes(machine, tmp_path)
     monkeypatch.setenv("PATH", f"{made.bus.folder}/usr/local/bin:{os.environ['PATH']}")
-    monkeypatch.setattr("tests.hosts.provider.BCD", (sys.executable, "-c", WITH_ANOTHER_ROOT, made.bus.folder))
     try:
         made.begin()
         made.run("images", "add", "sector", "--url", images.add(sector.SECTOR).url)
