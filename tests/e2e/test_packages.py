@@ -23,7 +23,8 @@ from tests.e2e.test_install_page import commands
 pytestmark = [pytest.mark.foreign, pytest.mark.long, pytest.mark.timeout(3000)]
 
 EARLIER = "0bf9964e"
-APT = 'cd /mnt; apt() { command apt-get --yes -o DPkg::Use-Pty=0 "$@"; }\n'
+# The machines reach no mirror, so what a package recommends is only simulated.
+APT = 'cd /mnt; apt() { command apt-get --yes --no-install-recommends -o DPkg::Use-Pty=0 "$@"; }\n'
 # The archive of the server's package under a later version.
 ADD_LATER_RELEASE = f"""
 mkdir later; tar -xzf /usr/share/better-compute/releases/bcd-*.tar.gz -C later
@@ -110,6 +111,10 @@ def test_five_commands_lead_from_two_empty_machines_to_a_script_as_root(network)
     assert server.run("bash -s better-compute script --ro", given=COMPLETE) == "--root\n"
     assert "Terminal" in server.run("cat $(find /usr/lib/better-compute -name xterm.mjs)")
 
+    planned = re.findall(r"^Inst (\S+)", node.run("apt-get --simulate install /mnt/bcd_*.deb"), re.MULTILINE)
+    assert {"age", "zstd", "libnbd-bin"} <= set(planned)
+    assert not [name for name in planned if name.startswith("linux-")], "bcd must not bring a kernel"
+
     # The package takes the place of what the line has installed, and the release key works.
     node.run("sed -i -e '/trial_s =/d' -e '/^\\[update]/a trial_s = 1' /etc/bcd/config.toml")
     node.run(APT + "apt install ./bcd_*.deb")
@@ -171,7 +176,7 @@ def unpack_earlier_release(dist):
     for_debian = ("--quiet", "--python-version=3.11", "--only-binary=:all:", "--dest", dist / "wheels")
     output(sys.executable, "-m", "pip", "download", *for_debian, "-r", checkout / "requirements.lock")
     output(sys.executable, checkout / "packaging/build-release", "--out", checkout)
-    manual = (checkout / "docs/install/install.md").read_text()
+    manual = (checkout / "docs/install.md").read_text()
     blocks = re.findall(r"^```sh\n(.*?)^```$", manual, re.MULTILINE | re.DOTALL)
     return dict(zip(("archive", "checkout", "server", "token", "node", "second node"), blocks, strict=False))
 
