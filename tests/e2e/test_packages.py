@@ -176,7 +176,7 @@ def unpack_earlier_release(dist):
     for_debian = ("--quiet", "--python-version=3.11", "--only-binary=:all:", "--dest", dist / "wheels")
     output(sys.executable, "-m", "pip", "download", *for_debian, "-r", checkout / "requirements.lock")
     output(sys.executable, checkout / "packaging/build-release", "--out", checkout)
-    manual = (checkout / "docs/install.md").read_text()
+    manual = (checkout / "docs" / "install.md").read_text()  # where that release had the page
     blocks = re.findall(r"^```sh\n(.*?)^```$", manual, re.MULTILINE | re.DOTALL)
     return dict(zip(("archive", "checkout", "server", "token", "node", "second node"), blocks, strict=False))
 
