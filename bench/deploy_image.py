@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
-import json
 import os
 import random
 import re
@@ -61,9 +60,7 @@ def _deploy(stack: Stack, *, size_mib: int) -> Figures:
         finally:
             ended.set()
     lines = (folder / "console.log").read_text(encoding="utf-8").splitlines()
-    *_, began, done = (
-        datetime.fromisoformat(json.loads(line)["timestamp"]) for line in lines if "deploy.image" in line
-    )
+    *_, began, done = (datetime.fromisoformat(line.split()[0]) for line in lines if "deploy.image" in line)
     return {"mb_per_s": size_mib * MIB / 1e6 / (done - began).total_seconds(), "rss_mb": peak_kb.result() / 1024}
 
 
