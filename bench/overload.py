@@ -74,7 +74,7 @@ async def _herd(dsn: str, sizes: Sizes, spread_s: float) -> Figures:
         return {
             "all_connected_s": took_s,
             "cpu_ms": used_s * 1000 / sizes.nodes,
-            "refusals_max": max(daemon.refusals for daemon in daemons),
+            "refusals_max": max(sum(ended.status is not None for ended in daemon.endings) for daemon in daemons),
             "dials_given_up": sum(ended.status is None for daemon in daemons for ended in daemon.endings),
             "slowest_command_s": max(commands_s),
         }
