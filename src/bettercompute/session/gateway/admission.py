@@ -185,8 +185,12 @@ def hello_connections(*, pool_size: int) -> int:
 
 
 def _slot_ms(state: AdmissionState, condition: GatewayCondition) -> float:
-    """Return the time between two appointments. While Hellos pile up, their measured pace is the limit."""
-    piled_up = 2 * condition.hellos_pending >= condition.hellos_max
+    """Return the time between two appointments. While Hellos and held streams pile up, the measured pace is the limit.
+
+    Slow Hellos alone do not count. A herd's TLS handshakes slow them for a few seconds, and appointments at that pace
+    would leave the gateway idle afterwards, while held streams enter as soon as there is room.
+    """
+    piled_up = 2 * condition.hellos_pending >= condition.hellos_max and condition.held >= state.rate_per_s
     return max(1000 / state.rate_per_s, condition.recent_hello_ms if piled_up else 0.0)
 
 

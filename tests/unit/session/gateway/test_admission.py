@@ -492,14 +492,16 @@ def test_nobody_is_refused_a_third_time_by_a_gateway_that_cannot_keep_its_rate(h
     assert now_ms < herd * max(hello_ms, 1_000 / rate_per_s) * 1.1 + spread_ms
 
 
-@pytest.mark.parametrize(("pending", "hello_ms", "slot_ms"), [(48, 40, 40), (48, 1, 5), (3, 40, 5)])
-def test_appointments_follow_the_measured_pace_only_while_hellos_pile_up(pending, hello_ms, slot_ms):
-    state, condition = drained(), replace(SERVING, hellos_pending=pending, recent_hello_ms=hello_ms)
+@pytest.mark.parametrize(
+    ("pending", "held", "hello_ms", "slot_ms"), [(48, 200, 40, 40), (48, 199, 40, 5), (48, 200, 1, 5), (3, 200, 40, 5)]
+)
+def test_appointments_follow_the_measured_pace_only_while_hellos_pile_up(pending, held, hello_ms, slot_ms):
+    state, condition = drained(), replace(SERVING, hellos_pending=pending, held=held, recent_hello_ms=hello_ms)
     for number in (1, 2, 3):
         state, refused = admit(state, condition)
         assert refused.pushback_ms == number * slot_ms
     assert f"accepts {1000 // slot_ms} handshakes" in refused.message
-    assert admission.queue_length_ms(state, replace(condition, held=2), now_ms=0) == 5 * slot_ms
+    assert admission.queue_length_ms(state, condition, now_ms=0) == (3 + held) * slot_ms
 
 
 def test_hellos_leave_a_connection_of_every_pool():
