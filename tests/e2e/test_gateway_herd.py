@@ -7,13 +7,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from bettercompute.protocol.statuses import Reason
+from bettercompute.testing.fake_dial import over_tls
 from bettercompute.transport.dialing import DialKind
-from tests.e2e.gateways import Site, open_site
+from tests.e2e.gateways import WAIT_S, WORLD, Site, open_site
 from tests.e2e.overload import bystanders, held, power_on
 
 REFUSALS_MAX = 2
@@ -40,7 +42,13 @@ async def test_a_herd_is_let_in_at_the_buckets_rate(
 ) -> None:
     gateway = site.add_gateway("herd", handshakes_per_s=rate_per_s)
     await gateway.start()
-    daemons = await site.join(nodes, dial=site.dial_to(gateway))
+
+    def dial(identity):
+        target = site.target(gateway.url, identity)
+        # Beside other tests the handshakes take longer than a daemon waits. Only a held gateway is to meet that limit.
+        return over_tls(target if cores else replace(target, timeout_s=WAIT_S), world=WORLD)
+
+    daemons = await site.join(nodes, dial=dial)
     async with bystanders(site, gateway):
         with held(gateway, cores=cores):
             await power_on(site, daemons, spread_s=spread_s)

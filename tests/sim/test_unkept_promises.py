@@ -67,7 +67,7 @@ def unseen_time_counts(patch: Patch) -> Scenario:
 
 
 def not_before_ignored(patch: Patch) -> Scenario:
-    rewrite_sql(patch, r"AND c\.not_before <= compute_now\(\) AND c\.not_before > '-infinity'", "")
+    rewrite_sql(patch, r"AND c\.not_before <= \(SELECT compute_now\(\)\) AND c\.not_before > '-infinity'", "")
     return about("connection-loss", every_s=20)
 
 
