@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from ipaddress import ip_network
 from typing import Final
 
-from bettercompute.capacity import entries, hardware, snapshots
+from bettercompute.capacity import entries, floating, hardware, snapshots
 from bettercompute.capacity.handover import suffixed
 from bettercompute.capacity.states import NOTHING
 from bettercompute.errors import Refused
@@ -139,6 +140,10 @@ def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_
     """Refuse a status whose instance has another allocation. Only that one's host, or a person, can take it away."""
     if row is not None and row.entry.allocation_id != status.allocation_id:
         cure = f"`better-compute instances repair {row.entry.instance_id} --node {node_id}` takes this one"
+        # No row stands for this copy, so nothing else would tell that its host answers for these.
+        if status.spec.floating_addresses and floating.are_valid(status.spec):
+            held = (floating.address_in(ip_network(one.prefix)) for one in status.spec.floating_addresses)
+            cure += f". It still has {', '.join(map(str, held))}, which another instance may have too"
         raise _refuse(
             f"it is another allocation, on node {row.node_id}; if the database has forgotten a move or repair, and "
             f"that node does not report or you have deleted the instance there, {cure}"

@@ -182,3 +182,15 @@ def test_a_host_cannot_fill_the_database(monkeypatch):
     monkeypatch.setattr(sections, "HOST_BYTES_MAX", 0)
     reading = read([status(entry(number), carried=True) for number in range(100)])
     assert 0 < len(reading.learned) == 100 - len(reading.refused) < 50
+
+
+@pytest.mark.parametrize(("prefix", "is_named"), [("203.0.113.8/32", True), ("no address", False)])
+def test_the_copy_of_a_forgotten_move_names_its_floating_addresses(prefix, is_named):
+    copy = entry(allocation_id=uuid(3, 1))
+    copy.floating_addresses.add(name="shop", network="public", prefix=prefix)
+    held = {copy.instance_id: Held(entry=entry(), node_id="other", ended=False)}
+    reading = sections.read_report([status(copy, carried=True)], held, node_id="h1", now_ms=NOW_MS, secret_prefix="{}")
+    [sentence] = reading.refused
+    assert "it is another allocation" in sentence
+    assert ("It still has 203.0.113.8, which" in sentence) == is_named
+    assert "no address" not in sentence

@@ -106,4 +106,4 @@ def _is_reported(context: SimulationContext, prefix: str) -> bool:
     """After a restore two entries may have one address. A condition then asks a person to assign it again."""
     sql = statements()["conditions.of_node"].sql
     said = [row for node_id in context.instances.hosts for row in context.server.query(sql, node_id)]
-    return any(row["status"] == "true" and f"has {prefix.partition('/')[0]}," in row["message"] for row in said)
+    return any(row["status"] == "true" and f" {prefix.partition('/')[0]}," in row["message"] for row in said)
