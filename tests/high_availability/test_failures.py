@@ -21,6 +21,7 @@ from bettercompute.system import system_world
 from bettercompute.testing.fake_daemon import FakeDaemon
 from bettercompute.testing.fake_dial import over_tls
 from bettercompute.testing.profiles import Answer, FakeBehaviour
+from bettercompute.transport.limits import HOST_LIMITS
 from bettercompute.transport.streams import DialTarget, TlsIdentity
 from tests.high_availability.layout import BOUND_S, NAME, SERVERS, SHARED_ADDRESS, running, until
 
@@ -153,6 +154,8 @@ async def fail_each_machine(layout, fakes):
         await asyncio.gather(*streams)
         for daemon in daemons:
             daemon.cancel()
+    # A TLS connection closes with a round trip, or is aborted after `close_ms`. The loop must outlive both.
+    await asyncio.sleep(2 * HOST_LIMITS.close_ms / 1000)
     return work, stopped_s
 
 
