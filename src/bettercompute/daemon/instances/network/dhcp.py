@@ -88,14 +88,10 @@ def _mark_of(process: Path) -> str | None:
 
 
 async def _end(process: Path) -> None:
-    """The folder in /proc stands for this very process, so no other that has got its number is hit."""
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        descriptor = os.open(process, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            if _mark_of(process) is not None:
-                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
-        finally:
-            os.close(descriptor)
+    with contextlib.suppress(ProcessLookupError):
+        # Another process may have got its number since it was listed.
+        if _mark_of(process) is not None:
+            os.kill(int(process.name), signal.SIGKILL)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_END_S):
             while _mark_of(process) is not None:  # noqa: ASYNC110 - it is no child of ours
