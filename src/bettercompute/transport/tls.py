@@ -9,19 +9,18 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import os
 import ssl
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
-from pathlib import Path
 from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from bettercompute.pki.identity import UNREADABLE
+from bettercompute.transport import memory_file
 from bettercompute.transport.calls import ServerCertificate, TlsIdentity
 
 ALPN = "h2"
@@ -145,13 +144,9 @@ def load_identity(context: ssl.SSLContext, identity: TlsIdentity) -> None:
 @contextlib.contextmanager
 def _file_of(content: bytes) -> Iterator[str]:
     """Provide a temporary path for `content`: in memory if Linux and /proc allow it, else in a private file."""
-    if hasattr(os, "memfd_create") and Path("/proc/self/fd").is_dir():
-        descriptor = os.memfd_create("identity", os.MFD_CLOEXEC)
-        try:
-            os.write(descriptor, content)
-            yield f"/proc/self/fd/{descriptor}"
-        finally:
-            os.close(descriptor)
+    if memory_file.is_available():
+        with memory_file.in_memory(content) as path:
+            yield str(path)
         return
     with tempfile.NamedTemporaryFile(prefix="bc-identity-") as file:
         file.write(content)

@@ -344,8 +344,15 @@ async def test_a_context_that_cannot_be_had_costs_one_connection():
 
 
 async def test_the_identity_passes_through_a_file_where_there_is_no_memory_file(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.delattr("os.memfd_create", raising=False)
+    monkeypatch.setattr("bettercompute.transport.memory_file._memfd_create", None)
     tls.dialer_context(serving_ca_pem=PKI.serving_ca.pem, identity=PKI.node)
+
+
+async def test_the_python_of_the_packages_dials_without_a_temporary_folder(start: Start, monkeypatch, tmp_path):
+    server = await start()
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    assert await ask(target_of(server)) == "2 127.0.0.1"
 
 
 async def test_a_lost_connection_is_told_to_its_owner(start: Start):

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import fcntl
 import os
 import resource
 import shutil
 import signal
 from asyncio.subprocess import DEVNULL, PIPE, Process
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
@@ -20,7 +19,7 @@ from bettercompute.daemon.instances.folders import disk_full
 from bettercompute.daemon.instances.programs import ProgramFailed, yield_memory_first
 from bettercompute.daemon.tasks import run_all
 
-__all__ = ["Argv", "drain", "feed", "in_memory", "in_thread", "launch", "pack", "unpack"]
+__all__ = ["Argv", "drain", "feed", "in_thread", "launch", "pack", "unpack"]
 
 Argv: TypeAlias = Sequence[str | os.PathLike[str]]
 
@@ -28,7 +27,6 @@ Argv: TypeAlias = Sequence[str | os.PathLike[str]]
 _PIPE_BYTES: Final = 1 << 20
 _SHOWN_CHARS_MAX: Final = 500
 _END_S: Final = 10
-_MFD_CLOEXEC: Final = 1
 
 _T = TypeVar("_T")
 
@@ -75,18 +73,6 @@ async def feed(
 
     with reader:
         return await run_all(write(), _run(programs, reader, sink, bytes_max=bytes_max))
-
-
-@contextlib.contextmanager
-def in_memory(content: bytes) -> Iterator[Path]:
-    """Yield the path of a file that is on no disk. Our own programs can open it."""
-    # The Python of bcd's packages was built for an old C library, and lacks os.memfd_create.
-    if (descriptor := ctypes.CDLL(None, use_errno=True).memfd_create(b"file", _MFD_CLOEXEC)) < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(content)
-        file.flush()
-        yield Path(f"/proc/{os.getpid()}/fd/{file.fileno()}")
 
 
 async def in_thread(work: Callable[[], _T], *, interrupt: Callable[[], None] = lambda: None) -> _T:

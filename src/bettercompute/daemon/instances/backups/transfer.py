@@ -32,6 +32,7 @@ from bettercompute.daemon.tasks import cancel_all, run_all
 from bettercompute.protocol import messages
 from bettercompute.protocol.references import BACKUP_PREFIX
 from bettercompute.text.quantities import format_size
+from bettercompute.transport.memory_file import in_memory
 
 __all__ = ["Chain", "Damaged", "Transfer"]
 
@@ -121,7 +122,7 @@ class Transfer:
 
     async def write(self, manifest: messages.BackupManifest, file: messages.BackupFile, content: bytes) -> None:
         """Like `upload`, for a small file."""
-        with pipes.in_memory(content) as path, path.open("rb") as source:
+        with in_memory(content) as path, path.open("rb") as source:
             await self.upload(manifest, file, source)
 
     async def download(
@@ -130,7 +131,7 @@ class Transfer:
         """Unpack a file into an open one, a program or nowhere. What that has got counts only if this returns."""
         file, backup_id = manifest.files[number], manifest.order.backup_id
         load = partial(self._load, backup_id, number, file)
-        with pipes.in_memory(chain.identity.encode()) as identity:
+        with in_memory(chain.identity.encode()) as identity:
             programs = pipes.unpack(
                 compressed=manifest.compressed,
                 identity=identity if chain.identity else None,
@@ -148,7 +149,7 @@ class Transfer:
 
     async def read(self, chain: Chain, manifest: messages.BackupManifest, number: int) -> bytes:
         """Return a small file."""
-        with pipes.in_memory(b"") as path:
+        with in_memory(b"") as path:
             with path.open("wb") as sink:
                 await self.download(chain, manifest, number, sink)
             return path.read_bytes()
