@@ -18,11 +18,11 @@ def booted(tmp_path_factory):
 
 @pytest.fixture
 def bare_lab(booted):
-    """The host as the tests before have left it. No test may make AppArmor deny anything."""
+    """The host as the tests before have left it. No test may make AppArmor deny anything, or meet a bug in bcd."""
     yield booted
     journal = booted.ssh("journalctl --lines 60 --unit bcd --unit 'libvirt*' --output cat", check=False)
     print(journal)  # noqa: T201 - pytest shows it if the test has failed
-    assert booted.denials() == []
+    assert (booted.denials(), booted.unexpected_errors()) == ([], [])
 
 
 @pytest.fixture

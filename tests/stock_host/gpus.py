@@ -10,7 +10,7 @@ FOLDER = "/opt/hgx/machine"
 
 _INSTALL = f"""
 cd /opt/hgx
-python=/usr/lib/bcd/python
+python=$(dirname "$(readlink -f "$(command -v bcd)")")/../python
 $python/bin/python3 -c 'import hgx, pathlib
 hgx.Hgx("{FOLDER}").install(programs=pathlib.Path("/usr/local/bin"), count=2, switches=False, services=False)'
 echo 'import sys; sys.path.insert(0, "{FOLDER}/modules")' >"$(echo $python/lib/*/site-packages)/hgx.pth"

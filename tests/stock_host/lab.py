@@ -102,6 +102,11 @@ class Lab:
         logged = self.ssh("journalctl --cursor-file /var/tmp/seen --output cat _TRANSPORT=kernel _TRANSPORT=audit")
         return [line for line in logged.splitlines() if 'apparmor="DENIED"' in line]
 
+    def unexpected_errors(self):
+        """Return the exceptions that bcd has survived since the last call."""
+        logged = self.ssh("journalctl --cursor-file /var/tmp/seen-of-bcd --output cat --unit bcd")
+        return [line for line in logged.splitlines() if '"event": "unexpected error' in line]
+
     def forwarding_blocked(self):
         """Return the message of that condition, or nothing."""
         holding = {each["type"]: each["message"] for each in self.node()["conditions"] if each["status"] == "true"}
