@@ -151,7 +151,14 @@ class InstanceRules:
     def _is_oversold(self, node_id: str) -> bool:
         # What is booked for a later time takes no room yet.
         rows = [row for row in self._ledger.rows["allocations"].values() if row["state"] != "booked"]
-        sold = sum(row["memory_bytes"] for row in rows if row["node_id"] == node_id and row["state"] != "ended")
+        rows = [row for row in rows if row["node_id"] == node_id and row["state"] != "ended"]
+        bookings = [row for row in rows if row["booking_id"]]
+        # A booking leaves its memory to the next one at its end, also if the node has not yet signed for its GPUs.
+        booked = [
+            sum(row["memory_bytes"] for row in bookings if row["starts_at"] <= at_ms < row["ends_at"])
+            for at_ms in {row["starts_at"] for row in bookings}
+        ]
+        sold = sum(row["memory_bytes"] for row in rows if not row["booking_id"]) + max(booked, default=0)
         return bool(sold > self._memory_of(node_id))
 
     def _memory_of(self, node_id: str) -> int:

@@ -74,7 +74,9 @@ WATCHED = (
         newest_by=("workflow_id",),
     ),
     WatchedTable("node_specs", ("node_id", "generation"), ("why",)),
-    WatchedTable("allocations", ("allocation_id",), ("node_id", "state", "memory_bytes", "booking_id"), ("ends_at",)),
+    WatchedTable(
+        "allocations", ("allocation_id",), ("node_id", "state", "memory_bytes", "booking_id"), ("starts_at", "ends_at")
+    ),
     WatchedTable("bookings", ("booking_id",), ("state",)),
     WatchedTable("floating_addresses", ("address_id",), ("name", "step")),
     WatchedTable("instances", ("instance_id",), ("allocation_id", "state", "reason", "part_of")),
