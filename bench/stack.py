@@ -114,10 +114,11 @@ class BenchStack:
                 log = (self.folder / "serve.log").read_text(encoding="utf-8", errors="replace")
                 raise SystemExit(f"the gateway did not become ready; its log ends:\n{log[-2_000:]}")
             await asyncio.sleep(0.05)
-        # The lease is there a moment before the listener admits by it.
-        await asyncio.sleep(0.5)
         if "api" in self.roles:
             await _listens(self.api_port, what="the API")
+        # The lease is there a moment before the listener admits by it. And the API's start stalls the loop, so the
+        # gateway refuses as overloaded until it has measured its lag again.
+        await asyncio.sleep(1)
 
     def shares(self) -> Shares:
         """Return a meter of gateway, database and this process."""
