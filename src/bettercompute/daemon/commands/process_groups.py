@@ -146,7 +146,7 @@ async def _wait_for_exit(session_id: int, members: Sequence[_Member]) -> None:
     """Wait until all of these members have exited. Without pidfds, wait for one poll interval."""
     for member in members:
         try:
-            descriptor = os.pidfd_open(member.process_id)  # noqa: TID251 - see below
+            descriptor = os.pidfd_open(member.process_id)  # noqa: TID251 - where it is missing, this polls
         except ProcessLookupError:
             continue
         except (OSError, AttributeError):  # conda-forge's Python has no `pidfd_open`
