@@ -90,6 +90,8 @@ def sign_in(page: Page, stack: Stack, *, token: str = "", view: str = "nodes") -
 
 def assert_accessible(page: Page) -> None:
     """Fail if axe finds a barrier in what the page shows now."""
+    # After a change of theme, buttons fade through colours that have too little contrast.
+    page.evaluate("document.getAnimations().forEach((one) => one instanceof CSSTransition && one.finish())")
     # With `preload`, axe fetches style sheets and inlines them, which the policy refuses.
     found = Axe().run(page, options={"resultTypes": ["violations"], "preload": False}).response["violations"]
     assert [(one["id"], node["html"]) for one in found for node in one["nodes"]] == [], page.url

@@ -36,7 +36,9 @@ HOSTILE = f'"><img src=x onerror=alert(1)>{"W" * 32}'
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8g"
 ISO = {"name": "installer", "format": "iso", "url": "https://images.invalid/installer.iso", "sha256": "1" * 64}
 BELONGINGS = f"""
-customers add acme --plans small,large --quota backups=5,snapshots=5,networks=3,floating=3,gpus=4
+plans add shared --vcpus 1 --memory 1GiB --disk 10GiB --pool fast
+customers add acme --plans small,large,shared --quota backups=5,snapshots=5,networks=3,floating=3,gpus=4
+volumes create data --size 10GiB --pool fast --owner acme --title {shlex.quote(HOSTILE)}
 firewalls add web --allow tcp/22,tcp/443 --owner acme
 firewalls add spare --allow tcp/80 --owner acme
 networks add backend --private --owner acme --range 10.0.0.0/24 --title {shlex.quote(HOSTILE)}
@@ -45,7 +47,7 @@ networks add spare --private --owner acme --range 10.0.1.0/24
 # The walk must find at least these, so that one which loses its way fails.
 PAGES = {
     *("", "create", "firewalls", "firewalls/ID", "networks", "networks/floating-ips", "gpus", "gpus/ID", "dedicated"),
-    *("dedicated/r7-01", *(f"account/{tab}" for tab in ("keys", "tokens", "backups", "quotas", "cost"))),
+    *("dedicated/r7-01", "volumes", *(f"account/{tab}" for tab in ("keys", "tokens", "backups", "quotas", "cost"))),
 }
 TABS = {
     "servers/ID",
@@ -149,13 +151,13 @@ class Walk:
         name = re.sub(r"\W+", "-", f"{self.name} {view or 'servers'} {look.theme} {look.width}").lower()
         height = min(look.height + self.page.evaluate(HIDDEN_HEIGHT), PICTURE_HEIGHT_MAX)
         self.page.set_viewport_size({"width": look.width, "height": height})
-        self.page.screenshot(path=folder / f"{name}.png")
+        self.page.screenshot(path=folder / f"{name}.png", animations="disabled")
 
 
 @pytest.fixture
 def customer(tmp_path):
     """A customer with one of everything, on a stack of its own that has the hosts for 200 servers."""
-    with branded_stack(tmp_path, "--nodes", "4") as stack:
+    with branded_stack(tmp_path, "--nodes", "4", "--pool", "fast") as stack:
         staff = stack.client
         for line in BELONGINGS.strip().splitlines():
             stack.run(*shlex.split(line))
@@ -210,4 +212,4 @@ def test_every_view_is_accessible_fits_the_window_and_keeps_text_as_text(custome
     assert one.pages >= PAGES | TABS
     assert many.pages >= {"", "create", "firewalls/ID", "networks", "account/cost"}
     assert {name for name, _ in one.dialogs} >= {"Open a port…", "Restore…", "Delete server…", "Book GPUs…"}
-    assert one.shows_hostile_text >= {"", "create", "servers/ID", "networks", "account/keys"}
+    assert one.shows_hostile_text >= {"", "create", "servers/ID", "networks", "volumes", "account/keys"}
