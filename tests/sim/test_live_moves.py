@@ -39,5 +39,5 @@ def test_a_broken_handover_is_noticed(simulate, monkeypatch, breaks):
     monkeypatch.setattr(handover, "next_stage", broken)
     noticed = until_noticed(simulate, scenarios.load("live-moves"), breaks.__name__, seeds=40)
     assert noticed.endswith(
-        ("no guest twice", "no wanted disk is destroyed", "rows and hosts agree", "every move ends")
+        ("no guest twice", "one host keeps the guest", "no wanted disk is destroyed", "rows and hosts agree")
     )

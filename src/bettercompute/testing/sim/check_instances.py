@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Container, Iterator, Sequence
 
 from bettercompute.capacity.room import EMULATOR_BYTES, Host
+from bettercompute.daemon.instances import handover
 from bettercompute.daemon.instances.runtime import GuestState
 from bettercompute.testing.memory_host import MemoryHost
 from bettercompute.testing.memory_moves import MemoryLink
@@ -94,6 +95,14 @@ class InstanceRules:
             if count > 1 and instance_id not in self.repaired:
                 self._violations.add("no guest twice", f"{instance_id} runs {count} times")
         self._look_for_lines()
+        self._look_at_handovers()
+
+    def _look_at_handovers(self) -> None:
+        moves = [record.move for host in self.hosts.values() for record in host.records.values()]
+        released = {one.move.move_id for one in moves if one.stage == handover.RELEASED}
+        for one in moves:
+            if one.stage == handover.DROPPED and one.move.move_id in released:
+                self._violations.add("one host keeps the guest", f"both hosts have given it up in {one.move.move_id}")
 
     def _look_for_lines(self) -> None:
         missing = set(self._lines)
