@@ -119,9 +119,12 @@ class RolloutRules:
         ]
 
     def _expired_unstarted(self, command: Values) -> bool:
-        """Return whether a command expired without its node ever starting it."""
+        """Return whether a command expired without a run that counts as its node's turn."""
         late = command["state"] == CommandState.EXPIRED or command["reason"] == "rejected-expired"
-        return late and not self._frames.has_begun(command["id"])
+        return late and (
+            not self._frames.has_begun(command["id"])
+            or self._frames.may_run_again(command["node_id"], command["id"], command["kind"])
+        )
 
     def _commands(self, rollout: Values) -> list[Values]:
         return [row for row in self._ledger.rows["commands"].values() if row["batch_id"] == rollout["rollout_id"]]

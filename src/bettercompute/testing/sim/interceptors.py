@@ -178,6 +178,10 @@ class FrameRules:
         """Return whether a node has started the effect of a command."""
         return command_id in self._runs
 
+    def may_run_again(self, node_id: str, command_id: str, kind: str) -> bool:
+        """Return whether a command that has begun is retry-safe, and the node has since lost its record of the run."""
+        return KINDS[kind].retry_safe and self._journal_gone.get(node_id, -1) >= self._runs[command_id][-1][1]
+
     def began(self, node_id: str, command_id: str, kind: str, *, who: str) -> None:
         """Check the start of a command's effect on a node. `who` names the process."""
         if command_id in self.forged and node_id in self.checks_signatures:
