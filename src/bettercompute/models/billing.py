@@ -50,7 +50,7 @@ _Gpus = Annotated[int, Field(ge=0, le=16, strict=True)]
 
 Exact = Annotated[
     Decimal,
-    PlainSerializer("{:f}".format, when_used="json"),
+    PlainSerializer(lambda amount: f"{amount:f}", when_used="json"),
     WithJsonSchema({"type": "string", "pattern": r"^-?[0-9]+\.[0-9]{2,6}$"}),
 ]
 """An amount or a quantity with up to six decimals. In JSON it is a text."""
