@@ -200,6 +200,7 @@ async def test_backups_move_outlive_the_database_and_a_refusing_store_removes_no
     refused = await back_up(site, web, keep=1)
     assert (refused["reason"], "refuses the signature" in refused["message"]) == ("store-unauthorized", True)
     await set_login(site, LOGIN)
+    assert (await site.ask("GET", "secrets/login"))["login_of"] == "offsite"
     assert "is the login of store offsite" in await site.refused("DELETE", "secrets/login")
     assert "lacks backup" in await site.refused("PATCH", "stores/offsite", {"url": f"{s3.url}/elsewhere"})
     assert "holds backups (2)" in await site.refused("DELETE", "stores/offsite")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+from collections.abc import Iterable
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query
@@ -18,8 +19,9 @@ from bettercompute.models.secret_fields import Secret
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.limits import MAX_LABELS
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.secrets.references import STORED_SCHEME
 from bettercompute.services.secrets.stored import VALUE_BYTES_MAX, SecretStore
-from bettercompute.store import secrets
+from bettercompute.store import secrets, stores
 from bettercompute.store.secrets import StoredSecret
 
 # Leave room for a slightly oversized value, so that the refusal can state its size in bytes.
@@ -52,6 +54,8 @@ class SecretShape(Model):
     """When it was last set."""
     updated_by: str
     """The token or user that last set it."""
+    login_of: str | None = None
+    """The backup storage whose login it is. No node gets such a secret, whatever its labels are."""
 
 
 class ResealedShape(Model):
@@ -70,7 +74,7 @@ async def list_secrets(
 ) -> Page[SecretShape]:
     """List secrets by name."""
     page = await secrets.list_page(context.database, after=after or "", page_size=limit)
-    return Page(items=list(map(_shape, page)), next=next_cursor(page, limit, lambda last: last.name))
+    return Page(items=await _shapes(context, page), next=next_cursor(page, limit, lambda last: last.name))
 
 
 @router.get("/{name}")
@@ -81,7 +85,7 @@ async def get_secret(
     stored = await secrets.get(context.database, name=name)
     if stored is None:
         raise refuse(Reason.NOT_FOUND, f"no secret {name}: `secrets list` shows all secrets")
-    return _shape(stored)
+    return (await _shapes(context, [stored]))[0]
 
 
 @router.put("/{name}")
@@ -97,7 +101,7 @@ async def put(
     stored = await secrets.get(context.database, name=name)
     if stored is None:
         raise refuse(Reason.NOT_FOUND, f"secret {name} was deleted meanwhile")
-    return _shape(stored)
+    return (await _shapes(context, [stored]))[0]
 
 
 @router.delete("/{name}", status_code=204)
@@ -112,14 +116,19 @@ async def reseal(context: Context, caller: Annotated[Principal, Depends(require(
     return ResealedShape(resealed=await _store(context).reseal(context, asked_by=caller.name))
 
 
-def _shape(secret: StoredSecret) -> SecretShape:
-    return SecretShape(
-        name=secret.name,
-        labels=dict(secret.labels),
-        created_at=rfc3339(secret.created_at_ms),
-        updated_at=rfc3339(secret.updated_at_ms),
-        updated_by=secret.updated_by,
-    )
+async def _shapes(context: ApiContext, found: Iterable[StoredSecret]) -> list[SecretShape]:
+    logins = {store.authorization: store.name for store in await stores.every(context.database, configured=None)}
+    return [
+        SecretShape(
+            name=secret.name,
+            labels=dict(secret.labels),
+            created_at=rfc3339(secret.created_at_ms),
+            updated_at=rfc3339(secret.updated_at_ms),
+            updated_by=secret.updated_by,
+            login_of=logins.get(STORED_SCHEME + secret.name),
+        )
+        for secret in found
+    ]
 
 
 def _store(context: ApiContext) -> SecretStore:

@@ -57,7 +57,8 @@ def set_secret(
     if json:
         output.print_json(stored)
     else:
-        output.note(f"{stored['name']} is set for {_scope(stored)}; commands refer to it as secret://{stored['name']}")
+        usage = "" if stored.get("login_of") else f"; commands refer to it as secret://{stored['name']}"
+        output.note(f"{stored['name']} is set for {_scope(stored)}{usage}")
 
 
 @app.command("list")
@@ -107,6 +108,8 @@ def _path(name: str) -> str:
 
 def _scope(secret: dict[str, object]) -> str:
     labels = secret["labels"]
+    if storage := secret.get("login_of"):
+        return f"the backup storage {storage}, and no node"
     if not isinstance(labels, dict) or not labels:
         return "every node"
     return "nodes with " + ",".join(f"{key}={value}" for key, value in sorted(labels.items()))

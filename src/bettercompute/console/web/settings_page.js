@@ -211,7 +211,7 @@ const secrets = () => [
   pages("/v1/secrets", "There is no secret.", (all) =>
     table(all, "name", {
       name: ({ name }) => name,
-      nodes: (secret) => labelled(secret.labels) || "all",
+      nodes: ({ labels, login_of }) => login_of ? `none: the login of ${login_of}` : labelled(labels) || "all",
       set: ({ updated_at, updated_by }) => [time(updated_at), ` by ${updated_by}`],
       "": ({ name }) =>
         removal("Delete", ADMIN, {
