@@ -19,16 +19,20 @@ CUT = """table inet cut {
 """
 
 
+def agent_config(folder, ceph):
+    return (
+        f'state_dir = "{folder}/state"\nidentity_import = "{folder}/identity"\n'
+        f'[reboot]\nallowed = false\n[storage]\nconfig = "{ceph.config}"\n'
+    )
+
+
 @contextlib.contextmanager
 def storage_agent(provider, network, ceph):
     """Run the agent in a network namespace, and yield its process."""
     folder = provider.folder / "agent"
     folder.mkdir()
     provider.run("nodes", "provision", AGENT, "--role", "storage", "--out", folder / "identity")
-    (folder / "bcd.toml").write_text(
-        f'state_dir = "{folder}/state"\nidentity_import = "{folder}/identity"\n'
-        f'[reboot]\nallowed = false\n[storage]\nconfig = "{ceph.config}"\n'
-    )
+    (folder / "bcd.toml").write_text(agent_config(folder, ceph))
     command = network.command(*BCD, "node", "--config", folder / "bcd.toml")
     with (
         namespaces.relay(urlsplit(provider.stack.ready["gateway"]).port, network, to=provider.machine.network),

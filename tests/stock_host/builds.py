@@ -15,11 +15,14 @@ from tests.build_cache import ROOT, kept, sources_of_bcd
 from tests.stock_host import small_linux, system
 
 CACHE = ROOT / "build/stock-host"
-EARLIER_RELEASE = "86837233"
+EARLIER_RELEASE = "f3b44135"
 
 # A program of each Debian package that is needed.
 NEEDED = {
     "binutils": "strip",
+    "ceph-common": "rbd",
+    "ceph-mon": "ceph-mon",
+    "ceph-osd": "ceph-osd",
     "cpio": "cpio",
     "e2fsprogs": "mke2fs",
     "git": "git",

@@ -8,7 +8,9 @@ import urllib.request
 import uuid
 
 from bettercompute.cli import better_compute
+from tests.ceph.cluster import ceph_cluster
 from tests.e2e import conftest as e2e
+from tests.hosts.ceph_pool import AGENT, agent_config
 from tests.hosts.image_server import serve_images
 from tests.hosts.namespaces import Namespace
 from tests.hosts.sector import SECTOR
@@ -39,6 +41,7 @@ class Lab:
     def __init__(self, folder, *, web, router, name=NAME, address=ADDRESS):
         self.folder, self.web, self.pages = folder, web.url, web.answers
         self.name, self.address, self._server, self._router = name, address, web, router
+        self._qemu = None
 
     @contextlib.contextmanager
     def powered(self):
@@ -50,7 +53,11 @@ class Lab:
             assert qemu.poll() is None, (self.folder / f"{self.name}.log").read_text()
 
         with _started(self.folder / f"{self.name}.log", *_qemu_command(self)) as qemu:
+            self._qemu = qemu
             yield await_boot
+
+    def lose_power(self):
+        self._qemu.kill()
 
     @contextlib.contextmanager
     def second_host(self, name=SECOND_NAME, address=SECOND_ADDRESS):
@@ -62,6 +69,16 @@ class Lab:
             second.enable()
             yield second
             self.run("capacity", "disable", second.name)
+
+    @contextlib.contextmanager
+    def storage_agent(self, folder):
+        """Run a Ceph cluster and its storage agent on the router, and yield the options of `pools add`."""
+        self.run("nodes", "provision", AGENT, "--role", "storage", "--out", folder / "identity")
+        with ceph_cluster(self._router, folder / "ceph", address=ROUTER) as ceph:
+            (folder / "bcd.toml").write_text(agent_config(folder, ceph))
+            with _started(self.folder / f"{AGENT}.log", *e2e.BCD, "node", "--config", folder / "bcd.toml"):
+                until(lambda: self.read("nodes", "show", AGENT)[0]["session"], what="the storage agent")
+                yield "--agent", AGENT, "--ceph-pool", ceph.pool
 
     def run(self, *arguments, check=True):
         """Run `better-compute`."""

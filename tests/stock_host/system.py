@@ -21,6 +21,8 @@ OF_THE_MANUAL = (
     "wireguard-tools",
     "swtpm",
     "swtpm-tools",
+    "qemu-block-extra",
+    "ceph-common",
 )
 FIREWALLS = ("firewalld", "ufw")
 PACK_AGENT = "tar -chf /agent.tar /usr/sbin/qemu-ga $(ldd /usr/sbin/qemu-ga | grep -o '/[^ ]*')"

@@ -21,6 +21,8 @@ from tests.stock_host.lab import PUBLIC, WAIT, Guest, until
 from tests.stock_host.system import ADDRESS, NAME, ROUTER
 
 UUID = "cat /sys/class/dmi/id/product_uuid"
+MARK = 1_000_000
+"""A sector of the root disk that lies behind the image."""
 FIREWALLS = {
     "firewalld": ("systemctl enable --now firewalld", "firewall-cmd --reload"),
     "ufw": ("ufw allow ssh; ufw --force enable", "ufw reload"),
@@ -163,9 +165,19 @@ def test_pages_of_both_sizes_hold_a_guest(lab):
         lab.run("instances", "delete", guest.name, *WAIT)
 
 
+@contextlib.contextmanager
+def backup_storage(lab, name, folder):
+    (folder / "login").write_text(minio_store.LOGIN)
+    lab.run("secrets", "set", name, "--file", folder / "login")
+    with minio_store.minio_store(folder / "minio", address=ROUTER) as minio:
+        options = ("--s3", minio.url, "--region", minio_store.REGION, "--login", f"secret://{name}")
+        lab.run("stores", "add", name, *options, "--recovery-key", pyrage.x25519.Identity.generate().to_public())
+        yield
+
+
 def test_backups_of_a_frozen_guest_form_a_chain_that_restores(lab, tmp_path):
     def back_up(name):
-        lab.run("instances", "backup", guest.name, "--name", name, *WAIT)
+        lab.run("instances", "backup", guest.name, "--name", name, "--store", "s3", *WAIT)
         backup = lab.read("images", "show", name)[0]["backup"]
         return backup["incremental"], backup["consistency"]
 
@@ -173,11 +185,7 @@ def test_backups_of_a_frozen_guest_form_a_chain_that_restores(lab, tmp_path):
         assert not guest.run(f"WEB={lab.web}; {small_linux.with_agent(builds.host_system(), lab.pages)}")
         assert not guest.run("mount -t ext4 /dev/vdb /mnt")
 
-    (tmp_path / "login").write_text(minio_store.LOGIN)
-    lab.run("secrets", "set", "s3", "--file", tmp_path / "login")
-    with minio_store.minio_store(tmp_path / "minio", address=ROUTER) as minio:
-        options = ("--s3", minio.url, "--region", minio_store.REGION, "--login", "secret://s3")
-        lab.run("stores", "add", "s3", *options, "--recovery-key", pyrage.x25519.Identity.generate().to_public())
+    with backup_storage(lab, "s3", tmp_path):
         guest = lab.order("shop", "--volume", "128MiB")
         guest.await_boot()
         guest.run("mke2fs /dev/vdb")
@@ -207,6 +215,41 @@ def test_backups_of_a_frozen_guest_form_a_chain_that_restores(lab, tmp_path):
     # only fails to reopen them read-only before it closes them.
     reopening = r'operation="open" .*/copy-[0-9a-f]+-\d\.qcow2" .* denied_mask="r" '
     assert [line for line in lab.denials() if not re.search(reopening, line)] == []
+
+
+def test_pools_keep_a_guests_writes_through_a_migration_and_a_failover(lab, tmp_path):
+    def write(guest, word):
+        assert not guest.run(f"echo {word} | dd of=/dev/vda bs=512 seek={MARK} conv=sync,fsync status=none")
+
+    def read(guest):
+        return guest.run(f"dd if=/dev/vda bs=512 skip={MARK} count=1 iflag=direct status=none | tr -d '\\0'")
+
+    with lab.storage_agent(tmp_path) as cluster, lab.second_host("host-4", "192.0.2.14") as second:
+        lab.run("pools", "add", "fast", *cluster, "--size", "8GiB", "--failover")
+        for host in (lab, second):
+            lab.run("capacity", "pool", host.name, "fast", "--address", host.address)
+        here = lab.order("pooled", "--pool", "fast", "--node", NAME, "--network", PUBLIC)
+        there = Guest(second, here.name)
+        here.await_boot()
+        boot_id = here.boot_id()
+        assert re.fullmatch(r"libvirt-\S+ \(enforce\)", lab.ssh(f"cat /proc/{here.qemu()}/attr/current"))
+        write(here, "first")
+        with backup_storage(lab, "pooled", tmp_path):
+            lab.run("instances", "backup", here.name, "--name", "pooled", "--store", "pooled", *WAIT)
+            lab.run("images", "verify", "pooled", *WAIT)
+        lab.run("volumes", "create", "data", "--size", "1GiB", "--instance", here.name, *WAIT)
+        until(lambda: "2097152" in here.run("cat /sys/block/vd[b-z]/size").split(), what="the volume")
+
+        lab.run("instances", "move", here.name, "--live", "--node", second.name, *WAIT)
+        assert (there.boot_id(), read(there)) == (boot_id, "first")
+        write(there, "second")
+        assert (second.denials(), second.unexpected_errors()) == ([], [])
+
+        second.lose_power()
+        until(lambda: here.show()["node_id"] == NAME, what="the failover")
+        here.await_boot()
+        assert (here.boot_id() != boot_id, read(here)) == (True, "second")
+        lab.run("instances", "delete", here.name, *WAIT)
 
 
 def test_windows_starts_changes_its_media_and_keeps_its_tpm(lab, tmp_path):
