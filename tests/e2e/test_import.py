@@ -122,6 +122,9 @@ def test_a_linked_clone_comes_with_its_volumes_cloud_init_drive_and_uefi_variabl
 
     subprocess.run([*create, old.disks[vmid], clone], check=True)
     assert "is not in the VM's configuration" in old.refusal(old.add({"virtio3": config["virtio3"]}), "--dry-run")
+    old.add_volume("local-lvm:vm-100-disk-3", iso(SEED), size_bytes=0)
+    seed_as_disk = old.add({"virtio1": "local-lvm:vm-100-disk-3"})
+    assert "give --seed FILE and --skip-disk virtio1" in old.refusal(seed_as_disk, "--dry-run")
 
 
 @long

@@ -125,6 +125,15 @@ async def test_a_guest_keeps_its_uuid_and_machine_type_in_another_allocation(hos
     assert (found.state, found.machine_type) == (GuestState.RUNNING, "pc-q35-6.2")
 
 
+async def test_a_domain_of_the_host_with_the_guests_uuid_is_named_and_left_alone(host, machine):
+    machine.virsh("define", "/dev/stdin", stdin=FOREIGN.format("legacy"))
+    plan = await host.plan(machine_uuid=machine.virsh("domuuid", "legacy"))
+    with pytest.raises(InstanceFailed, match=r"own domain 'legacy' has the UUID .* undefine it"):
+        await host.runtime.start(plan)
+    await host.runtime.stop(plan.entry.allocation_id, force=True)
+    machine.virsh("undefine", "legacy")
+
+
 async def test_a_machine_type_that_the_host_lacks_gives_way_to_its_newest(host):
     unpinned = await host.boot(await host.plan())
     guest = await host.boot(await host.plan(machine_type="pc-q35-rhel9.4.0"))

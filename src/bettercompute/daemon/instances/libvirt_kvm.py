@@ -55,6 +55,7 @@ from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.tasks import run_all
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.protocol import messages
+from bettercompute.text.quoting import shown
 
 __all__ = ["LibvirtKvm"]
 
@@ -164,6 +165,12 @@ class LibvirtKvm:
         definition = await asyncio.to_thread(self._write_definition, plan, edit)
         try:
             await virsh("define", os.fspath(definition))
+        except ProgramFailed as failure:
+            if foreign := re.search(f"domain '(?!{NAME_PREFIX})(.*)' is already defined with uuid", failure.problem):
+                problem = f"the host's own domain {shown(foreign[1])} has the UUID of this VM"
+                fix = "if the VM was imported from it, save its XML and undefine it, or choose another host"
+                raise InstanceFailed("start-failed", f"{problem}: {fix}") from None
+            raise
         finally:
             self._forget(allocation_id)
         with file_errors():

@@ -24,6 +24,7 @@ from bettercompute.text.quantities import format_size
 __all__: list[str] = []
 
 _VARIABLES_BYTES_MAX: Final = 16 << 20
+_VOLUME_BYTES_MIN: Final = 1 << 20
 _NAME_LENGTH_MAX: Final = 63
 _LOCAL_TIME: Final = Path("/etc/localtime")
 
@@ -90,7 +91,7 @@ class Review:
                 "source_uuid": hardware.uuid,
                 "source_disk_bytes": sizes[0],
                 # The API checks the rest even if a disk is unreadable.
-                "volumes": [size or 1 << 20 for size in sizes[1:]],
+                "volumes": [size or _VOLUME_BYTES_MIN for size in sizes[1:]],
                 "mac_address": hardware.mac_address,
                 "firmware": hardware.firmware,
                 "secure_boot": is_secure and Feature.SECURE_BOOT not in choices.drop,
@@ -162,7 +163,11 @@ class Review:
 
     def _measure(self, drive: Drive) -> None:
         with self.opened(drive) as disk:
-            size_bytes = self.disk_bytes[drive.key] = asyncio.run(size_of_source(disk))
+            size_bytes = asyncio.run(size_of_source(disk))
+        if size_bytes < _VOLUME_BYTES_MIN and drive is not self.vm.hardware.disks[0]:
+            problem = f"it has {format_size(size_bytes)}, and a volume needs {format_size(_VOLUME_BYTES_MIN)}"
+            raise cannot(problem, f"if it is the cloud-init drive, give --seed FILE and --skip-disk {drive.key}")
+        self.disk_bytes[drive.key] = size_bytes
         # The guest sees this volume too, so the configuration is more likely wrong than the disk.
         if size_bytes < drive.stated_bytes:
             sizes = f"{format_size(size_bytes)}, and its configuration states {format_size(drive.stated_bytes)}"
