@@ -87,7 +87,9 @@ function startText(server) {
   /** @type {{by: string, type: string, text: string}[]} */
   const items = read(`${pathOf(server)}/activity?limit=10`).value?.items ?? [];
   const last = items.find(({ by, type }) => by !== "system" && !/^tunnel|label$/.test(type));
-  if (last?.type === "instance.create") return "The server is being created, and starts in a moment.";
+  // An order is several requests if its plan includes backups.
+  const isNew = items.at(-1)?.type === "instance.create" && items.every(({ type }) => type !== "instance.changed");
+  if (isNew || last?.type === "instance.create") return "The server is being created, and starts in a moment.";
   if (last?.type === "instance.restart") return "The server is restarting.";
   return `${last?.type === "instance.set" ? `${sentence(last.text)} ` : ""}The server is starting.`;
 }
