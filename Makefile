@@ -50,7 +50,7 @@ $(VENV)/.terminal: packaging/fetch-terminal | $(VENV)/.runtime
 
 setup: $(VENV)/.dev $(VENV)/.terminal  ## the environment for development, from the hash locks
 
-demo: $(VENV)/.runtime $(VENV)/.terminal  ## control plane, three real nodes, and pretended instances, GPUs and machines; ONCE=1 ends after the first full round
+demo: $(VENV)/.runtime $(VENV)/.terminal  ## control plane, three real nodes, and simulated instances, GPUs and machines; ONCE=1 ends after the first full round
 	$(BIN)/better-compute dev --showcase $(if $(ONCE),--once)
 
 terminal: $(VENV)/.runtime  ## fetch xterm.js and noVNC, the terminal and the screen of the web console, by their hashes

@@ -15,6 +15,7 @@ OF_THE_MANUAL = (
     "qemu-utils",
     "ovmf",
     "nftables",
+    "dnsmasq-base",
     "age",
     "zstd",
     "libnbd-bin",

@@ -398,7 +398,7 @@ def provision(
         Path, typer.Option(help="The folder to write the identity into; created if missing, must be empty.")
     ],
     site: Annotated[str | None, typer.Option(help="The node's site. Default: the installation's.")] = None,
-    role: Annotated[str, typer.Option(help="node, site or ramdisk.")] = "node",
+    role: Annotated[str, typer.Option(help="node, site, storage or ramdisk.")] = "node",
     replace: Annotated[
         bool, typer.Option(help="Take over an existing node's id; its certificates are revoked.")
     ] = False,

@@ -34,7 +34,7 @@ def create(
     site: Annotated[
         str | None, typer.Option(help="The site of the node that joins. Default: the installation's.")
     ] = None,
-    role: Annotated[str, typer.Option(help="node, site or ramdisk.")] = "node",
+    role: Annotated[str, typer.Option(help="node, site, storage or ramdisk.")] = "node",
     node_id: Annotated[
         str | None,
         typer.Option(

@@ -81,7 +81,9 @@ class JoinService:
         attestor = self._attestor(request.attestor)
         role = role_of(request.role)
         if role is None:
-            raise refuse(Reason.BAD_REQUEST, f"role {request.role} is not known here: ask for node, site or ramdisk")
+            raise refuse(
+                Reason.BAD_REQUEST, f"role {request.role} is not known here: ask for node, site, storage or ramdisk"
+            )
         if request.node_id:
             check_node_id(request.node_id)
         hardware = machine.claims_to_store(machine.claims_of(request))

@@ -19,7 +19,7 @@ OPERATOR = Source.OPERATOR.value
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinedNode:
-    """A joining node, as JoinService has verified it. `role` is node, site or ramdisk."""
+    """A joining node, as JoinService has verified it. `role` is node, site, storage or ramdisk."""
 
     node_id: str
     site: str
@@ -59,7 +59,7 @@ class NodeSession:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
-    """A node. `state` is joined, connected, disconnected or unreachable; `role` is node, site or ramdisk."""
+    """A node. `state` is joined, connected, disconnected or unreachable; `role` is node, site, storage or ramdisk."""
 
     node_id: str
     site: str

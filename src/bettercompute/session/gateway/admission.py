@@ -324,7 +324,7 @@ def check_hello(hello: messages.Hello, *, certificate_node_id: str, certificate_
             "its own id",
         )
     if hello.role not in ROLES:
-        raise refuse(Reason.BAD_HELLO, f"Hello.role is {int(hello.role)}: it must be node, site or ramdisk")
+        raise refuse(Reason.BAD_HELLO, f"Hello.role is {int(hello.role)}: it must be node, site, storage or ramdisk")
     if certificate_role and hello.role != certificate_role:
         raise refuse(
             Reason.ROLE_MISMATCH,
