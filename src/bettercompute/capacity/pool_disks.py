@@ -6,10 +6,9 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from bettercompute.errors import Refused
 from bettercompute.pki.identity import is_name
 from bettercompute.protocol import messages
-from bettercompute.protocol.statuses import ASK_PROVIDER, Code, conflict
+from bettercompute.protocol.statuses import Code, conflict
 
 __all__: list[str] = []
 
@@ -126,13 +125,4 @@ def is_valid(entry: messages.InstanceSpec) -> bool:
         and current(entry).keys() == sizes(entry).keys()
         and len({disk.disk_id for disk in disks}) == len(disks)
         and all(_DISK_ID.fullmatch(disk.disk_id) and disk.port <= PORTS for disk in disks)
-    )
-
-
-def not_built(entry: messages.InstanceSpec, what: str) -> Refused:
-    """Return the refusal of a request that works only with local disks. `what` completes `cannot ...`."""
-    return conflict(
-        Code.WRONG_STATE,
-        f"instance {entry.name} cannot {what}, because its disks are in the pool {entry.pool.name}",
-        for_customer=f"instance {entry.name} cannot {what}: {ASK_PROVIDER}",
     )

@@ -19,7 +19,6 @@ class Disk:
     disk_id: str
     pool: str
     size_bytes: int
-    snapshot_bytes: int
     owner: str
     instance_id: str
     volume_id: str

@@ -60,7 +60,7 @@ class BackupData(CopyingData):
     uploaded: bool = False
     """The host has finished, and the storage has yet to confirm the files."""
     doubted: bool = False
-    """It has succeeded without that confirmation."""
+    """It has succeeded without that confirmation. Only servers of 0.3.0 read this, during an upgrade."""
     title: str = ""
     labels: Mapping[str, str] = field(default_factory=dict)
 

@@ -225,9 +225,9 @@ async def usable(
     return image.in_store(store)
 
 
-async def usable_iso(queries: Queries, name: str, *, owner: str | None, labels: Sequence[Requirement] = ()) -> Image:
+async def usable_iso(queries: Queries, name: str, *, owner: str | None) -> Image:
     """Return an ISO file for an instance of `owner`. Another customer's is refused like one that does not exist."""
-    image = await _offered(queries, name, owner=owner, labels=labels)
+    image = await _offered(queries, name, owner=owner, labels=())
     if not image.is_iso:
         raise refuse(Reason.BAD_REQUEST, f"{name} is {_noun(image)}, and a CD drive takes only ISO files: name one")
     return image

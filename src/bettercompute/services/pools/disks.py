@@ -131,15 +131,9 @@ async def add(
 
 
 async def provide(
-    context: ServiceContext,
-    transaction: Transaction,
-    entry: messages.InstanceSpec,
-    *,
-    pool: str,
-    node_id: str,
-    instance_id: str = "",
+    context: ServiceContext, transaction: Transaction, entry: messages.InstanceSpec, *, pool: str, node_id: str
 ) -> None:
-    """Give a spec new, empty disks in a pool. They belong to `instance_id`, if that is not the spec's own."""
+    """Give a spec new, empty disks in a pool."""
     sizes = pool_disks.sizes(entry)
     await reserve(transaction, pool, sum(sizes.values()))
     entry.pool.CopyFrom(messages.InstancePool(name=pool))
@@ -150,7 +144,7 @@ async def provide(
             pool,
             size_bytes=size_bytes,
             owner=entry.owner,
-            instance_id=instance_id or entry.instance_id,
+            instance_id=entry.instance_id,
             volume_id=volume_id,
         )
         port = pool_disks.free_port(entry) if volume_id else 0

@@ -2,7 +2,7 @@
 
 -- name: pool_disks.get
 -- other: read
-SELECT disk_id, pool, size_bytes, snapshot_bytes, owner, instance_id, volume_id, volume_name, deleted, serial,
+SELECT disk_id, pool, size_bytes, owner, instance_id, volume_id, volume_name, deleted, serial,
        signed_serial, image_id, made_bytes, to_ms(deleted_at) AS deleted_at_ms, command_id, sent_serial, problem,
        coalesce(due_at <= compute_now(), false) AS is_due, to_ms(created_at) AS created_at_ms
   FROM pool_disks WHERE disk_id = ANY (:disk_ids::text[]) ORDER BY disk_id;
