@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { address, asked } from "./frame.js";
 import { facts, mark, missing, query, quiet, table, withCode } from "./lists.js";
 import { money, poolOf, sizeOf } from "./money.js";
-import { exactDuration, number, size } from "./words.js";
+import { exactDuration, monthAfter, number, size } from "./words.js";
 
 /** @typedef {Record<string, any>} Values */
 
@@ -42,10 +42,6 @@ export function costHeadline(owner) {
   const costs = readCosts(owner, "").value;
   return [h("b", null, owner), costs && `: ${money(costs.amount, costs.currency)} this month so far`];
 }
-
-/** @param {string} month such as 2027-01 @param {number} by */
-const monthAfter = (month, by) =>
-  new Date(Date.UTC(Number(month.slice(0, 4)), Number(month.slice(5)) - 1 + by)).toISOString().slice(0, 7);
 
 /** @param {string} owner */
 export function costView(owner) {

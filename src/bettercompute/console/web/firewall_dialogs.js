@@ -31,7 +31,7 @@ export const firewallPath = ({ firewall_id }) => `/v1/firewalls/${firewall_id}`;
 const titleOf = ({ title, name }) => title || name;
 
 /** @param {string} owner */
-export const firewallsPath = (owner) => `/v1/firewalls?${new URLSearchParams({ owner })}&limit=100`;
+const firewallsPath = (owner) => `/v1/firewalls?${new URLSearchParams({ owner })}&limit=100`;
 
 /** @param {Values} instance @returns {string[]} */
 export const firewallIds = ({ firewalls }) => firewalls.map((/** @type {Values} */ one) => one.firewall_id);
@@ -229,8 +229,8 @@ export function sshTunnelDialog(instance, { command } = {}) {
 }
 
 /** It sends only the difference, so that a rule which somebody adds meanwhile stays.
- * @param {Values} firewall @param {Options} [options] */
-export function firewallRulesDialog(firewall, { command } = {}) {
+ * @param {Values} firewall */
+export function firewallRulesDialog(firewall) {
   const rows = draftOf(firewall.rules), before = rulesOf(rows);
   inboundDialog(`Rules of ${titleOf(firewall)}`, {
     button: "Save rules",
@@ -248,15 +248,14 @@ export function firewallRulesDialog(firewall, { command } = {}) {
     },
     preview: (body) => previewFirewall(firewall, body),
     submit: (body, key) => ask(firewallPath(firewall), { method: "PATCH", body, key }),
-    command,
   });
 }
 
 /** @param {Values} values */
 export const firewallNameField = (values) => field("Name", values, "name", { placeholder: "e.g. web-servers" });
 
-/** @param {Options & {owner: string, onCreated?: (firewall: Values) => unknown}} options */
-export function newFirewallDialog({ owner, onCreated, command }) {
+/** @param {{owner: string, onCreated?: (firewall: Values) => unknown}} options */
+export function newFirewallDialog({ owner, onCreated }) {
   const values = { name: "" }, rows = draftOf([PRESETS.SSH]);
   const body = () => ({ name: values.name.trim(), owner: owner || undefined, rules: rulesOf(rows) });
   formDialog("Create a firewall", {
@@ -267,7 +266,6 @@ export function newFirewallDialog({ owner, onCreated, command }) {
       quiet("Only what a rule allows can come in. Nothing changes until you apply the firewall."),
     ],
     isReady: () => values.name.trim() !== "",
-    command: command && (() => command(body())),
     async submit(key) {
       const created = await ask("/v1/firewalls", { method: "POST", body: body(), key });
       onCreated?.(created);
@@ -275,8 +273,8 @@ export function newFirewallDialog({ owner, onCreated, command }) {
   });
 }
 
-/** @param {Values} firewall @param {Options} [options] */
-export function renameFirewallDialog(firewall, { command } = {}) {
+/** @param {Values} firewall */
+export function renameFirewallDialog(firewall) {
   const values = { name: firewall.name, title: firewall.title, description: firewall.description };
   const body = () => ({ name: values.name.trim(), title: values.title.trim(), description: values.description.trim() });
   formDialog(`Rename ${titleOf(firewall)}`, {
@@ -287,19 +285,17 @@ export function renameFirewallDialog(firewall, { command } = {}) {
       field("Description", values, "description"),
     ],
     isReady: () => body().name !== "",
-    command: command && (() => command(body())),
     submit: (key) => ask(firewallPath(firewall), { method: "PATCH", body: body(), key }),
   });
 }
 
 /** The API refuses this while an instance has the firewall.
- * @param {Values} firewall @param {Options & {onDeleted?: () => unknown}} [options] */
-export const deleteFirewallDialog = (firewall, { command, onDeleted } = {}) =>
+ * @param {Values} firewall @param {{onDeleted?: () => unknown}} [options] */
+export const deleteFirewallDialog = (firewall, { onDeleted } = {}) =>
   formDialog(`Delete ${titleOf(firewall)}`, {
     button: "Delete firewall",
     destroys: () => true,
     content: () => h("p", null, "Its rules are lost. It is not in use, so no port opens or closes."),
-    command: command && (() => command({})),
     async submit(key) {
       await ask(firewallPath(firewall), { method: "DELETE", key });
       onDeleted?.();

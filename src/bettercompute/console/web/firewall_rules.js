@@ -49,7 +49,7 @@ export function ruleInWords(rule) {
 
 /** Rules that differ only in their sources share a row.
  * @param {(string | Rule)[]} rules @returns {Row[]} */
-export function rowsOf(rules) {
+function rowsOf(rules) {
   /** @type {Map<string, Row>} */ const rows = new Map();
   for (const one of rules) {
     const { rule, description } = typeof one === "string" ? { rule: one, description: "" } : one;

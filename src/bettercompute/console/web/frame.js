@@ -51,18 +51,16 @@ export function want(wanted) {
 }
 
 /** `needs`: a role. `login`: as whom programs run. `whole`: closed to a token with a label scope.
- * `provider`: closed to a customer's token. `buyer`: open to one with self-service all the same.
+ * `buyer`: closed to a customer's token without self-service.
  * `suspended`: open to a suspended customer.
- * @typedef {{needs?: string, login?: string, whole?: boolean, provider?: boolean, buyer?: boolean, suspended?: boolean}} Right */
+ * @typedef {{needs?: string, login?: string, whole?: boolean, buyer?: boolean, suspended?: boolean}} Right */
 
 /** Why the token may not do this, or "". @param {Right} right */
-export function refusal(
-  { needs = "viewer", login = "none", whole = false, provider = false, buyer = false, suspended },
-) {
+export function refusal({ needs = "viewer", login = "none", whole = false, buyer = false, suspended }) {
   const me = /** @type {Me} */ (frame.me);
   if (me.suspended && !suspended && needs !== "viewer") return "Your account is suspended.";
   if (buyer && hasSelfService()) return refusal({ needs: needs === "admin" ? "operator" : needs, suspended });
-  if ((provider || whole) && customer()) {
+  if ((buyer || whole) && customer()) {
     return `This is the provider's. Your token is for the instances of ${customer()}.`;
   }
   if (ROLES.indexOf(me.role) < ROLES.indexOf(needs)) return `This needs the role ${needs}. Your token is ${me.role}.`;

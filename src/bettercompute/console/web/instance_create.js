@@ -27,9 +27,7 @@ import {
 import { hosts } from "./instances.js";
 import { withCode } from "./lists.js";
 import { Preview } from "./preview.js";
-import { counted, during, exactSize, listed, number } from "./words.js";
-
-const GIB = 2 ** 30;
+import { counted, during, exactSize, GIB, listed, number } from "./words.js";
 
 /** @typedef {{node_id: string | null, text: string, reasons: Record<string, {count: number, node_ids: string[]}>, sizes: import("./instances.js").Sizes}} Placement */
 

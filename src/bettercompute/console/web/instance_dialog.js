@@ -10,7 +10,7 @@ import { exactDuration } from "./words.js";
 
 export const OPERATOR = { needs: "operator" };
 /** The provider's operators, and customers with self-service. */
-export const BUYER = { needs: "operator", provider: true, buyer: true };
+export const BUYER = { needs: "operator", buyer: true };
 
 /** What the shared modules say differently to customers, as here, and to the staff (instance_wording.js).
  * `notInstalled` gets the arguments of the command that does the same. `command` is for "Copy as command".

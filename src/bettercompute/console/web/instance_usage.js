@@ -4,10 +4,9 @@ import { read } from "./api.js";
 import { h } from "./dom.js";
 import { address, asked } from "./frame.js";
 import { missing, query, quiet } from "./lists.js";
-import { number, size } from "./words.js";
+import { monthName, number, size } from "./words.js";
 
 const EVERY_MS = 30_000, HOUR_MS = 3_600_000;
-const MONTH = new Intl.DateTimeFormat("en-GB", { month: "long", year: "numeric", timeZone: "UTC" });
 
 /** @param {number} ms */
 const hours = (ms) =>
@@ -37,7 +36,7 @@ export function usageView({ instance_id, created_at }) {
     h(
       "div",
       { class: "apart" },
-      h("p", null, h("b", null, MONTH.format(new Date(days[0]))), h("span", { class: "quiet" }, ", by days in UTC")),
+      h("p", null, h("b", null, monthName(days[0])), h("span", { class: "quiet" }, ", by days in UTC")),
       h(
         "p",
         { class: "pages" },

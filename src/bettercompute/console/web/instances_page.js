@@ -171,7 +171,7 @@ const table = new LongTable({
 });
 
 /** @param {{vcpus: number, memory_bytes: number, disk_bytes: number}} sizes */
-export const sized = ({ vcpus, memory_bytes, disk_bytes }) =>
+const sized = ({ vcpus, memory_bytes, disk_bytes }) =>
   `${counted(vcpus, "vCPU")}, ${size(memory_bytes)}, ${size(disk_bytes)} disk`;
 
 /** @param {string} owner */
@@ -179,7 +179,7 @@ export const ownerLink = (owner) =>
   owner && h("a", { href: `/console/instances?${new URLSearchParams({ find: `owner=${owner}` })}` }, owner);
 
 /** @param {string | null} since */
-export const awayNote = (since) =>
+const awayNote = (since) =>
   since &&
   h(
     "span",

@@ -1,6 +1,6 @@
 // @ts-check
 /** Amounts and prices for people. The API sends them as texts, and no arithmetic of floats touches them here. */
-import { counted, exactRate, number, size } from "./words.js";
+import { counted, exactRate, gigabytes, size } from "./words.js";
 
 /** `1.234567` as `1.23 EUR`. What would round to nothing keeps all its decimals.
  * @param {string} amount @param {string} currency */
@@ -37,8 +37,7 @@ export const throttleOf = ({ throttle_bits_per_second: bits }) => bits ? `, then
 
 /** @param {Record<string, any>} pool of traffic */
 export function poolOf({ sent_bytes, allowance_bytes, earned_bytes }) {
-  const gb = (/** @type {number} */ bytes) => `${number(Math.round(bytes / 1e7) / 100)} GB`;
-  const earned = ` The instances have earned ${gb(earned_bytes)} of that so far.`;
-  return `Traffic: ${gb(sent_bytes)} sent of ${gb(allowance_bytes)} included.` +
+  const earned = ` The instances have earned ${gigabytes(earned_bytes)} of that so far.`;
+  return `Traffic: ${gigabytes(sent_bytes)} sent of ${gigabytes(allowance_bytes)} included.` +
     (earned_bytes < allowance_bytes ? earned : "");
 }

@@ -6,6 +6,7 @@ const DAY_MS = 86_400_000;
 const NUMBER = new Intl.NumberFormat("en");
 const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", timeZone: "UTC" });
 const WEEKDAY = new Intl.DateTimeFormat("en-GB", { weekday: "long", timeZone: "UTC" });
+const MONTH = new Intl.DateTimeFormat("en-GB", { month: "long", year: "numeric", timeZone: "UTC" });
 const BROWSER_ZONE = new Intl.DateTimeFormat().resolvedOptions().timeZone.replaceAll("_", " ");
 
 /** @param {number} count */
@@ -47,6 +48,13 @@ export const day = (moment) => DAY.format(wall(moment));
 
 /** @param {number} moment */
 export const weekday = (moment) => WEEKDAY.format(wall(moment));
+
+/** "January 2027", in UTC. @param {number | string} moment */
+export const monthName = (moment) => MONTH.format(new Date(moment));
+
+/** @param {string} month such as 2027-01 @param {number} by */
+export const monthAfter = (month, by) =>
+  new Date(Date.UTC(Number(month.slice(0, 4)), Number(month.slice(5)) - 1 + by)).toISOString().slice(0, 7);
 
 /** "today at 14:00", "on Thursday 14:00", or further off with the date. @param {number} moment */
 export function when(moment) {
@@ -94,12 +102,17 @@ export function lasting(ms) {
   return `${ms / each}${unit}`;
 }
 
+export const GIB = 2 ** 30;
+
 const SIZES = ["B", "KiB", "MiB", "GiB", "TiB"];
 /** @param {number} bytes */
 export function size(bytes) {
   const power = bytes > 0 ? Math.min(SIZES.length - 1, Math.floor(Math.log2(bytes) / 10)) : 0;
   return `${number(Math.round(10 * bytes / 1024 ** power) / 10)} ${SIZES[power]}`;
 }
+
+/** Traffic, which is sold in decimal units. @param {number} bytes */
+export const gigabytes = (bytes) => `${number(Math.round(bytes / 1e7) / 100)} GB`;
 
 /** A size in the largest unit that keeps it whole, as the command line takes it. @param {number} bytes */
 export function exactSize(bytes) {

@@ -5,7 +5,7 @@ import { h } from "../dom.js";
 import { address, asked, base } from "../frame.js";
 import { opened, query, quiet, readAll, table } from "../lists.js";
 import { sizeOf, sum } from "../money.js";
-import { number } from "../words.js";
+import { gigabytes, monthAfter, monthName, number } from "../words.js";
 import { KINDS, rounded } from "./charges.js";
 import { csv, textCell } from "./csv.js";
 import { badge, emptyState, loaded, panel, usage } from "./parts.js";
@@ -18,7 +18,6 @@ import { saveFile } from "./save_file.js";
 // The API adds up the whole month for each answer.
 const EVERY_MS = 15_000, TITLES_EVERY_MS = 120_000;
 const RESOURCES_MAX = 500;
-const MONTH = new Intl.DateTimeFormat("en-GB", { month: "long", year: "numeric", timeZone: "UTC" });
 /** @type {Record<string, string>} */
 const CHARGES = {
   ...KINDS,
@@ -28,10 +27,6 @@ const CHARGES = {
   machine: "Rent",
   credit: "",
 };
-
-/** @param {string} month such as 2027-01 @param {number} by */
-const monthAfter = (month, by) =>
-  new Date(Date.UTC(Number(month.slice(0, 4)), Number(month.slice(5)) - 1 + by)).toISOString().slice(0, 7);
 
 /** @param {Record<string, string>[]} servers @returns {Titles} */
 const titlesOf = (servers) => new Map(servers.map(({ instance_id, title }) => [instance_id, title]));
@@ -51,7 +46,7 @@ export function costTab() {
       h(
         "div",
         { class: "panel-head" },
-        h("h2", { class: "titles" }, MONTH.format(new Date(month))),
+        h("h2", { class: "titles" }, monthName(month)),
         h("div", { class: "actions" }, step("Previous month", -1), month < present && step("Next month", 1)),
       ),
       loaded(reading, summary),
@@ -80,17 +75,18 @@ const summary = ({ amount, currency, closed, traffic_pool }) =>
 
 /** @param {Record<string, number>} pool */
 function poolView({ sent_bytes, allowance_bytes, earned_bytes }) {
-  const gb = (/** @type {number} */ bytes) => `${number(Math.round(bytes / 1e7) / 100)} GB`;
   return h(
     "div",
     { class: "part" },
     usage(
       "Included traffic",
       sent_bytes && sent_bytes / allowance_bytes,
-      `${gb(sent_bytes)} of ${gb(allowance_bytes)}`,
+      `${gigabytes(sent_bytes)} of ${gigabytes(allowance_bytes)}`,
     ),
     earned_bytes < allowance_bytes &&
-      quiet(`Your servers share it. Each adds its part for the time that it exists: ${gb(earned_bytes)} so far.`),
+      quiet(
+        `Your servers share it. Each adds its part for the time that it exists: ${gigabytes(earned_bytes)} so far.`,
+      ),
   );
 }
 

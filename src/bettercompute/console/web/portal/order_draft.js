@@ -3,6 +3,7 @@
 import { asked } from "../frame.js";
 import { base64 } from "../inputs.js";
 import { platformBody } from "../system_request.js";
+import { GIB } from "../words.js";
 import { isSoldOut, planRefusal, quotaLeft } from "./order_offer.js";
 import { familiesOf, kindOf } from "./systems.js";
 
@@ -11,7 +12,7 @@ import { familiesOf, kindOf } from "./systems.js";
 /** @typedef {"location" | "system" | "plan" | "login" | "firewall" | "network" | "backups" | "volumes" | "cloud-init" | "name"} Section */
 /** @typedef {ReturnType<typeof orderOf>} Order */
 
-const GIB = 1024 ** 3, KEYS_MAX = 16, NAME_CHARS_MAX = 63;
+const KEYS_MAX = 16, NAME_CHARS_MAX = 63;
 
 /** The fields of a new form: what the address asks for, or else what the newest server has. @param {Offer} offer */
 export function firstValues(offer) {

@@ -7,15 +7,13 @@ import { base } from "../frame.js";
 import { whole } from "../inputs.js";
 import { actDialog, BUYER, pathOf, protection } from "../instance_dialog.js";
 import { quiet, table } from "../lists.js";
-import { size } from "../words.js";
+import { GIB, size } from "../words.js";
 import { chargeDialog, quotePath } from "./charges.js";
 import { panel } from "./parts.js";
 import { action, hindrance, nameOf } from "./server_facts.js";
 
 /** @typedef {import("./server_facts.js").Server} Server */
 /** @typedef {{volume_id: string, size_bytes: number, standalone: boolean}} Volume */
-
-const GIB = 2 ** 30;
 
 /** @param {Server} server */
 export function volumesPanel(server) {

@@ -3,7 +3,7 @@
 import { h } from "../dom.js";
 import { address, asked, base, draw, frame, hasSelfService, refusal, want } from "../frame.js";
 import { icon } from "../icons.js";
-import { ownLabels } from "../instance_dialog.js";
+import { BUYER, ownLabels } from "../instance_dialog.js";
 import { readAll, table } from "../lists.js";
 import { counted, number, size } from "../words.js";
 import { brand } from "./brand.js";
@@ -31,7 +31,7 @@ export function serversPage() {
 
 /** @param {string} text */
 const createButton = (text) =>
-  !refusal({ needs: "operator", provider: true, buyer: true }) &&
+  !refusal(BUYER) &&
   h("a", { class: "button main", href: `${base}create` }, icon("plus"), text);
 
 function nothingYet() {

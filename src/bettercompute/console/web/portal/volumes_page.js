@@ -6,7 +6,7 @@ import { h } from "../dom.js";
 import { base, hasSelfService } from "../frame.js";
 import { whole } from "../inputs.js";
 import { quiet, readAll, table } from "../lists.js";
-import { size } from "../words.js";
+import { GIB, size } from "../words.js";
 import { account } from "./account.js";
 import { chargeDialog, quotePath, sentence } from "./charges.js";
 import { button, BUYER, isChangeable, OPERATOR, readServers, rowButtons, titleOf } from "./networking.js";
@@ -15,7 +15,7 @@ import { labelBadges, labelsDialog } from "./server_labels.js";
 
 /** @typedef {Record<string, any>} Values */
 
-const GIB = 2 ** 30, OFFER_EVERY_MS = 60_000;
+const OFFER_EVERY_MS = 60_000;
 const PURPOSE = "A volume is a disk that outlives your servers. You can move it from one to another, and grow it, " +
   "without a restart.";
 /** @type {Record<string, [import("./parts.js").Tone, string]>} */
