@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
-from datetime import UTC, date, datetime, timedelta
+from datetime import date
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
@@ -38,7 +38,7 @@ from bettercompute.models.bookings import (
     OutageShape,
 )
 from bettercompute.models.fields import AnyCase, Id, NodeId, Text
-from bettercompute.models.times import rfc3339
+from bettercompute.models.times import ms_of, rfc3339
 from bettercompute.protocol.assignments import KUBERNETES, cdi_name, slice_of
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services import recovery, selector_keys
@@ -108,8 +108,8 @@ async def list_bookings(
     wanted = Filter(
         node_id=node_id,
         state=None if state is None else State(state),
-        from_ms=None if since is None else _ms(since),
-        until_ms=None if until is None else _ms(until),
+        from_ms=ms_of(since),
+        until_ms=ms_of(until),
         with_ended=with_ended or since is not None or state == State.ENDED,
     )
     scope = scope if owner is None else Scope(owner=owner, labels=scope.labels)
@@ -158,7 +158,7 @@ async def extend_booking(
         lifecycle.extend,
         context,
         booking_id=booking.booking_id,
-        until_ms=_ms(request.ends_at),
+        until_ms=ms_of(request.ends_at),
         scope=scope_of(caller).labels,
         asked_by=caller.name,
         is_customer=caller.owner is not None,
@@ -262,8 +262,8 @@ def booking_demand(request: BookingRequest, caller: Principal) -> BookingDemand:
     node_ids = tuple(dict.fromkeys(request.node_ids))
     return BookingDemand(
         gpus=request.gpus,
-        starts_at_ms=0 if request.starts_at is None else _ms(request.starts_at),
-        ends_at_ms=0 if request.ends_at is None else _ms(request.ends_at),
+        starts_at_ms=0 if request.starts_at is None else ms_of(request.starts_at),
+        ends_at_ms=0 if request.ends_at is None else ms_of(request.ends_at),
         length_ms=request.duration_ms,
         nodes=(len(node_ids) or 1) if request.nodes is None else request.nodes,
         model=request.model or "",
@@ -275,10 +275,6 @@ def booking_demand(request: BookingRequest, caller: Principal) -> BookingDemand:
         node_ids=node_ids,
         site=request.site or "",
     )
-
-
-def _ms(moment: datetime) -> int:
-    return (moment - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
 
 
 def _seconds(sums: Sums) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from bettercompute.capacity import cd_drives
 from bettercompute.protocol import messages
 
 __all__ = [
@@ -117,7 +118,7 @@ def images_of(entry: messages.InstanceSpec) -> list[messages.InstanceImage]:
     """Return every image that an entry names."""
     rescue = [entry.rescue_image] if entry.HasField("rescue_image") else []
     volumes = [volume.image for volume in entry.volumes if volume.HasField("image")]
-    return [entry.image, *rescue, *volumes, *(drive.iso for drive in entry.cd_drives if drive.HasField("iso"))]
+    return [entry.image, *rescue, *volumes, *cd_drives.media(entry)]
 
 
 def origin_of(image: messages.InstanceImage) -> bytes:

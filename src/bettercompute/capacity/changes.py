@@ -146,7 +146,7 @@ def delete(entry: messages.InstanceSpec, state: State) -> None:
     """Delete an instance. Deleting it again changes nothing."""
     if state not in {State.DELETING, State.DELETED}:
         if state is not State.IMPORTING:  # its source has all the data, and no request could lift the protection
-            _check_unprotected(entry)
+            entries.check_unprotected(entry)
         entry.state = messages.INSTANCE_STATE_DELETED
 
 
@@ -158,7 +158,7 @@ def rebuild(
     The snapshots stay until the host has confirmed the new disk: see `rebuilds`.
     """
     check_usable(entry, state)
-    _check_unprotected(entry)
+    entries.check_unprotected(entry)
     if image is not None:
         give_image(entry, image)
     elif imports.lacks_image(entry):
@@ -191,7 +191,7 @@ def give_image(entry: messages.InstanceSpec, image: messages.InstanceImage) -> N
 def revert(entry: messages.InstanceSpec, state: State, *, snapshot: str) -> None:
     """Let the disks return to a snapshot. A guest that runs is restarted, and any other stays off."""
     check_usable(entry, state)
-    _check_unprotected(entry)
+    entries.check_unprotected(entry)
     snapshots.revert(entry, name=snapshot)
     entry.boots_iso = False
     if state is State.OFF:
@@ -322,7 +322,7 @@ def change_cards(
 def renew_state(entry: messages.InstanceSpec, *, tpm: bool, variables: bool) -> None:
     """Let the host replace a guest's TPM with an empty one, or its UEFI variables with the defaults."""
     if tpm:
-        _check_unprotected(entry)
+        entries.check_unprotected(entry)
         if not entry.tpm:
             raise conflict(
                 Code.WRONG_STATE, f"instance {entry.name} has no TPM to replace", "add --tpm", customer_fix="add one"
@@ -336,7 +336,7 @@ def renew_state(entry: messages.InstanceSpec, *, tpm: bool, variables: bool) -> 
 
 def remove_tpm(entry: messages.InstanceSpec) -> None:
     """Let the host put the state of a removed TPM into the trash, because no backup or migration would keep it."""
-    _check_unprotected(entry)
+    entries.check_unprotected(entry)
     entry.new_tpm_at_ms = entry.changed_at_ms
 
 
@@ -395,7 +395,7 @@ def _volumes(
     for named, size_bytes in settings.grow_volumes.items():
         by_id[named].size_bytes = grown(by_id[named].size_bytes, size_bytes, option=f"volume {named}")
     for named in settings.remove_volumes:
-        _check_unprotected(entry)
+        entries.check_unprotected(entry)
         if holder := next((one.name for one in snapshots.kept(entry) if named in one.volume_ids), ""):
             fix = f"first run `better-compute instances snapshot {entry.name} --remove {holder}`"
             problem = f"instance {entry.name} has snapshot {holder}, which would lose volume {named}"
@@ -448,10 +448,3 @@ def check_usable(entry: messages.InstanceSpec, state: State) -> None:
             "again",
             customer_fix="delete it, or ask your provider to recover it",
         )
-
-
-def _check_unprotected(entry: messages.InstanceSpec) -> None:
-    if entry.protected:
-        problem = f"instance {entry.name} is protected"
-        fix = f"first run `better-compute instances set {entry.name} --no-protected`"
-        raise conflict(Code.INSTANCE_PROTECTED, problem, fix, customer_fix="ask your provider to lift that")

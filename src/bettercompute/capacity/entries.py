@@ -31,7 +31,7 @@ from bettercompute.protocol.limits import (
     MIB,
     SHA256_BYTES,
 )
-from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import printable, shown
 
@@ -134,6 +134,14 @@ def checked_volumes(sizes_bytes: Iterable[int]) -> list[int]:
     if len(sizes) > MAX_VOLUMES:
         raise _refuse(f"an instance cannot have {len(sizes)} volumes: use at most {MAX_VOLUMES} larger ones")
     return sizes
+
+
+def check_unprotected(entry: messages.InstanceSpec) -> None:
+    """Refuse a change that the provider's protection of an instance forbids."""
+    if entry.protected:
+        problem = f"instance {entry.name} is protected"
+        fix = f"first run `better-compute instances set {entry.name} --no-protected`"
+        raise conflict(Code.INSTANCE_PROTECTED, problem, fix, customer_fix="ask your provider to lift that")
 
 
 def _checked_size(size_bytes: int, bounds: tuple[int, int], *, option: str, example: str) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bettercompute.capacity import kept_devices, pool_disks, snapshots
+from bettercompute.capacity import entries, kept_devices, pool_disks, snapshots
 from bettercompute.capacity.states import State
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_VOLUMES
@@ -53,10 +53,7 @@ def attach(entry: messages.InstanceSpec, state: State, *, volume_id: str, disk_i
 def detach(entry: messages.InstanceSpec, state: State, *, volume_id: str) -> None:
     """Take a volume out of a spec. It is not marked `deleted`, so no host takes that for a request to erase it."""
     _check_can_change(entry, state)
-    if entry.protected:
-        fix = f"first run `better-compute instances set {entry.name} --no-protected`"
-        problem = f"instance {entry.name} is protected"
-        raise conflict(Code.INSTANCE_PROTECTED, problem, fix, customer_fix="ask your provider to lift that")
+    entries.check_unprotected(entry)
     if holder := next((one.name for one in entry.snapshots if volume_id in one.volume_ids), ""):
         is_kept = any(one.name == holder for one in snapshots.kept(entry))
         fix = f"first run `better-compute instances snapshot {entry.name} --remove {holder} --wait 1m`"

@@ -169,6 +169,12 @@ def note(sentence: str) -> None:
     error_console.print(sentence, markup=False)
 
 
+def print_warnings(answer: Mapping[str, Any]) -> None:
+    """Print the `warnings` of an API's answer on standard error. An older control plane sends none."""
+    for sentence in answer.get("warnings", ()):
+        note(f"warning: {one_line(sentence)}")
+
+
 def fail(sentence: str, *, code: int = EXIT_FAILED) -> NoReturn:
     """Print one sentence on standard error and exit with `code`."""
     print_error(sentence)

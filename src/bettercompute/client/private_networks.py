@@ -45,14 +45,14 @@ class PrivateNetworks(Area[Transport]):
     @call
     async def get(self, name: str, *, owner: str | None = None) -> PrivateNetworkShape:
         """Return a private network with its members."""
-        return await self._session.get(PrivateNetworkShape, target_of(path_of(_PATH, name), {"owner": owner}))
+        return await self._session.get(PrivateNetworkShape, _target(name, owner))
 
     @call
     async def set_range(
         self, name: str, cidr: str, *, owner: str | None = None, idempotency_key: str | None = None
     ) -> PrivateNetworkShape:
         """Give a range to a network that has none. An empty one takes it from a network without members."""
-        path = target_of(path_of(_PATH, name), {"owner": owner})
+        path = _target(name, owner)
         return await self._session.once(PrivateNetworkShape, path, {"range": cidr}, key=idempotency_key, method="PATCH")
 
     @call
@@ -60,7 +60,7 @@ class PrivateNetworks(Area[Transport]):
         self, network_id: str, *, owner: str | None = None, idempotency_key: str | None = None
     ) -> PrivateNetworkShape:
         """After a database restore, bring a network back with its id and the members that hosts report."""
-        path = target_of(path_of(_PATH, network_id, "recover"), {"owner": owner})
+        path = _target(network_id, owner, "recover")
         return await self._session.once(PrivateNetworkShape, path, {}, key=idempotency_key)
 
     @call
@@ -76,16 +76,14 @@ class PrivateNetworks(Area[Transport]):
         idempotency_key: str | None = None,
     ) -> PrivateNetworkShape:
         """Change the title, and set or remove labels. With `replace`, it keeps no other labels."""
-        body = given(title=title, set=labels, remove=remove, replace=replace)
-        return await self._session.once(
-            PrivateNetworkShape,
-            target_of(path_of(_PATH, name, "labels"), {"owner": owner}),
-            body,
-            key=idempotency_key,
-            method="PATCH",
-        )
+        body, target = given(title=title, set=labels, remove=remove, replace=replace), _target(name, owner, "labels")
+        return await self._session.once(PrivateNetworkShape, target, body, key=idempotency_key, method="PATCH")
 
     @call
     async def remove(self, name: str, *, owner: str | None = None) -> None:
         """Remove a private network, if there is one of this name."""
-        await self._session.remove(target_of(path_of(_PATH, name), {"owner": owner}))
+        await self._session.remove(_target(name, owner))
+
+
+def _target(name: str, owner: str | None, *action: str) -> str:
+    return target_of(path_of(_PATH, name, *action), {"owner": owner})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from fastapi import APIRouter, Request, Response
+from fastapi import APIRouter, Response
 
 from bettercompute.models.billing import PlanShape
 from bettercompute.models.instances import InstanceShape
@@ -37,13 +37,12 @@ async def plan_to_order(cloud: Cloud, reference: str) -> PlanShape:
 
 @router.get("")
 @router.get("/detail")
-async def list_flavors(cloud: Caller, listing: Listing, request: Request) -> Response:
+async def list_flavors(cloud: Caller, listing: Listing) -> Response:
     """List the plans that the customer may order."""
     listing.take("is_public")  # Nova ignores it too, unless an admin asks
     memory, disk = listing.take_number("minRam") or 0, listing.take_number("minDisk") or 0
     found = (_view(cloud, plan.name, plan) for plan in await cloud.api.every(PlanShape, "plans"))
-    only = () if request.scope["path"].endswith("/detail") else ("id", "name", "links")
-    return listing.answer("flavors", (one for one in found if one["ram"] >= memory and one["disk"] >= disk), only=only)
+    return listing.brief_or_detailed("flavors", (one for one in found if one["ram"] >= memory and one["disk"] >= disk))
 
 
 @router.get("/{key}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
-from fastapi import APIRouter, Request, Response
+from fastapi import APIRouter, Response
 
 from bettercompute.models.images import ImageShape
 from bettercompute.models.instances import InstanceShape
@@ -118,11 +118,10 @@ async def delete_image(key: str, cloud: Caller) -> None:
 
 @router.get("/compute/v2.1/images")
 @router.get("/compute/v2.1/images/detail")
-async def list_images_as_nova(cloud: Caller, listing: Listing, request: Request) -> Response:
+async def list_images_as_nova(cloud: Caller, listing: Listing) -> Response:
     """List images for clients that do not ask Glance."""
     found = (_as_nova(cloud, _view(cloud, image), image.labels) for image in await _listed(cloud))
-    only = () if request.scope["path"].endswith("/detail") else ("id", "name", "links")
-    return listing.answer("images", found, only=only)
+    return listing.brief_or_detailed("images", found)
 
 
 @router.get("/compute/v2.1/images/{key}")

@@ -87,6 +87,11 @@ class _Listing:
         links = {f"{plural}_links": [{"rel": "next", "href": following}]} if following else {}
         return JSONResponse({plural: chosen, **links})
 
+    def brief_or_detailed(self, plural: str, items: Iterable[Json]) -> JSONResponse:
+        """Return a page of a list that has all fields only below `/detail`."""
+        is_detailed = self._request.scope["path"].endswith("/detail")
+        return self.answer(plural, items, only=() if is_detailed else ("id", "name", "links"))
+
     def _filtered(self, items: list[Json]) -> list[Json]:
         filters = [(name, values) for name, values in self._query.items() if self._filters(name, values, items)]
         for name, values in filters:

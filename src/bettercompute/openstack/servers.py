@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar, Literal
 
-from fastapi import APIRouter, Request, Response
+from fastapi import APIRouter, Response
 from pydantic import Field
 from starlette.responses import JSONResponse
 
@@ -67,7 +67,7 @@ class _ServerChange(Sent):
 
 @router.get("")
 @router.get("/detail")
-async def list_servers(cloud: Caller, listing: Listing, request: Request) -> Response:
+async def list_servers(cloud: Caller, listing: Listing) -> Response:
     """List servers, the oldest first."""
     name, address = listing.take("name"), listing.take("ip") or listing.take("ip6")
     flavor, image, status = listing.take("flavor"), listing.take("image"), listing.take("status").upper()
@@ -90,8 +90,7 @@ async def list_servers(cloud: Caller, listing: Listing, request: Request) -> Res
         found += filter(is_wanted, (server_views.view(cloud, one) for one in page))
         if listing.is_full(found):
             break
-    only = () if request.scope["path"].endswith("/detail") else ("id", "name", "links")
-    return listing.answer("servers", found, only=only)
+    return listing.brief_or_detailed("servers", found)
 
 
 @router.post("")

@@ -98,11 +98,10 @@ Volume = Annotated[PoolVolumeShape, Depends(_volume)]
 
 @router.get("")
 @router.get("/detail")
-async def list_volumes(cloud: Caller, listing: Listing, request: Request) -> Response:
+async def list_volumes(cloud: Caller, listing: Listing) -> Response:
     """List volumes."""
     found = (_view(cloud, one) for one in await cloud.api.every(PoolVolumeShape, "volumes"))
-    only = () if request.scope["path"].endswith("/detail") else ("id", "name", "links")
-    return listing.answer("volumes", found, only=only)
+    return listing.brief_or_detailed("volumes", found)
 
 
 @router.post("", status_code=202)

@@ -69,7 +69,7 @@ def add(
     request = _request(plans, quota, ahead=book_ahead, length=book_length)
     customer = post(ApiClient.from_environment(api), "/v1/customers", request | {"name": name})
     _show(customer, json=json)
-    _warn(customer)
+    output.print_warnings(customer)
     if not json:
         output.note(f"next: better-compute customers link {name} (with --self-service, it orders without a shop)")
 
@@ -95,7 +95,7 @@ def set_customer(
         raise typer.BadParameter("nothing to change: give --plans, --quota, --book-ahead or --book-length")
     customer = ApiClient.from_environment(api).patch(path_of("customers", name), request)
     _show(customer, json=json)
-    _warn(customer)
+    output.print_warnings(customer)
 
 
 @app.command("list")
@@ -283,12 +283,7 @@ def _use(customer: Mapping[str, Any], name: str) -> str:
 def _show_with_cost(client: ApiClient, customer: Mapping[str, Any], *, json: bool) -> None:
     costs = client.get("/v1/ledger/costs", owner=customer["name"])
     _show({**customer, "amount": costs["amount"]}, json=json)
-    _warn(customer)
-
-
-def _warn(customer: Mapping[str, Any]) -> None:
-    for warning in customer.get("warnings", ()):
-        output.note(f"warning: {warning}")
+    output.print_warnings(customer)
 
 
 def _booking_limits(customer: Mapping[str, Any]) -> dict[str, str]:

@@ -139,7 +139,7 @@ def show(name: _Name, owner: _Owner = None, api: Api = None, json: Json = False)
             "created": dated(found["created_at"]),
         }
     )
-    _warn(found)
+    output.print_warnings(found)
 
 
 @app.command()
@@ -296,12 +296,7 @@ def _print(address: Mapping[str, Any], *, json: bool) -> None:
     output.console.print(_summary(address))
     if address["message"]:
         output.note(output.one_line(address["message"]))
-    _warn(address)
-
-
-def _warn(address: Mapping[str, Any]) -> None:
-    for sentence in address.get("warnings", ()):
-        output.note(f"warning: {output.one_line(sentence)}")
+    output.print_warnings(address)
 
 
 def _to_the_second(moment: str | None) -> str:

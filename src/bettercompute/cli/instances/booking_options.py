@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, Final
 
 import typer
 
-from bettercompute.cli import output
 from bettercompute.cli.future_times import is_duration, parse_future, zone_named_in
 from bettercompute.cli.instances.options import size
 
@@ -42,12 +40,6 @@ Site = Annotated[
     str | None,
     typer.Option("--site", help="The site of its nodes, as `bookings sites` lists them. Default: any with capacity."),
 ]
-
-
-def warn(answer: Mapping[str, Any]) -> None:
-    """Print the warnings of a booking, a repair or a preview. An older control plane sends none."""
-    for sentence in answer.get("warnings", ()):
-        output.note(f"warning: {output.one_line(sentence)}")
 
 
 def span(start: str | None, until: str) -> dict[str, Any]:

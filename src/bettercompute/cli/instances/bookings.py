@@ -214,7 +214,7 @@ def show(booking: _Id, api: Api = None, json: Json = False) -> None:
             "created": f"{_dated(found['created_at'])}{f' by {creator}' if creator else ''}",
         }
     )
-    booked.warn(found)
+    output.print_warnings(found)
     for one in found["allocations"]:
         output.console.print("")
         output.print_facts(
@@ -318,7 +318,7 @@ def repair(
         request |= {"node_id": named[0]} if len(named) == 1 else {"node_ids": named}
     if dry_run or should_prompt(yes=yes):
         plan = post(client, path, request | {"dry_run": True})
-        booked.warn(plan)
+        output.print_warnings(plan)
         if dry_run and json:
             output.print_json(plan)
         elif dry_run:
@@ -409,7 +409,7 @@ def _conclude(
         else:
             output.console.print(_summary(booking))
         if wanted == "active":
-            booked.warn(booking)
+            output.print_warnings(booking)
     if wait_ms is not None and booking["state"] != wanted:
         cause = f" ({_cause(booking)})" if booking["reason"] else ""
         if booking["state"] not in passing:

@@ -469,7 +469,7 @@ def preview(
         output.console.print(answer["text"])
         output.print_facts({node_id: " ".join(ids) for node_id, ids in answer.get("device_ids", {}).items()})
         output.print_facts({reason: node_names.fold(one["node_ids"]) for reason, one in answer["reasons"].items()})
-    booking_options.warn(answer)
+    output.print_warnings(answer)
     if answer["node_id"] is None:
         raise typer.Exit(output.EXIT_FAILED)
 

@@ -245,8 +245,7 @@ def _show(store: Mapping[str, Any], *, json: bool) -> None:
         output.print_json(store)
     else:
         output.print_facts(_facts(store))
-    for warning in store.get("warnings", ()):
-        output.note(f"warning: {warning}")
+    output.print_warnings(store)
 
 
 def _facts(store: Mapping[str, Any]) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from bettercompute.capacity import cd_drives
 from bettercompute.capacity.states import ISO_FAILED, ISO_HASH
 from bettercompute.daemon.instances.failures import sentence_of
 from bettercompute.daemon.instances.ports import CdDrives, Secret
@@ -35,7 +36,7 @@ class CdChanger:
 
     async def fetch(self, entry: messages.InstanceSpec) -> None:
         """Wait until the host has the ISO files. If this is cancelled, their downloads go on."""
-        for iso in _isos(entry):
+        for iso in cd_drives.media(entry):
             while not self._has(iso):
                 await asyncio.wait([self._download(iso)])
 
@@ -51,7 +52,7 @@ class CdChanger:
             raise InstanceFailed(ISO_FAILED, f"the media cannot be changed: {failure.message}") from None
         situation.media = tuple(b"" if iso is None else iso.sha256 for iso in present)
         await self.release(entry)
-        missing = [iso for iso in _isos(entry) if iso not in present]
+        missing = [iso for iso in cd_drives.media(entry) if iso not in present]
         for iso in missing:
             self._download(iso)  # the failure of one must not hold back the other
         arrived = [self._has(iso) for iso in missing]
@@ -60,11 +61,11 @@ class CdChanger:
     async def release(self, entry: messages.InstanceSpec) -> None:
         """Give up the ISO files that were ejected. No guest may have them in a drive."""
         if self._port is not None:
-            await self._port.isos.keep_only(self._id, _isos(entry))
+            await self._port.isos.keep_only(self._id, cd_drives.media(entry))
 
     async def end_downloads(self, *, except_for: messages.InstanceSpec | None = None) -> None:
         """Cancel the downloads that an entry has no use for, and forget those that have failed."""
-        wanted = set() if except_for is None else set(map(_key, _isos(except_for)))
+        wanted = set() if except_for is None else set(map(_key, cd_drives.media(except_for)))
         ended = [key for key, task in self._downloads.items() if key not in wanted or task.done()]
         await cancel_all(*map(self._downloads.pop, ended))
 
@@ -103,10 +104,6 @@ class CdChanger:
         if self._port is None:
             raise InstanceFailed(ISO_FAILED, "the host's runtime has no CD drives: move the instance")
         return self._port
-
-
-def _isos(entry: messages.InstanceSpec) -> list[messages.InstanceImage]:
-    return [drive.iso for drive in entry.cd_drives if drive.HasField("iso")]
 
 
 def _key(iso: messages.InstanceImage) -> tuple[bytes, str]:

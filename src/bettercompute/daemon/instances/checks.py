@@ -6,7 +6,16 @@ import ipaddress
 import re
 from collections.abc import Callable, Iterator
 
-from bettercompute.capacity import blocks, floating, imports, kept_devices, private_cards, published_ports, snapshots
+from bettercompute.capacity import (
+    blocks,
+    cd_drives,
+    floating,
+    imports,
+    kept_devices,
+    private_cards,
+    published_ports,
+    snapshots,
+)
 from bettercompute.capacity.hardware import is_machine_type
 from bettercompute.daemon.instance_settings import LIBVIRT_KVM, parse_endpoint
 from bettercompute.protocol import limits, messages
@@ -114,8 +123,7 @@ def _is_only_firmware(entry: messages.InstanceSpec) -> bool:
 
 
 def _are_cd_drives(entry: messages.InstanceSpec) -> bool:
-    isos = [drive.iso for drive in entry.cd_drives if drive.HasField("iso")]
-    are_isos = all(_is_image(iso, formats=("iso",)) and not is_backup(iso) for iso in isos)
+    are_isos = all(_is_image(iso, formats=("iso",)) and not is_backup(iso) for iso in cd_drives.media(entry))
     return are_isos and len(entry.cd_drives) == limits.MAX_CD_DRIVES and entry.runtime == LIBVIRT_KVM
 
 

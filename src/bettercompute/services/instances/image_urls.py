@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from bettercompute.capacity import image_copies, iso_files
+from bettercompute.capacity import cd_drives, image_copies, iso_files
 from bettercompute.capacity.states import State
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Code, conflict
@@ -24,7 +24,7 @@ def wanted(entry: messages.InstanceSpec) -> list[messages.InstanceImage]:
     """Return the images that an instance's host may still have to download, without backups."""
     found = [entry.image] if entry.rebuilding or not entry.made else []
     found += [entry.rescue_image] if entry.HasField("rescue_image") else []
-    found += [drive.iso for drive in entry.cd_drives if drive.HasField("iso")]
+    found += cd_drives.media(entry)
     return [image for image in found if image.url and not image.authorization_ref]
 
 
