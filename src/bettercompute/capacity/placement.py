@@ -460,7 +460,8 @@ def _free_gpus(host: Host, models: Sequence[str]) -> list[list[messages.HostDevi
 
 
 def _why_unsuited(host: Host, demand: Demand) -> str:
-    if not host.is_reported and host.labels.get(RUNTIME_LABEL):
+    # Until a host with GPUs has looked at its guests, it reports only the GPUs.
+    if not (host.is_reported and host.room.runtimes) and host.labels.get(RUNTIME_LABEL):
         return NOT_REPORTED
     if demand.sites and host.labels.get(locations.SITE_KEY) not in demand.sites:
         return OTHER_SITE

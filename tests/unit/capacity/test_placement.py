@@ -119,6 +119,7 @@ def test_a_refusal_counts_the_reasons_and_names_the_nearest_host():
     [
         (host(enabled=False), {}, "disabled 1; `better-compute capacity enable NODE`"),
         (host(is_reported=False, labels={}), {}, "runtime 1 (h1 has none); install libvirt"),
+        (host(room=messages.HostRoom(takes_assignments=True)), {}, "not-reported 1"),
         (host(), {"runtime": "xen"}, "runtime 1 (h1 has libvirt-kvm and other)"),
         (host(), {"memory_bytes": 64 * GIB}, "(h1 has 64 GiB free, and the emulator takes 200 MiB)"),
         (
