@@ -4,6 +4,7 @@ With BC_TEST_PACKAGES=dist these tests take the packages in that folder, and bui
 """
 
 import io
+import json
 import os
 import re
 import shutil
@@ -42,6 +43,20 @@ runuser -u daemon -- $bin/initdb -D data --auth-host=scram-sha-256 --auth-local=
 systemd-run --uid=daemon $bin/postgres -D /srv/db/data -k /tmp
 until $bin/pg_isready -h /tmp; do sleep 0.2; done
 runuser -u daemon -- $bin/psql -h /tmp -v ON_ERROR_STOP=1 postgres
+"""
+# The machines have no KVM, so the host simulates its guests, and downloads no image.
+SELL = f"""
+printf '[instances]\\nruntime = "files"\\n' >> /etc/bcd/config.toml
+better-compute join-tokens create --node-id host-1 | bcd join
+systemctl enable --now bcd
+until bcd status; do sleep 0.2; done
+better-compute capacity enable host-1 --keep-memory 1GiB --keep-disk 1GiB --wait 2m
+better-compute images add demo --url https://simulated.invalid/demo --sha256 {"0" * 64} --format qcow2
+better-compute prices set --currency USD --volume-gib 0.04
+better-compute plans add small --vcpus 1 --memory 512MiB --disk 1GiB --hourly 0.008 --monthly 5
+better-compute customers add acme --plans small --quota instances=1
+better-compute instances create web-1 --plan small --image demo --owner acme --wait 2m
+better-compute ledger credit acme 2.50 --why outage
 """
 COMPLETE = """
 . /usr/share/bash-completion/completions/$1
@@ -139,6 +154,16 @@ def test_five_commands_lead_from_two_empty_machines_to_a_script_as_root(network)
     server.run(APT + "apt purge better-compute")
     assert leftovers(server, "better-compute") == []
     assert server.run("ls /var/backups/fleet")
+
+
+def test_the_packages_sell_a_vm(network):
+    server = network.boot("server")
+    server.run(APT + "apt install ./better-compute_*.deb ./bcd_*.deb")
+    server.run(SELL)
+    assert "7.00" in server.run("better-compute quotes order --plan small --image demo --volume 50GiB")
+    costs = json.loads(server.run("better-compute ledger costs --owner acme --json"))
+    lines = {line["kind"]: line for line in costs["items"]}
+    assert (lines["instance"]["name"], lines["credit"]["amount"]) == ("web-1", "-2.50")
 
 
 def test_a_server_with_a_configuration_waits_for_its_operator_and_keeps_its_roles(network):
