@@ -39,6 +39,23 @@ def test_every_kind_of_installation_has_the_files_of_services(tmp_path: Path) ->
     check_user_units(python, tmp_path / "a home")
 
 
+@pytest.mark.long
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")
+@pytest.mark.parametrize("kind", ["wheel", "git"])
+def test_an_installation_has_every_file_and_runs_the_demo_outside_the_checkout(kind: str, tmp_path: Path) -> None:
+    python = make_environment(tmp_path / "environment", python=sys.executable)
+    source = build_wheel(tmp_path) if kind == "wheel" else f"better-compute @ git+file://{ROOT}"
+    install(python, "--no-deps", "--no-build-isolation", str(source))
+    [installed] = python.parents[1].glob("lib/*/site-packages")
+    tracked = subprocess.check_output(["git", "ls-files"], cwd=ROOT / "src", text=True).splitlines()
+    assert [name for name in tracked if not (installed / name).is_file()] == []
+
+    demo = [python.with_name("better-compute"), "dev", "--showcase", "--once"]
+    variables = {**os.environ, "PYTHONPATH": "", "PYTHONDONTWRITEBYTECODE": ""}
+    printed = subprocess.check_output(demo, cwd=tmp_path, env=variables, text=True)
+    assert "/portal/#token=" in printed
+
+
 @pytest.mark.timeout(BOUND_S)
 @pytest.mark.long
 def test_the_pages_command_installs_a_newer_build_of_the_same_version(tmp_path: Path) -> None:
@@ -46,14 +63,19 @@ def test_the_pages_command_installs_a_newer_build_of_the_same_version(tmp_path: 
     page = (ROOT / "docs/install/from-source.md").read_text("utf-8")
     [options] = re.findall(r"^/opt/better-compute/bin/pip (install .*--no-deps) \.$", page, re.MULTILINE)
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "env"], check=True, timeout=BOUND_S)
-    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path]
-    subprocess.run(build, cwd=ROOT, check=True, capture_output=True)
-    [wheel] = tmp_path.glob("*.whl")
+    wheel = build_wheel(tmp_path)
     for content in ("older", "newer"):
         with zipfile.ZipFile(wheel, "a") as archive:
             archive.writestr(f"bettercompute/{content}.py", "")
         subprocess.run([tmp_path / "env/bin/pip", *options.split(), wheel], check=True, capture_output=True)
         subprocess.run([tmp_path / "env/bin/python", "-c", f"import bettercompute.{content}"], cwd=tmp_path, check=True)
+
+
+def build_wheel(folder: Path) -> Path:
+    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder]
+    subprocess.run(build, cwd=ROOT, check=True, capture_output=True)
+    [wheel] = folder.glob("*.whl")
+    return wheel
 
 
 def check_user_units(python: Path, home: Path) -> None:
