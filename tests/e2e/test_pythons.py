@@ -1,67 +1,85 @@
-"""The oldest and the newest Python of this machine run the whole product once, and a quick part of the tests."""
+"""The product on other Pythons than the tests' own: the one that the packages bring, and each that we claim.
 
-import glob
+They come from conda-forge, so the result does not depend on what this machine has.
+"""
+
 import os
-import pwd
+import re
+import runpy
+import shutil
 import subprocess
 import sys
-from functools import cache
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.installing import BOUND_S, ROOT, install, make_environment
+from tests.e2e.installing import ROOT, install, make_environment, skip_unless_it_runs
 
-OLDEST = (3, 11)  # as pyproject.toml claims
-HOME = pwd.getpwuid(os.getuid()).pw_dir  # the variable names the tests' own
-# Beside those in the PATH: pyenv's, uv's, and those of hosted runners.
-ELSEWHERE = (
-    f"{HOME}/.pyenv/versions/*/bin/python3",
-    f"{HOME}/.local/share/uv/python/*/bin/python3",
-    "/opt/hostedtoolcache/Python/*/*/bin/python3",
+BUILD = runpy.run_path(str(ROOT / "packaging/build-release"))
+CLAIMED = re.findall(r"Programming Language :: Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text("utf-8"))
+BREADTH = (
+    # Each capability with real processes.
+    "tests/smoke",
+    # The models of every route, a request to each, and a success of each that customers have.
+    "tests/unit/api/test_document.py",
+    "tests/unit/api/test_route_access.py",
+    "tests/instances/greedy/test_greedy_customer.py",
+    # The options of every command.
+    "tests/unit/cli/test_grammar.py",
+    "tests/unit/cli/test_mistakes.py",
+    # The simulator has its own event loop, which each Python's asyncio may upset.
+    "tests/unit/cli/test_sim.py",
 )
-TEST_PACKAGES = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout")
-# The command line, and the simulator with its own event loop, which each Python's asyncio may upset.
-QUICK = ("tests/unit/cli/test_mistakes.py", "tests/unit/cli/test_sim.py")
-VERSION = "import sys, venv; print(*sys.version_info[:3], sys.version_info.releaselevel)"
 
 
-@cache
-def pythons() -> dict[tuple[int, ...], str]:
-    """Return the released Pythons here that we claim to run on, by their versions."""
-    patterns = [f"{folder}/python3*" for folder in os.get_exec_path()] + list(ELSEWHERE)
-    found = {}
-    for path in {path for pattern in patterns for path in glob.glob(pattern)}:  # noqa: PTH207
-        if not Path(path).name.removeprefix("python3").strip(".0123456789"):
-            asked = subprocess.run([path, "-c", VERSION], capture_output=True, text=True, timeout=30, check=False)
-            *numbers, level = asked.stdout.split() or ["0", "none"]
-            if (version := tuple(map(int, numbers))) >= OLDEST and level == "final":
-                found.setdefault(version, path)
-    return found
+def fetch(version: str, folder: Path) -> Path:
+    """Return a Python of this version. That of the packages is their locked build, without what they leave out."""
+    skip_unless_it_runs("micromamba", "--version")
+    conda, packaged = folder / "conda", folder / "packaged"
+    if version != BUILD["PYTHON"]:
+        BUILD["micromamba_create"]("--quiet", "--no-pyc", "--prefix", conda, f"python={version}")
+        return conda / "bin/python3"
+    BUILD["fetch_python"](conda)
+    BUILD["copy_python"](conda, to=packaged)
+    for for_tests in ("unittest", "venv"):
+        shutil.copytree(conda / BUILD["LIBRARY"] / for_tests, packaged / BUILD["LIBRARY"] / for_tests)
+    return packaged / "bin/python3"
+
+
+def run_tests(version: str, folder: Path, *arguments: str) -> None:
+    """Run pytest on this Python, with the locked dependencies."""
+    python = make_environment(folder / "environment", python=str(fetch(version, folder)), lock="requirements/dev.lock")
+    install(python, "--no-deps", "--no-build-isolation", "--editable", ".")
+    done = subprocess.run(
+        [python, "-m", "pytest", "-q", "--tb=short", "--show-capture=no", "-p", "no:cacheprovider", *arguments],
+        cwd=ROOT,
+        # Several processes compile the same. An inherited --basetemp would empty the outer run's folder.
+        env={**os.environ, "PYTHONDONTWRITEBYTECODE": "", "PYTEST_ADDOPTS": ""},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, f"Python {version}: {done.stdout[-8000:]}\n{done.stderr[-2000:]}"
 
 
 @pytest.mark.long
-@pytest.mark.timeout(2 * BOUND_S)
-@pytest.mark.parametrize("which", [min, max], ids=["oldest", "newest"])
-def test_the_product_runs_on_python(which, tmp_path: Path) -> None:
-    version = which(pythons())
-    if version == sys.version_info[:3]:
-        pytest.skip(f"every other test runs on it: {'.'.join(map(str, version))}")
-    python = make_environment(tmp_path / "environment", python=pythons()[version])
-    install(python, "--constraint", "requirements/dev.lock", "--no-verify-hashes", *TEST_PACKAGES)
-    install(python, "--no-deps", "--no-build-isolation", "--editable", ".")
-    for command in (
-        ["bettercompute.cli.better_compute", "dev", "--nodes", "1", "--once"],
-        ["pytest", "-q", "-p", "no:cacheprovider", *QUICK],
-    ):
-        done = subprocess.run(
-            [python, "-m", *command],
-            cwd=ROOT,
-            # Several processes compile the same. An inherited --basetemp would empty the outer run's folder.
-            env={**os.environ, "PYTHONDONTWRITEBYTECODE": "", "PYTEST_ADDOPTS": ""},
-            capture_output=True,
-            text=True,
-            timeout=BOUND_S,
-            check=False,
-        )
-        assert done.returncode == 0, f"Python {version}: {done.stdout[-4000:]}\n{done.stderr[-2000:]}"
+@pytest.mark.timeout(3600)
+def test_make_test_passes_on_the_python_of_the_packages(tmp_path):
+    run_tests(BUILD["PYTHON"], tmp_path, "--suite", "quick")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("version", CLAIMED)
+def test_routes_and_commands_work_on_python(version, tmp_path):
+    if version != BUILD["PYTHON"] and sys.version.startswith(f"{version}."):
+        pytest.skip(f"every other test runs on it: {version}")
+    run_tests(version, tmp_path, *BREADTH)
+
+
+def test_pydantic_gets_only_functions_of_our_own():
+    """It calls them by their signature. A built-in has none on one Python, and one that it refuses on the next."""
+    for path in (ROOT / "src").rglob("*.py"):
+        source = path.read_text("utf-8")
+        for given in re.findall(r"\b(?:After|Before|Plain|Wrap)(?:Serializer|Validator)\(\s*([^\s,)]+)", source):
+            assert given == "lambda" or f"def {given}(" in source, f"{path}: call {given} from a lambda"
