@@ -93,10 +93,11 @@ class CommandGroup(TyperGroup):
 
 def lazy_group_class(table: Mapping[str, LazyCommand]) -> type[TyperGroup]:
     """Return the `cls` of a `typer.Typer` whose commands are those of `table`."""
+    commands = _LazyCommands(table)  # typer makes a new group for each call, and the commands are built only once
 
     class LazyGroup(CommandGroup):
         def __init__(self, **options: Any) -> None:
-            super().__init__(**{**options, "commands": _LazyCommands(table)})
+            super().__init__(**{**options, "commands": commands})
 
         def summaries(self) -> list[tuple[str, str]]:
             return [(name, entry.summary) for name, entry in table.items() if not entry.hidden]
