@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -27,12 +28,15 @@ from bettercompute.daemon.node import CurrentConfig, NodeParts
 from bettercompute.daemon.status.systemd import SystemdNotifier
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol import messages
+from bettercompute.server import operators_api
 from bettercompute.server.app import ALL_ROLES, RunningServer, control_plane
 from bettercompute.server.config import ApiSection, GatewaySection, PkiSection, ServerConfig
 from bettercompute.services import pki_setup
+from bettercompute.store import sessions
 from bettercompute.system import system_world
 from tests.e2e.conftest import BETTER_COMPUTE
 from tests.ports import free_port
+from tests.unit.api.conftest import warm_app
 
 WORLD = system_world()
 WAIT_S = 60.0
@@ -100,9 +104,14 @@ class Site:
     plane: RunningServer | None = None
 
     async def start(self) -> None:
-        self.plane = await self.stack.enter_async_context(
-            control_plane(self.config, dsn=self.dsn, roles=ALL_ROLES, world=WORLD)
-        )
+        # Preparing all routes, and ten connections for a herd of nodes, would cost more than most tests themselves.
+        with (
+            mock.patch.object(operators_api, "create_app", warm_app),
+            mock.patch.object(sessions, "HELLO_STATEMENTS", ()),
+        ):
+            self.plane = await self.stack.enter_async_context(
+                control_plane(self.config, dsn=self.dsn, roles=ALL_ROLES, world=WORLD)
+            )
 
     async def restart(self) -> None:
         """As after a crash: what is on disk and in the database is all that is left."""

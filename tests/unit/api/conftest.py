@@ -108,15 +108,15 @@ async def context(database: Database, dsn: str, tmp_path: Path) -> AsyncIterator
     await feed.stop()
 
 
-ROUTERS = []
+_ROUTES = []
 
 
 def warm_app(context: ApiContext):
     """Return an application with the routes of the first one. They have no state, and take long to prepare."""
     app = create_app(context)
-    if not ROUTERS:
-        ROUTERS.append(app.router)
-    app.router = ROUTERS[0]
+    if not _ROUTES:
+        _ROUTES.extend(app.router.routes)
+    app.router.routes[:] = _ROUTES
     return app
 
 
