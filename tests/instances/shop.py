@@ -1,7 +1,7 @@
 """A provider with customers, on a calendar that the test turns. It plays the hosts; the API and the rest are real."""
 
 import dataclasses
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
 import httpx
@@ -19,7 +19,8 @@ from tests.unit.services.signing_site import context, folder, store
 __all__ = ["api_context", "context", "folder", "shop", "store"]
 
 GIB, HOUR_MS, DAY_MS = 1 << 30, 3_600_000, 86_400_000
-YEAR = datetime.now(UTC).year + 1
+# Always months ahead of the real clock, which certificates follow, so that no test passes only in December.
+YEAR = (datetime.now(UTC) + timedelta(days=180)).year + 1
 SMALL = {"name": "small", "vcpus": 1, "memory_bytes": GIB, "hourly": "0.008", "monthly": "5", "traffic_bytes": 10**12}
 LARGE = {"name": "large", "vcpus": 4, "memory_bytes": 8 * GIB, "hourly": "0.031"}
 CLAIMS = (

@@ -2,7 +2,7 @@
 
 import base64
 import json
-from datetime import UTC, datetime, time, timedelta
+from datetime import datetime, time, timedelta
 from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
@@ -18,6 +18,7 @@ from bettercompute.services.instances import lifecycle
 from bettercompute.store import backups
 from bettercompute.workflows.backup_plans import Plan
 from tests.instances.reporting_plane import status
+from tests.instances.shop import YEAR
 from tests.instances.streaming_site import NIGHTLY, STORE, Streaming
 from tests.unit.services.signing_site import context, folder, store  # noqa: F401 - fixtures
 
@@ -57,7 +58,7 @@ def by_the_rules(days):
 @pytest.mark.parametrize("length", [45, pytest.param(366, marks=pytest.mark.long)])
 async def test_a_year_with_summer_time_outages_and_a_restored_database_keeps_what_the_rules_say(site, length):
     # At 02:30, which the clocks skip in March and repeat in October.
-    first = datetime(datetime.now(UTC).year + 1, 3, 1, tzinfo=BERLIN)
+    first = datetime(YEAR, 3, 1, tzinfo=BERLIN)
     await site.turn_to(int(first.timestamp()) * 1000)
     keep = {"keep_daily": 7, "keep_weekly": 4, "keep_monthly": 3, "verify_every_ms": 10 * 24 * HOUR_MS}
     await site.follow(Plan(name="nightly", store=STORE.name, minute=150, zone=BERLIN.key, spread_ms=0, **keep))
