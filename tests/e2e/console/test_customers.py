@@ -1,5 +1,7 @@
 """The console of a provider with customers."""
 
+import sys
+
 import pytest
 from playwright.sync_api import expect
 
@@ -11,11 +13,18 @@ from tests.e2e.console.steps import button, headline, link, more, run_as_command
 pytestmark = pytest.mark.foreign
 
 MARKUP = "<img src=x onerror=alert(1)>"
+# The product compares traffic with its allowance once a minute.
+WATCHFUL = """
+from bettercompute.cli.better_compute import main
+from bettercompute.controllers.ledger import TrafficController
+TrafficController.interval_ms = 2_000
+main()
+"""
 
 
 @pytest.fixture(scope="module")
 def stack():
-    with dev_stack("--runtime", "files", "--gpus", "2") as running:
+    with dev_stack("--runtime", "files", "--gpus", "2", program=(sys.executable, "-c", WATCHFUL)) as running:
         running.run("plans", "add", "large", "--vcpus", "2", "--memory", "2GiB", "--hourly", "72")
         yield running
 
@@ -94,7 +103,8 @@ def test_a_location_gets_a_title_and_a_plan_its_locations_and_optional_backups(s
 
 
 def test_a_provider_sees_a_customers_traffic_throttle_and_overrides(stack, page):
-    stack.run("plans", "add", "slow", "--monthly", "5", "--traffic", "1KB", "--throttle", "10Mbit")
+    # A simulated guest sends a byte in each millisecond. On the first of a month it gets the whole allowance.
+    stack.run("plans", "add", "slow", "--monthly", "5", "--traffic", "1B", "--throttle", "10Mbit")
     stack.run("customers", "add", "busy", "--plans", "slow", "--quota", "gpus=1", "--book-ahead", "7d")
     order = ("--plan", "slow", "--image", "demo", "--owner", "busy", "--cpu-limit", "50%", "--wait")
     stack.run("instances", "create", "talker", *order)
