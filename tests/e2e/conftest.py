@@ -14,9 +14,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 from unittest import mock
+from zoneinfo import ZoneInfo
 
 import asyncpg
 import httpx
@@ -156,6 +158,11 @@ def until(found: Callable[[], Any], *, what: str, timeout_s: float = WAIT_S, pau
         # Another process is awaited, which has no signal to give us; asking it often takes its time away.
         time.sleep(pause_s)
         pause_s = min(pause_s * 1.4, pause_s_max)
+
+
+def far_from_now() -> str:
+    """Return a time for a backup schedule, such as `13:05 Europe/Berlin`, that is not reached while the tests run."""
+    return f"{datetime.now(ZoneInfo('Europe/Berlin')) + timedelta(hours=12):%H:%M} Europe/Berlin"
 
 
 @pytest.fixture

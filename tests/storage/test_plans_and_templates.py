@@ -3,6 +3,7 @@
 import pytest
 
 from bettercompute.capacity.pool_snapshots import subject_of
+from tests.e2e.conftest import far_from_now
 from tests.instances.backup_requests import back_up
 from tests.instances.hosting_site import GIB, until
 
@@ -26,7 +27,7 @@ async def planned_backup(storage):
 
 async def test_a_plan_backs_up_increments_with_an_attached_volume_and_leaves_one_snapshot(storage):
     await storage.add_pool(hosts=("h1",))
-    await storage.ask("POST", "backup-plans", {"name": "nightly"})
+    await storage.ask("POST", "backup-plans", {"name": "nightly", "at": far_from_now()})
     web = await storage.create("web", pool="fast", backup_plan="nightly")
     volume = await storage.ask("POST", "volumes", {"name": "data", "size_bytes": GIB, "instance": "web"})
 

@@ -3,7 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.e2e.conftest import dev_stack
+from tests.e2e.conftest import dev_stack, far_from_now
 from tests.e2e.console.conftest import assert_accessible, sign_in
 from tests.e2e.console.steps import button, link, more, submit
 
@@ -18,17 +18,18 @@ def stack():
 
 
 def test_a_plan_is_added_and_changed_and_a_backup_is_verified(stack, page):
+    at = far_from_now()
     sign_in(page, stack, view="backups")
     button(page, "Add a plan…").click()
     assert_accessible(page)
-    submit(page, "Add", {"Name": "nightly", "Each day at": "3:30 Europe/Berlin", "Keep weekly": "4"})
+    submit(page, "Add", {"Name": "nightly", "Each day at": at.removeprefix("0"), "Keep weekly": "4"})
     expect(page.get_by_role("row", name="nightly")).to_contain_text("7 daily, 4 weekly")
     stack.run("instances", "set", "shop", "--backup-plan", "nightly")
     button(page, "Change…").click()
     submit(page, "Save", {"Bandwidth on each host": "500Mbit"})
     expect(page.get_by_role("row", name="nightly")).to_contain_text("500")
     plan = stack.client.get("/v1/backup-plans/nightly")
-    assert (plan["at"], plan["bandwidth_bits_per_second"], plan["instances"]) == ("03:30 Europe/Berlin", 5 * 10**8, 1)
+    assert (plan["at"], plan["bandwidth_bits_per_second"], plan["instances"]) == (at, 5 * 10**8, 1)
     assert_accessible(page)
 
     link(page, "Instances").click()

@@ -15,7 +15,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from bettercompute.cli.client import ApiClient
-from tests.e2e.conftest import Stack, dev_stack, until
+from tests.e2e.conftest import Stack, dev_stack, far_from_now, until
 from tests.e2e.console.conftest import assert_accessible, browser, new_page, page
 
 __all__ = ["browser", "new_page", "page"]  # fixtures
@@ -34,10 +34,12 @@ locations set default --title Frankfurt
 networks add public --range 198.18.0.0/22 --range 2001:db8:100::/48
 images add debian-13 --url https://images.invalid/debian-13.qcow2 --format qcow2 --sha256 {hash}
 images add ubuntu-24.04 --url https://images.invalid/ubuntu-24.04.qcow2 --format qcow2 --sha256 {hash}
-backup-plans add nightly --at '02:00 Europe/Berlin' --keep-daily 7
+backup-plans add nightly --at '{at}' --keep-daily 7
 plans add small --vcpus 1 --memory 1GiB --disk 10GiB --traffic 2TB --hourly 0.008 --monthly 5 {terms}
 plans add large --vcpus 2 --memory 2GiB --disk 20GiB --traffic 4TB --hourly 0.016 --monthly 10 {terms}
-""".format(hash="0" * 64, terms="--network public --optional-backup-plan nightly --backups-monthly 1")
+""".format(
+    hash="0" * 64, at=far_from_now(), terms="--network public --optional-backup-plan nightly --backups-monthly 1"
+)
 QUOTAS = "instances=10,disk=500GiB,backups=10,snapshots=10,networks=3,floating=3"
 # The product's name, an option of the command line, a host, a UUID, and the internal name of a link's session.
 FORBIDDEN = re.compile(r"(?i)better.compute|(?<![\w-])--[a-z]{2,}|\bnode-\d|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-|link\+")
