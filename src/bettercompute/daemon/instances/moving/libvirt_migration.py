@@ -46,6 +46,7 @@ _COMPLETED: Final = 1
 _PROGRESS_S: Final = 2
 _CONVERGE_S: Final = 1_800
 _ABORT_S: Final = 3
+_ANSWER_S_MAX: Final = 60
 _CAPABILITY: Final = re.compile(r"[a-z][a-z0-9-]{0,63}")
 
 
@@ -148,7 +149,10 @@ class LibvirtMigration:
         """Hang up, and abort libvirt's job, which outlives its caller."""
         self.hang_up(allocation_id)
         name, cut_at = NAME_PREFIX + allocation_id, time.monotonic() + _ABORT_S
-        while re.search(r"Operation:\s+Outgoing migration", await _job_of(name)):
+        patience_s = _ABORT_S
+        while re.search(r"Operation:\s+Outgoing migration", await _job_of(name, timeout_s=patience_s)):
+            # No answer may also mean that the host is overloaded, and asking again and again would keep it so.
+            patience_s = min(2 * patience_s, _ANSWER_S_MAX)
             with contextlib.suppress(ProgramFailed):
                 await virsh("domjobabort", name, timeout_s=_ABORT_S)
             if time.monotonic() > cut_at:
@@ -194,9 +198,9 @@ async def _is_off(name: str) -> bool:
     return False
 
 
-async def _job_of(name: str) -> str:
+async def _job_of(name: str, *, timeout_s: float) -> str:
     try:
-        return await virsh("domjobinfo", name, unless=NOT_RUNNING, timeout_s=_ABORT_S)
+        return await virsh("domjobinfo", name, unless=NOT_RUNNING, timeout_s=timeout_s)
     except ProgramFailed as failure:
         if re.search("did not end within|state change lock", failure.problem):
             return "Operation: Outgoing migration"  # QEMU hangs in it

@@ -25,6 +25,7 @@ _REPEAT_S: Final = 1.0
 _REDIAL_S: Final = 0.1
 _WORD_BYTES_MAX: Final = 8 << 20
 _REASON: Final = re.compile(r"[a-z-]{1,40}")
+_UNANSWERED: Final = "let UDP pass between their endpoints, and TCP in on the interface bclink, or look at their load"
 _BROKEN: Final = (OSError, EOFError, DecodeError)
 
 
@@ -43,7 +44,7 @@ class Line:
         self._news, self._due = asyncio.Event(), asyncio.Event()
         self._clock = asyncio.get_running_loop().time
         self._silent_at = self._clock() + _FIRST_WORD_S
-        self._problem = "let UDP pass between their endpoints, and TCP in on the interface bclink"
+        self._problem = f"it took this host over {_FIRST_WORD_S} s to set up its end of the link: look at its load"
 
     def say(self, **fields: Any) -> None:
         """Tell the other host these fields of `LiveMoveWord`."""
@@ -74,6 +75,7 @@ class Line:
         while True:
             try:
                 async with self._link.to_peer(self.move):
+                    self._problem = _UNANSWERED
                     await (self._listen() if self.move.incoming else self._dial())
             except (InstanceFailed, OSError) as error:
                 self._problem = str(error)
