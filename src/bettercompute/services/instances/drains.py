@@ -332,7 +332,7 @@ def _why_halted(node_id: str, latest: Iterable[Workflow], *, since_ms: int | Non
 
 
 def _again(node_id: str) -> str:
-    return f"`better-compute capacity drain {node_id}` tries again"
+    return f"repeat `better-compute capacity drain {node_id}` as before, or resume its rollout with --retry-failed"
 
 
 async def _rehearsal(queries: Queries, demands: Sequence[Demand], *, scope: Sequence[Requirement]) -> Rehearsal:
