@@ -11,7 +11,7 @@ export UV_SYSTEM_CERTS ?= 1
 unexport PYTHONDONTWRITEBYTECODE
 UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
 # Each prints one line a figure; together they take nearly two hours on 2 quiet cores.
-BENCHES := scale_ratios database_growth gateway_streams gateway_processes commands events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel rollouts placement instances guest_start pools forwarding private_network floating_address network_members bookings booking_room ledger gpu_calendar machine_list machine_rollout console portal openstack caller_limit client_import herd herd_sim overload timings
+BENCHES := scale_ratios database_growth events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel placement instances guest_start pools forwarding private_network floating_address network_members bookings booking_room ledger gpu_calendar machine_list machine_rollout console portal openstack caller_limit client_import herd herd_sim overload timings
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 # One test process more than cores: tests often wait for other processes. The long runs only compute.
 TEST_JOBS ?= $(shell expr $(JOBS) + 1)

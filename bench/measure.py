@@ -15,7 +15,6 @@ import platform
 import resource
 import statistics
 import subprocess
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -72,23 +71,11 @@ class Shares:
 
     def __init__(self, *, gateway: int, database: int) -> None:
         self._gateway, self._database, self._bench = Meter(gateway), TreeMeter(database), Meter(os.getpid())
-        self._process_ids = gateway, database, os.getpid()
-        self._before, self._waited_before = self._read(), self._waited()
+        self._before = self._read()
 
     def restart(self) -> None:
         """Begin anew."""
-        self._before, self._waited_before = self._read(), self._waited()
-
-    @property
-    def gateway_s(self) -> float:
-        """Return the gateway's processor time since the beginning."""
-        return self._read()[0] - self._before[0]
-
-    def waited_per(self, count: int) -> Figures:
-        """Return microseconds that gateway, database and this process stood ready and had no core, by item."""
-        names = ("core_wait_us", "database_core_wait_us", "bench_core_wait_us")
-        spent = zip(names, self._waited_before, self._waited(), strict=True)
-        return {name: (after - before) / 1e3 / count for name, before, after in spent}
+        self._before = self._read()
 
     def per(self, count: int) -> Figures:
         """Return microseconds for each of `count` items: gateway, database, and this process, which plays the rest."""
@@ -98,23 +85,6 @@ class Shares:
 
     def _read(self) -> tuple[float, float, float]:
         return self._gateway.read().cpu_s, self._database.cpu_s(), self._bench.read().cpu_s
-
-    def _waited(self) -> tuple[int, int, int]:
-        gateway, database, bench = self._process_ids
-        return _waited_ns(gateway), _waited_ns(database, children=True), _waited_ns(bench)
-
-
-def _waited_ns(process_id: int, *, children: bool = False) -> int:
-    """Return how long the threads of a process have stood ready and had no core, as the kernel counts it."""
-    process_ids = [process_id]
-    if children:
-        process_ids += [child.pid for child in psutil.Process(process_id).children(recursive=True)]
-    waited = 0
-    for known in process_ids:
-        for thread in Path(f"/proc/{known}/task").glob("*/schedstat"):
-            with contextlib.suppress(OSError):  # it has ended
-                waited += int(thread.read_text(encoding="ascii").split()[1])
-    return waited
 
 
 def percentile(values: Sequence[float], share: float) -> float:
@@ -138,40 +108,6 @@ def _is_steady(values: Sequence[float]) -> bool:
     # By ranks, which assumes no distribution: the number of values below the true median is binomial.
     rank = max(0, round(len(ordered) / 2 - 1.645 * len(ordered) ** 0.5 / 2) - 1)
     return median * (1 - STEADY_WITHIN) <= ordered[rank] and ordered[-1 - rank] <= median * (1 + STEADY_WITHIN)
-
-
-def fdatasync_ms(folder: Path, *, times: int = 200) -> list[float]:
-    """Return how long writes of 8 KiB take to reach the disk of a folder: what each commit waits for."""
-    took = []
-    with (folder / "fdatasync").open("wb") as file:
-        for _ in range(times):
-            file.seek(0)
-            file.write(b"x" * 8192)
-            file.flush()
-            began = time.perf_counter()
-            os.fdatasync(file.fileno())
-            took.append((time.perf_counter() - began) * 1000)
-    return took
-
-
-def pause_ratio(*, pause_s: float = 0.005, times: int = 200) -> float:
-    """Return how much more processor time the same work takes after a pause than back to back: caches, clock, host.
-
-    What comes singly pays it on each wake-up, and it is the machine's: two machines with the same figures at saturation
-    may differ by it.
-    """
-
-    def took_s() -> float:
-        began = time.thread_time()
-        json.dumps({str(number): number for number in range(300)})
-        return time.thread_time() - began
-
-    together = [took_s() for _ in range(10 * times)]
-    apart = []
-    for _ in range(times):
-        time.sleep(pause_s)
-        apart.append(took_s())
-    return statistics.median(apart) / statistics.median(together)
 
 
 def report(bench: str, runs: Sequence[Figures], **facts: object) -> dict[str, object]:

@@ -30,6 +30,7 @@ from bettercompute.store import instances
 from bettercompute.store.database import Database
 
 HOSTS = 32
+API_SETTINGS = "openstack = true"
 SERVERS = "/openstack/compute/v2.1/servers"
 FULL, QUICK = 1_000, 10
 COPIES = """
@@ -123,7 +124,7 @@ def main() -> None:
     """Print the row."""
     wanted = options(__doc__).parse_args()
     servers, repeats = (QUICK, 1) if wanted.quick else (FULL, UNTIL_STEADY)
-    with stack(roles=ROLES) as running:
+    with stack(roles=ROLES, api_settings=API_SETTINGS) as running:
         uvloop.run(measure(running, servers=servers, repeats=wanted.repeats or repeats))
 
 

@@ -59,7 +59,6 @@ class BenchStack:
     world: World
     keys: KeyFolder
     roles: tuple[str, ...]
-    processes: int = 1
     process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -173,7 +172,10 @@ class BenchNode:
 
 @contextlib.contextmanager
 def stack(
-    *, roles: Sequence[str] = ("gateway",), handshakes_per_s: int = 10_000, streams: int = 10_000, processes: int = 1
+    *,
+    roles: Sequence[str] = ("gateway",),
+    handshakes_per_s: int = 10_000,
+    api_settings: str = "",
 ) -> Iterator[BenchStack]:
     """Run a stack until the block ends. Called by the main thread, outside the event loop.
 
@@ -193,10 +195,10 @@ def stack(
             (folder / "better-compute.toml").write_text(
                 f'state_dir = "{folder}"\n'
                 f'[database]\ndsn = "{server.dsn}"\n'
-                f'[api]\nhost = "127.0.0.1"\nport = {api_port}\nopenstack = true\n'
+                f'[api]\nhost = "127.0.0.1"\nport = {api_port}\n{api_settings}\n'
                 f'[gateway]\nname = "bench"\nhost = "127.0.0.1"\nport = {port}\n'
                 f'advertise_url = "https://127.0.0.1:{port}"\n'
-                f"max_streams = {streams}\nhandshakes_per_s = {handshakes_per_s}\nprocesses = {processes}\n"
+                f"max_streams = 10000\nhandshakes_per_s = {handshakes_per_s}\nprocesses = 1\n"
                 "[webhooks]\nallow_loopback = true\n",
                 encoding="utf-8",
             )
@@ -209,7 +211,6 @@ def stack(
                 world=world,
                 keys=keys,
                 roles=tuple(roles),
-                processes=processes,
             )
             running.start()
             try:

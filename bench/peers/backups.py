@@ -2,6 +2,8 @@
 
 Everything is real, in the namespaces of tests/hosts, so it needs root and libvirt. Our times are those of the command
 with `--wait`. Heartbeats are sent by the event loop that answers `bcd status`, so the bench keeps asking that.
+
+A restore is bound by the CPU: a third goes to the signed SHA-256, and most of the rest to age, zstd and the writing.
 """
 
 from __future__ import annotations

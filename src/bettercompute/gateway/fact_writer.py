@@ -45,6 +45,7 @@ SESSION_BYTES_MAX = 2 * 1024 * 1024
 TOTAL_BYTES_MAX = 64 * 1024 * 1024
 # How long to collect facts after a batch of `WINDOW_FROM_FACTS` or more frames. Under load this makes fewer, larger
 # batches, which saves 25% of the CPU time at 1,000 a second. When the gateway is idle, it would only add latency.
+# Waiting before every batch would save 7 to 15% for single commands, and add 8 to 12 ms to each.
 WINDOW_S = 0.002
 WINDOW_FROM_FACTS = 4
 # How long a batch is retried during a database outage.

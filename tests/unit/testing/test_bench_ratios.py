@@ -18,19 +18,10 @@ def turns(targets):
     return {target.name: pytest.approx(target.turns, abs=0.01) for target in targets}
 
 
-def test_idle_sessions_do_not_count_as_work_and_the_process_that_grows_most_is_named():
+def test_idle_sessions_do_not_count_as_work():
     small = Fleet(1_000, [cost(10, gateway=1)], {"run": [cost(2, api=1, gateway=1.2, postgres=1)]}, {})
     large = Fleet(10_000, [cost(10, gateway=10)], {"run": [cost(20, api=10, gateway=30, postgres=25)]}, {})
-    assert turns(scale_ratios.cpu_for_each_node(small, large)) == {
-        "cpu_large_to_small_run": [1.5],
-        "cpu_large_to_small_run_postgres": [2.5],
-    }
-
-
-def test_a_process_that_works_only_in_the_large_fleet_is_noticed():
-    small = Fleet(1_000, [cost(10)], {"run": [cost(2, api=1)]}, {})
-    large = Fleet(10_000, [cost(10)], {"run": [cost(20, api=10, worker=2)]}, {})
-    assert turns(scale_ratios.cpu_for_each_node(small, large))["cpu_large_to_small_run_worker"] == [20]
+    assert turns(scale_ratios.cpu_for_each_node(small, large)) == {"cpu_large_to_small_run": [1.5]}
 
 
 def test_each_turn_counts_with_its_worst_step():

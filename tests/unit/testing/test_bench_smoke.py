@@ -22,12 +22,9 @@ from bench import (
     booking_room,
     caller_limit,
     client_import,
-    commands,
     database_growth,
     deploy_image,
     events,
-    gateway_processes,
-    gateway_streams,
     herd,
     herd_sim,
     journal,
@@ -37,28 +34,21 @@ from bench import (
     overload,
     placement,
     pools,
-    rollouts,
     scale_ratios,
     site_agent,
     timings,
     tunnel,
     webhooks,
 )
-from bench.echo_reference import reference
 from bench.stack import BenchStack, stack
 from bettercompute.testing import postgres
 
 ROWS = {
-    "session_open": {"gateway_cpu_ms", "ratio_to_bare_h2"},
-    "gateway_streams": {"streams", "cpu_percent", "ratio_to_bare_h2", "rss_kb_per_stream"},
-    "gateway_processes": {"session_ratio", "connect_ratio", "idle_ratio", "imbalance"},
-    "commands": {"per_s", "cpu_us", "paced_cpu_us", "p50_ms", "p99_ms"},
     "caller_limit": {"p50_ms", "alone_p50_ms", "refused"},
     "client_import": {"import_ms", "import_cpu_ms", "first_use_ms"},
     "events": {"per_s", "cpu_us"},
     "webhooks": {"per_s", "cpu_us"},
     "journal": {"accept_p50_ms", "per_s"},
-    "rollout_step": {"step_ms", "half_way_step_ms", "begin_ms"},
     "machine_rollout_step": {"step_ms", "changing_step_ms", "begin_ms"},
     "openstack": {"native_ms", "openstack_ms", "openstack_to_native", "last_page_ms"},
     "placement": {"place_ms", "place_cpu_ms", "selector_ms", "dedicated_ms", "refusal_ms"},
@@ -108,28 +98,6 @@ def printed(capsys: pytest.CaptureFixture[str]) -> Printed:
         return rows
 
     return read
-
-
-@pytest.mark.long
-def test_gateway_streams(running: BenchStack, printed: Printed) -> None:
-    sizes = replace(gateway_streams.QUICK, window_s=0.2)
-    with reference(running) as (echo_id, echo_url):
-        uvloop.run(gateway_streams.measure(running, sizes, echo_id=echo_id, echo_url=echo_url))
-    rows = printed()
-    assert rows.keys() == {"session_open", "gateway_streams"}
-    assert rows["gateway_streams"]["streams"] == gateway_streams.QUICK.streams
-
-
-@pytest.mark.long
-def test_gateway_processes(printed: Printed) -> None:
-    gateway_processes.measure(gateway_processes.QUICK)
-    assert printed()["gateway_processes"]["imbalance"] >= 1
-
-
-@pytest.mark.long
-def test_commands(running: BenchStack, printed: Printed) -> None:
-    uvloop.run(commands.measure(running, commands.QUICK))
-    assert printed()["commands"]["streams_lost"] >= 0  # a full machine loses some: what counts is that it is told
 
 
 @pytest.mark.long
@@ -212,11 +180,6 @@ def test_overload(printed: Printed, postgres_server: postgres.TestServer) -> Non
     assert printed()["overload_ping_2s"]["refused"] == 0
 
 
-def test_rollouts(printed: Printed, postgres_server: postgres.TestServer) -> None:
-    rollouts.measure(rollouts.QUICK, repeats=1, server=postgres_server)
-    assert printed()["rollout_step"]["step_ms"] > 0
-
-
 def test_machine_rollout(printed: Printed, postgres_server: postgres.TestServer) -> None:
     machine_rollout.measure(machine_rollout.QUICK, repeats=1, server=postgres_server)
     assert printed()["machine_rollout_step"]["step_ms"] > 0
@@ -235,7 +198,7 @@ def test_ledger() -> None:
 
 @pytest.mark.long
 def test_openstack(printed: Printed) -> None:
-    with stack(roles=openstack.ROLES) as running:
+    with stack(roles=openstack.ROLES, api_settings=openstack.API_SETTINGS) as running:
         uvloop.run(openstack.measure(running, servers=openstack.QUICK, repeats=1))
     assert printed()["openstack"]["openstack_to_native"] > 0
 
