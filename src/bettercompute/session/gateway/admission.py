@@ -20,7 +20,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.session.revocation_notices import notice_text
 
 RATE_PER_S = 200
-"""Handshakes per second that one gateway core can do while serving its sessions (bench/README.md)."""
+"""Handshakes per second that one gateway core can do while serving its sessions. TLS and HTTP/2 cost the most."""
 STREAMS_MAX = 5_000
 PENDING_HELLOS_MAX = 64
 """The limit on concurrent Hello transactions. More would delay lease renewal until the gateway loses its lease."""

@@ -210,6 +210,7 @@ SELECT newest.batch_id, one.kind, one.created_by, to_ms(one.created_at) AS creat
  CROSS JOIN LATERAL (
    SELECT c.kind, c.created_by, c.created_at FROM commands c
     WHERE c.batch_id = ANY (ARRAY[newest.batch_id]) ORDER BY c.batch_id, c.id LIMIT 1) one -- see commands.list_of_batch
+ -- Counting reads every listed batch whole, which takes 1.5 s for four batches of 100,000 commands.
  CROSS JOIN LATERAL (
    SELECT json_object_agg(state, commands)::text AS counts
      FROM (SELECT c.state, count(*) AS commands FROM commands c
