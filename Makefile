@@ -12,6 +12,8 @@ unexport PYTHONDONTWRITEBYTECODE
 UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
 # Each prints one line a figure; together they take nearly two hours on 2 quiet cores.
 BENCHES := scale_ratios database_growth events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel placement instances guest_start pools forwarding private_network floating_address network_members bookings booking_room ledger gpu_calendar machine_list machine_rollout console portal openstack caller_limit client_import herd herd_sim overload timings
+# The folder of the commit that `make bench-peers` compares with. A name such as HEAD~1 moves, so the hash is used.
+EARLIER := $(if $(AGAINST),build/against/$(or $(shell git rev-parse --verify --quiet --short=12 '$(AGAINST)^{commit}'),$(error AGAINST=$(AGAINST) is no commit of this repository)))
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 # One test process more than cores: tests often wait for other processes. The long runs only compute.
 TEST_JOBS ?= $(shell expr $(JOBS) + 1)
@@ -148,8 +150,15 @@ mutation: $(VENV)/mutation/.installed  ## change the rules of sessions and comma
 bench: $(VENV)/.dev  ## the figures of bench/README.md, as JSON lines; BENCHES= some of them; QUICK=1 only shows that the benches run
 	@for name in $(BENCHES); do $(BIN)/python bench/$$name.py $(if $(QUICK),--quick); done
 
-bench-peers: $(VENV)/.dev build/peers/.installed  ## beside OpenSSH, Salt, ClusterShell, Ansible, JetStream, restic and virsh; ONLY= one part
-	@$(BIN)/python -m bench.peers $(if $(QUICK),--quick) $(addprefix --only ,$(ONLY))
+bench-peers: $(VENV)/.dev $(if $(AGAINST),$(EARLIER)/.venv/.dev,build/peers/.installed)  ## beside OpenSSH, Salt, ClusterShell, Ansible, JetStream, restic and virsh; ONLY= some parts; AGAINST= a commit to compare with
+	@$(BIN)/python -m bench.peers $(if $(QUICK),--quick) $(addprefix --only ,$(ONLY)) $(addprefix --repeats ,$(REPEATS)) $(addprefix --against ,$(EARLIER))
+
+# An earlier commit with today's benches, installed from its own locks. It is compiled now, so that its first turn does not pay for that.
+build/against/%/.venv/.dev: | $(VENV)/.dev
+	mkdir -p build/against/$* && git archive $* | tar -x -C build/against/$*
+	rm -rf build/against/$*/bench && ln -s ../../../bench build/against/$*/bench
+	$(BIN)/python -m compileall -q build/against/$*/src
+	$(MAKE) -C build/against/$* PYTHON=$(abspath $(BIN)/python) VENV=.venv .venv/.dev
 
 docs: $(VENV)/.dev  ## the generated pages of docs/
 	$(BIN)/python -m docs.generate

@@ -17,6 +17,7 @@ import statistics
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 import psutil
@@ -27,6 +28,10 @@ Figures = Mapping[str, float]
 UNTIL_STEADY = 0
 TURNS_MIN, TURNS_MAX = 7, 31
 STEADY_WITHIN = 0.1
+
+TURNS_VARIABLE = "BENCH_TURNS_FD"
+"""Set by `peers/against.py`: the descriptor on which it gives this process its turns."""
+_turns = Connection(int(os.environ.pop(TURNS_VARIABLE))) if TURNS_VARIABLE in os.environ else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +115,21 @@ def _is_steady(values: Sequence[float]) -> bool:
     return median * (1 - STEADY_WITHIN) <= ordered[rank] and ordered[-1 - rank] <= median * (1 + STEADY_WITHIN)
 
 
+def takes_turns() -> bool:
+    """Return whether this process takes turns with the bench of another commit."""
+    return _turns is not None
+
+
+def wait_for_turn(finished: Sequence[Figures] | None = None) -> None:
+    """Let the other commit's bench, if there is one, do its step. Call it before each step that is timed."""
+    if _turns is not None:
+        try:
+            _turns.send(finished)
+            _turns.recv()
+        except (EOFError, ConnectionError):
+            raise SystemExit(1) from None  # the other bench has failed, and has said why
+
+
 def report(bench: str, runs: Sequence[Figures], **facts: object) -> dict[str, object]:
     """Print one row as a JSON line and return it: medians over `runs`, with `facts` beside them."""
     row: dict[str, object] = {"bench": bench}
@@ -120,6 +140,7 @@ def report(bench: str, runs: Sequence[Figures], **facts: object) -> dict[str, ob
     row["machine"] = machine()
     row["commit"] = commit()
     print(json.dumps(row), flush=True)
+    wait_for_turn(runs)  # stopping the servers would disturb the other bench's last step
     return row
 
 

@@ -17,7 +17,7 @@ import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,7 @@ from typing import Any
 import psutil
 import pytest
 
-from bench.measure import Figures, report
+from bench.measure import Figures, report, wait_for_turn
 from bench.peers.sandbox import Missing, program
 from bettercompute.daemon.status import server
 from tests import minio_store
@@ -46,7 +46,9 @@ def beside_restic(*, mib: int, repeats: int) -> None:
     restic, runs = program("restic", debian="restic"), []
     for _ in range(repeats):
         with _guest(mib) as (provider, minio):
-            runs.append(_watched(provider, partial(_turns, provider, _restic(restic, provider, minio), mib=mib)))
+            peer = _restic(restic, provider, minio)
+            backups = _watched(provider, partial(_backups, provider, peer, mib=mib), name="backup")
+            runs.append(backups | _watched(provider, partial(_restores, provider, peer), name="restore"))
     version = subprocess.check_output([restic, "version"], text=True).split()[1]
     report("peers_backups", runs, mib=mib, restic=version)
 
@@ -54,38 +56,39 @@ def beside_restic(*, mib: int, repeats: int) -> None:
 def memory(*, mib: int) -> None:
     """Back a disk up and restore it, without a peer."""
     with _guest(mib) as (provider, _):
-
-        def work() -> Figures:
-            return {"first_s": _back_up(provider, "first"), "restore_s": _restore(provider, "first")}
-
-        report("backups_large", [_watched(provider, work)], mib=mib)
+        backup = _watched(provider, lambda: {"first_s": _back_up(provider, "first")}, name="backup")
+        restore = _watched(provider, lambda: {"restore_s": _restore(provider, "first")}, name="restore")
+        report("backups_large", [backup | restore], mib=mib)
 
 
-def _turns(provider: Any, restic: Callable[..., float], *, mib: int) -> Figures:
+def _backups(provider: Any, restic: Callable[..., float], *, mib: int) -> Figures:
     [disk], times = provider.disks("big"), {}
     times["first"] = _back_up(provider, "first"), restic("backup", disk)
     for name, size_bytes in CHANGES.items():
         places = random.Random(1).sample(range(MIB, mib * MIB, size_bytes), max(mib * MIB // 100 // size_bytes, 1))
         provider.write("big", places, size_bytes)
         times[name] = _back_up(provider, name), restic("backup", disk)
-    times["restore"], whole_s = _restores(provider, restic, name)
     sizes = {f"{one}_mb": provider.json("images", "show", one)["size_bytes"] / MIB for one in ("first", *CHANGES)}
+    return _beside(times) | sizes
+
+
+def _restores(provider: Any, restic: Callable[..., float]) -> Figures:
+    """Restore the last backup into the running instance, and then into the stopped one beside restic with `fsync`."""
+    *_, last = CHANGES
+    whole_s = _restore(provider, last)
+    provider.run("instances", "stop", "big", *WAIT)
+    ours_s = _restore(provider, last)
+    restored = provider.folder / "restored"
+    theirs_s = restic("restore", "latest", "--target", restored, then=partial(_flush, restored))
+    return _beside({"restore": (ours_s, theirs_s)}) | {"restore_with_restart_s": whole_s}
+
+
+def _beside(times: Mapping[str, tuple[float, float]]) -> dict[str, float]:
     return (
         {f"{name}_to_restic": ours_s / theirs_s for name, (ours_s, theirs_s) in times.items()}
         | {f"{name}_s": ours_s for name, (ours_s, _) in times.items()}
         | {f"restic_{name}_s": theirs_s for name, (_, theirs_s) in times.items()}
-        | {"restore_with_restart_s": whole_s}
-        | sizes
     )
-
-
-def _restores(provider: Any, restic: Callable[..., float], name: str) -> tuple[tuple[float, float], float]:
-    """Return our time for a stopped instance beside restic's with `fsync`, and our time for a running instance."""
-    whole_s = _restore(provider, name)
-    provider.run("instances", "stop", "big", *WAIT)
-    ours_s = _restore(provider, name)
-    restored = provider.folder / "restored"
-    return (ours_s, restic("restore", "latest", "--target", restored, then=partial(_flush, restored))), whole_s
 
 
 def _flush(folder: Path) -> None:
@@ -128,13 +131,14 @@ def _restic(restic: Path, provider: Any, minio: minio_store.MinioStore) -> Calla
 
 
 def _seconds(work: Callable[[], object]) -> float:
+    wait_for_turn()
     os.sync()  # what the turn before has left to write is not this one's
     began = time.perf_counter()
     work()
     return time.perf_counter() - began
 
 
-def _watched(provider: Any, work: Callable[[], Figures]) -> Figures:
+def _watched(provider: Any, work: Callable[[], Figures], *, name: str) -> Figures:
     """Add the memory of `bcd` with all its children, and its longest pause."""
     ended, bcd = threading.Event(), psutil.Process(provider.bcd.pid)
     server.ANSWER_TIMEOUT_S = 600  # a long pause is a figure, not an error
@@ -147,7 +151,7 @@ def _watched(provider: Any, work: Callable[[], Figures]) -> Figures:
             pause_s = max(pause_s, time.perf_counter() - began)
             with contextlib.suppress(psutil.NoSuchProcess):
                 rss_bytes = max(rss_bytes, sum(one.memory_info().rss for one in (bcd, *bcd.children(recursive=True))))
-        return {"memory_mb": rss_bytes / 1e6, "longest_pause_ms": 1000 * pause_s}
+        return {f"{name}_memory_mb": rss_bytes / 1e6, f"{name}_longest_pause_ms": 1000 * pause_s}
 
     with concurrent.futures.ThreadPoolExecutor() as threads:
         watching = threads.submit(watch)

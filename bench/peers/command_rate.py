@@ -5,11 +5,13 @@ This process signs and enqueues as the API does, and plays the nodes of both.
 
 from __future__ import annotations
 
+import asyncio
+
 import uvloop
 
 from bench.commands import Acks, saturated
 from bench.fakes import connected_fleet
-from bench.measure import Figures, needs_more_turns, report
+from bench.measure import Figures, needs_more_turns, report, wait_for_turn
 from bench.peers.jetstream import jetstream
 from bench.peers.sandbox import Sandbox, program, sandbox
 from bench.stack import BenchStack, add_nodes, stack
@@ -42,7 +44,9 @@ async def _turns(box: Sandbox, running: BenchStack, *, nodes: int, count: int, r
         ):
             acks, shares = Acks(daemons), running.shares()
             while needs_more_turns(turns[1:], repeats=repeats):
+                await asyncio.to_thread(wait_for_turn)
                 ours = await saturated(services, daemons, count=count, shares=shares, acks=acks)
+                await asyncio.to_thread(wait_for_turn)
                 theirs = await peer.saturated(count=count)
                 ratio = {"commands_to_jetstream": ours["per_s"] / theirs["per_s"]}
                 turns.append({**ratio, **ours, **{f"jetstream_{name}": value for name, value in theirs.items()}})

@@ -20,7 +20,7 @@ import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.measure import Figures, TreeMeter, report
+from bench.measure import Figures, TreeMeter, report, wait_for_turn
 from bench.peers import tools
 from bench.peers.sandbox import Sandbox, program, sandbox
 
@@ -72,6 +72,7 @@ def _turn(box: Sandbox, ours: tools.Tool, scp: tools.Tool, *, mib: int) -> Figur
     disk = archive / "disk-drive-scsi0.raw"
     with disk.open("wb") as file:
         file.writelines(os.urandom(MIB) for _ in range(mib))
+    wait_for_turn()
     os.sync()
     began, before_cpu_s = time.perf_counter(), _cpu_s(scp)
     box.run(*scp.command, "-q", disk, f"node-1:{box.folder}/copy").check_returncode()
@@ -110,6 +111,7 @@ def _change(disk: Path, *, data_bytes: int) -> None:
 
 
 def _import(box: Sandbox, ours: tools.Tool, archive: Path) -> Pass:
+    wait_for_turn()
     began, before_cpu_s, memory_mb = time.perf_counter(), _cpu_s(ours), 0.0
     running = box.start("import", *ours.command, "instances", "import", archive, "--json")
     while running.process.poll() is None:

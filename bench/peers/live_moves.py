@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from bench.measure import Figures, report
+from bench.measure import Figures, report, wait_for_turn
 from bench.peers.sandbox import Missing, program
 from bench.real_hosts import two_hosts
 from tests.e2e.conftest import until
@@ -51,6 +51,7 @@ def _ours(provider: Any, hosts: list[Any]) -> Figures:
         files = (file for host in hosts for file in Path(f"/proc/{host.bcd.pid}/task").glob("*/io"))
         return sum(int(file.read_text().split()[1]) for file in files)
 
+    wait_for_turn()
     os.sync()
     began, before = time.perf_counter(), read_bytes()
     moved = provider.json("instances", "move", "ours", "--live", *WAIT)
@@ -62,6 +63,7 @@ def _theirs(old: Any, new: Any, *, mib: int) -> Figures:
     new.machine.run("qemu-img", "create", "-f", "qcow2", DISK, f"{mib}M")
     libvirt = f"qemu+unix:///system?socket={new.machine.path('/run/libvirt/libvirt-sock')}"
     migrate = ("migrate", "--live", "--copy-storage-all", "theirs", libvirt, "--migrateuri", f"tcp://{_inner(new)}")
+    wait_for_turn()
     os.sync()
     began = time.perf_counter()
     subprocess.run(old.machine.command("virsh", "--quiet", "--connect", "qemu:///system", *migrate), check=True)

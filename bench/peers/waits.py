@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from bench.measure import Figures, TreeMeter, needs_more_turns, report
+from bench.measure import Figures, TreeMeter, needs_more_turns, report, wait_for_turn
 from bench.peers import tools
 from bench.peers.sandbox import Missing, Sandbox, sandbox
 
@@ -110,6 +110,7 @@ def _turns(box: Sandbox, jobs: Mapping[str, Job], *, ours: Sequence[str], repeat
 
 def _time(box: Sandbox, job: Job) -> Figures:
     """Return seconds: by the clock, and of processor time in the command line and in its servers and agents."""
+    wait_for_turn()
     meters = [TreeMeter(server.process.pid) for server in job.tool.servers]
     servers_s, client_s = sum(meter.cpu_s() for meter in meters), _children_cpu_s()
     began = time.perf_counter()

@@ -26,7 +26,7 @@ RATIOS = {
         "restore_to_restic",
         "restore_with_restart_s",
     },
-    "large-backups": {"memory_mb"},
+    "large-backups": {"backup_memory_mb", "restore_memory_mb"},
     "live-moves": {"move_to_virsh", "pause_ms"},
 }
 
@@ -62,6 +62,21 @@ def running_in(folder):
 def test_a_part_prints_its_ratios_and_leaves_nothing(part, python, folder):
     row = json.loads(python("-m", "bench.peers", "--quick", "--only", part))
     assert all(row[ratio] > 0 for ratio in RATIOS[part])
+    assert (running_in(folder), list(folder.iterdir())) == ([], [])
+
+
+@pytest.mark.long
+def test_two_commits_take_turns_and_leave_nothing(folder, tmp_path):
+    for name, target in {".venv": sys.prefix, "bench": ROOT / "bench", "tests": ROOT / "tests"}.items():
+        (tmp_path / name).symlink_to(target)
+    command = [sys.executable, "-m", "bench.peers", "--quick", "--only", "cp", "--against", tmp_path]
+    environment = {"PATH": os.environ["PATH"], "TMPDIR": str(folder)}
+    ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    if "cannot make namespaces" in ended.stderr:
+        pytest.skip(ended.stderr)
+    assert ended.stdout, ended.stderr
+    assert json.loads(ended.stdout)["cp_s_ratio"] > 0
+    assert ended.returncode == ("WORSE" in ended.stderr), "one turn may go either way"
     assert (running_in(folder), list(folder.iterdir())) == ([], [])
 
 
