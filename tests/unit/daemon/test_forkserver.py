@@ -4,6 +4,7 @@ import asyncio
 import errno
 import os
 import signal
+import socket
 import subprocess
 import sys
 from dataclasses import replace
@@ -83,7 +84,7 @@ async def test_a_program_gets_its_own_descriptors_and_none_of_another(tmp_path):
     runner, line = programs(Marks()), Line(tmp_path / "line")
     other = asyncio.create_task(run(runner, "sh", "-c", f"echo > {line.path}; sleep 600"))
     await line.read()
-    files = [os.memfd_create(f"file-{number}") for number in range(12)]
+    files = [os.open(tmp_path / f"file-{number}", os.O_CREAT) for number in range(12)]
     paths = "(f'/dev/fd/{number}' for number in range(3, 1000))"
     script = f"import os; print([(path, os.readlink(path)) for path in {paths} if os.path.exists(path)])"
     try:
@@ -94,7 +95,7 @@ async def test_a_program_gets_its_own_descriptors_and_none_of_another(tmp_path):
         await asyncio.gather(other, return_exceptions=True)
         for file in files:
             os.close(file)
-    expected = [(f"/dev/fd/{file}", f"/memfd:file-{number} (deleted)") for number, file in enumerate(files)]
+    expected = [(f"/dev/fd/{file}", f"{tmp_path}/file-{number}") for number, file in enumerate(files)]
     assert outcome.stdout.decode() == f"{expected}\n"
 
 
@@ -120,7 +121,11 @@ async def test_a_server_that_cannot_start_is_an_error_with_its_cure(monkeypatch)
 def test_the_server_loads_no_module_that_is_written_in_python():
     def loaded(*arguments):
         command = [sys.executable, "-X", "importtime", *arguments]
-        ended = subprocess.run(command, input="", capture_output=True, text=True, timeout=30, check=False)
+        # Without a socket the server would fail, and Python 3.13 imports many modules to print a traceback.
+        ours, its = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        ours.close()
+        with its:
+            ended = subprocess.run(command, stdin=its, capture_output=True, text=True, timeout=30, check=True)
         return {line.split()[-1] for line in ended.stderr.splitlines() if line.startswith("import time")}
 
     written_in_c = {"_socket", "errno", "fcntl", "resource", "select"}
