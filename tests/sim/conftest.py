@@ -24,11 +24,11 @@ Run = Callable[..., Outcome]
 def simulate(postgres_server: postgres.TestServer, record_property: Callable[[str, object], None]) -> Run:
     """Run a scenario, by name or as it is, and note what it amounted to."""
 
-    def run(wanted: str | Scenario, seed: int) -> Outcome:
+    def run(wanted: str | Scenario, seed: int, *, on_trace: Callable[[str], None] | None = None) -> Outcome:
         dsn = postgres_server.create_database()
         try:
             chosen = scenario.load(wanted) if isinstance(wanted, str) else wanted
-            outcome = simulation.run(replace(chosen), seed=seed, dsn=dsn)
+            outcome = simulation.run(replace(chosen), seed=seed, dsn=dsn, on_trace=on_trace)
             record_property(totals.SIMULATED, totals.noted(outcome))
             return outcome
         finally:

@@ -6,12 +6,15 @@ See docs/internals/testing.md, "Simulator".
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import zip_longest
 from pathlib import Path
 
 import pytest
 
 from bettercompute.testing.sim import scenario as scenarios
+from bettercompute.testing.sim.bcd_parts import FillableDisk
 from bettercompute.testing.sim.faults import FAULTS
+from bettercompute.testing.sim.ledger import Ledger
 from bettercompute.testing.sim.query_cache import QueryCache
 from bettercompute.testing.sim.scenario import Scenario
 from tests.sim.conftest import Run, explain
@@ -46,6 +49,15 @@ def faults_expected(scenario: Scenario) -> float:
     return sum(scenario.phases.faults_s / plan.every_s for plan in scenario.faults)
 
 
+def first_difference(first: list[str], again: list[str]) -> str:
+    """Return where the traces of two runs part, with the lines before. Empty: they are equal."""
+    for number, (one, other) in enumerate(zip_longest(first, again, fillvalue="(the end)")):
+        if one != other:
+            before = "\n".join(first[max(number - 5, 0) : number])
+            return f"the runs part at line {number + 1}, after:\n{before}\nfirst: {one}\nagain: {other}"
+    return ""
+
+
 @pytest.mark.parametrize("seed", SAMPLE)
 def test_a_sample_of_every_fault(simulate: Run, seed: int) -> None:
     outcome = simulate(sample(), seed)
@@ -62,14 +74,30 @@ def test_what_was_found_once_stays_mended(simulate: Run, scenario: str, seed: in
 
 
 def test_equal_seeds_are_equal_runs(simulate: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if PostgreSQL is asked each time, instead of only when its answer may be another one."""
-    first = simulate(sample(), TWICE)
+    """Also if PostgreSQL is asked each time, and reports the rows of each transaction in another order."""
+    lines, lines_again, journaled, take, apply = [], [], [], Ledger.take, FillableDisk.apply
+
+    def noting_writes(disk, writes):
+        journaled.extend(map(repr, writes))
+        apply(disk, writes)
+
+    def in_another_order(ledger, heard):
+        changes = take(ledger, heard)
+        has_order = any(change.table == "node_events" for change in changes)  # their statement sorts them
+        return changes if has_order else changes[::-1]
+
+    monkeypatch.setattr(FillableDisk, "apply", noting_writes)
+    first = simulate(sample(), TWICE, on_trace=lines.append)
+    first_journaled, journaled = journaled, []
+    monkeypatch.setattr(Ledger, "take", in_another_order)
     monkeypatch.setattr(QueryCache, "answer", lambda *_: None)
-    again = simulate(sample(), TWICE)
+    again = simulate(sample(), TWICE, on_trace=lines_again.append)
     assert first.faults_total > 5
     assert first.commands + first.events > 5
-    assert first.trace == again.trace
+    assert first.trace == again.trace, first_difference(lines, lines_again)
     assert first.story == again.story
+    assert journaled
+    assert not first_difference(first_journaled, journaled), "a journal's content decides what a flipped bit hits"
     assert not first.violations, explain(first)
 
 
@@ -96,10 +124,12 @@ def test_the_long_runs_last_as_long_as_promised() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", ALL_SEEDS)
 def test_every_fault_for_a_while(simulate: Run, seed: int) -> None:
-    outcome = simulate("all", seed)
+    lines, lines_again = [], []
+    outcome = simulate("all", seed, on_trace=lines.append)
     assert not outcome.violations, explain(outcome)
     if seed % 20 == 0:
-        assert simulate("all", seed).trace == outcome.trace, f"seed {seed} is not the same run twice"
+        again = simulate("all", seed, on_trace=lines_again.append)
+        assert again.trace == outcome.trace, first_difference(lines, lines_again)
 
 
 @pytest.mark.long

@@ -69,6 +69,8 @@ class SimulationContext:
     story: list[str] = field(default_factory=list)
     """The faults and events of the run, a line each."""
     trace: hashlib._Hash = field(default_factory=hashlib.sha256)
+    on_trace: Callable[[str], None] | None = None
+    """Called with each line that goes into `trace`."""
     running_faults: set[asyncio.Future[None]] = field(default_factory=set)
     certificate_ends: dict[str, int] = field(default_factory=dict)
     """The expiry of each issued certificate by serial, including those that a restored database has lost."""
@@ -117,7 +119,12 @@ class SimulationContext:
         """Add a line to the run's log, `story`."""
         entry = f"{self.server.now_ms()} {line}"
         self.story.append(entry)
-        self.trace.update(entry.encode())
+        self._add_to_trace(entry)
+
+    def _add_to_trace(self, line: str) -> None:
+        self.trace.update(line.encode())
+        if self.on_trace is not None:
+            self.on_trace(line)
 
     async def restore_identity(self, node: SimulatedNode, *, why: str = "") -> None:
         """If a node has lost its identity, make it rejoin with a new token.
@@ -180,7 +187,9 @@ class SimulationContext:
                 for change in changes
                 if change.table == "node_certs" and change.new is not None
             }
-            self.trace.update(f"{self.server.now_ms()} {client} {changes}".encode())
+            # PostgreSQL writes rows in the order of its plan and its pages, which the seed does not determine.
+            for change in sorted(map(str, changes)):
+                self._add_to_trace(f"{self.server.now_ms()} {client} {change}")
             self.transactions.judge(client, changes)
             self.rollouts.judge(client, changes)
             self.instances.judge(client, changes)

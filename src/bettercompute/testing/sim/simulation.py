@@ -8,7 +8,7 @@ import os
 import random
 import tempfile
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -29,6 +29,7 @@ from bettercompute.testing.sim import (
     failing_gpus,
     final_checks,
     instance_work,
+    keys,
     ledger,
     operator_faults,
     pool_work,
@@ -100,8 +101,8 @@ class Outcome:
         return sum(self.faults.values())
 
 
-def run(scenario: Scenario, *, seed: int, dsn: str) -> Outcome:
-    """Run a scenario on an empty, migrated database of its own."""
+def run(scenario: Scenario, *, seed: int, dsn: str, on_trace: Callable[[str], None] | None = None) -> Outcome:
+    """Run a scenario on an empty, migrated database of its own. `on_trace` gets each line that `trace` hashes."""
     for plan in scenario.faults:
         if plan.kind not in FAULTS:
             raise refuse(
@@ -110,8 +111,11 @@ def run(scenario: Scenario, *, seed: int, dsn: str) -> Outcome:
             )
     loop = VirtualLoop()
     try:
-        with tempfile.TemporaryDirectory(prefix="bc-sim-", dir=_memory_folder()) as folder:
-            return loop.run_until_complete(_run(scenario, seed=seed, dsn=dsn, folder=Path(folder)))
+        with (
+            keys.seeded(str(seed)),
+            tempfile.TemporaryDirectory(prefix="bc-sim-", dir=_memory_folder()) as folder,
+        ):
+            return loop.run_until_complete(_run(scenario, seed=seed, dsn=dsn, folder=Path(folder), on_trace=on_trace))
     finally:
         loop.close()
 
@@ -121,11 +125,14 @@ def _memory_folder() -> Path | None:
     return MEMORY if MEMORY.is_dir() and os.access(MEMORY, os.W_OK) else None
 
 
-async def _run(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> Outcome:
+async def _run(
+    scenario: Scenario, *, seed: int, dsn: str, folder: Path, on_trace: Callable[[str], None] | None
+) -> Outcome:
     real_start_s = time.perf_counter()
     loop = asyncio.get_running_loop()
     virtual_start_s = loop.time()
     context = _make_context(scenario, seed=seed, dsn=dsn, folder=folder)
+    context.on_trace = on_trace
     try:
         with watch_log(context.violations):
             ledger.begin_billing(context.server)
