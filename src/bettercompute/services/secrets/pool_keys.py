@@ -14,8 +14,10 @@ from bettercompute.protocol import messages
 from bettercompute.services.secrets.errors import NoSecret, SecretError
 from bettercompute.services.secrets.references import OWN_PREFIX, STORED_SCHEME
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.store import capacity, pool_disks, secrets
+from bettercompute.store import capacity, instance_workflows, pool_disks, pools, secrets
 from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.pool_disks import Disk
+from bettercompute.workflows.data import MoveData
 
 __all__: list[str] = []
 
@@ -51,11 +53,36 @@ async def open_for(queries: Queries, store: SecretStore, request: messages.Secre
                 raise NoSecret(SecretError.UNAVAILABLE, "the restored database has not adopted this allocation yet")
             disk = await pool_disks.get(queries, held.disk_id)
             value = disk and await store.value(queries, name=_name_of(disk.pool))
-            if not value or not held.sealed_key:
+            if not disk or not value or not held.sealed_key:
                 raise NoSecret(SecretError.UNAVAILABLE, "no storage agent has sent this key yet")
+            await _check_no_other_writer(queries, disk, allocation_id=request.allocation_id)
             key = ec.derive_private_key(int.from_bytes(value), ec.SECP256R1())
             return pool_keys.unseal([key], held.sealed_key, user=held.ceph_user).encode()
     raise NoSecret(SecretError.NOT_BOUND, f"allocation {request.allocation_id[:64]} of this node holds no such disk")
+
+
+async def _check_no_other_writer(queries: Queries, disk: Disk, *, allocation_id: str) -> None:
+    """A host that has lost its key has lost its records too, so it may boot a guest that it has handed over."""
+    pool = await pools.get(queries, disk.pool)
+    if pool is not None and pool.unscanned:
+        raise NoSecret(
+            SecretError.UNAVAILABLE, f"the database was restored: run `better-compute pools scan {pool.name}`"
+        )
+    for other in await pool_disks.attachments(queries, disk_ids=[disk.disk_id]):
+        if other.released or other.allocation_id == allocation_id:
+            continue
+        if not await _shares_by_migration(queries, disk, asking=allocation_id, other=other.allocation_id):
+            raise NoSecret(SecretError.UNAVAILABLE, f"{other.node_id} may still have this disk open")
+
+
+async def _shares_by_migration(queries: Queries, disk: Disk, *, asking: str, other: str) -> bool:
+    """Return whether the specs of a migration decide which of two allocations runs the guest."""
+    move = (await instance_workflows.latest(queries, [disk.instance_id], workflow_type="move")).get(disk.instance_id)
+    if move is None:
+        return False
+    data = MoveData.of(move.data)
+    pair = (data.source_allocation_id, data.target_allocation_id)
+    return pair == (other, asking) or (pair == (asking, other) and move.ended_at_ms is None and not move.restored)
 
 
 def _name_of(pool: str) -> str:
