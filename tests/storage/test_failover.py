@@ -7,10 +7,13 @@ import pytest
 from bettercompute.controllers import failover as controller
 from bettercompute.errors import Unavailable
 from bettercompute.protocol import messages
+from bettercompute.services.secrets import pool_keys
+from bettercompute.services.secrets.errors import NoSecret
 from bettercompute.services.storage import failover, fencing
 from bettercompute.session import liveness
 from bettercompute.store import fences
-from bettercompute.workflows.fence import UNWATCHED
+from bettercompute.workflows import fence
+from bettercompute.workflows.fence import UNWATCHED, Answer, Asked, Request
 from tests.instances.hosting_site import until
 
 
@@ -214,16 +217,45 @@ async def test_capacity_lost_fences_a_living_host_in_a_pool_without_failover(sto
 
 
 @pytest.mark.long
-async def test_a_forgotten_hosts_fence_is_lifted_only_for_a_machine_with_its_name_and_address(storage):
+async def test_capacity_lost_counts_while_the_fence_of_an_earlier_outage_is_withdrawn(storage, monkeypatch):
+    next_step, withdrawn = fence.next_step, []
+
+    def late_for_the_withdrawal(facts):
+        if facts.asked == Asked("fast", Request.WITHDRAW, Answer.LIFTED) and not facts.is_forced:
+            return withdrawn.append(facts)
+        return next_step(facts)
+
+    async def is_withdrawn():
+        return withdrawn
+
     web = await running_vm(storage)
-    await storage.kill("h1")
-    moved = await leaves(storage, web)
+    await storage.cut_off("h1")
+    await fence_is(storage, state="looking", reason="watched")
+    monkeypatch.setattr(fence, "next_step", late_for_the_withdrawal)
+    await storage.bring_back("h1")
+    await until(is_withdrawn)
+    await storage.cut_off("h1")
+    await storage.ask("POST", "capacity/h1/lost", {"why": "it burns"})
+    await fence_is(storage, state="fenced", forced_by="operator", why="it burns")
+    await leaves(storage, web)
+    assert storage.write(web, b"old\n") == "refused"
+
+
+async def forget_h1(storage):
     await storage.ask("POST", "capacity/h1/lost", {"why": "it has burnt"})
 
     async def is_forgotten():
         return (await storage.send("DELETE", "nodes/h1")).is_success
 
     await until(is_forgotten)
+
+
+@pytest.mark.long
+async def test_a_forgotten_hosts_fence_is_lifted_only_for_a_machine_with_its_name_and_address(storage):
+    web = await running_vm(storage)
+    await storage.kill("h1")
+    moved = await leaves(storage, web)
+    await forget_h1(storage)
     assert (await finding(storage, "pools.fences"))["level"] == "ok"
     assert storage.write(moved, b"after\n") == "acknowledged"
 
@@ -484,6 +516,22 @@ async def test_a_restored_fence_that_was_lifted_since_moves_no_vm(storage):
     assert storage.write(web, b"after\n") == "acknowledged"
 
 
+@pytest.mark.long
+async def test_a_forgotten_hosts_fence_outlasts_a_scan(storage):
+    web = await running_vm(storage)
+    await storage.kill("h1")
+    await leaves(storage, web)
+    await forget_h1(storage)
+    put_back = await storage.copy_database()
+    await put_back(finish=True)
+    await scan(storage)
+    assert [one.address for one in await fences.open_fences(storage.database)] == list(storage.ceph.state.blocklist)
+    await fence_is(storage, state="fenced", reason="not-cleared")
+    await storage.add_hosts("h3")
+    same = {"pool": "fast", "address": storage.address("h1")}
+    assert "under the name h1" in await storage.refused("POST", "capacity/h3/pools", same)
+
+
 def wipe(host):
     """Lose the folder of instances. The guests live on."""
     for kept in (host.records, host.secrets, host._folders):
@@ -570,3 +618,41 @@ async def test_a_database_from_before_a_live_migration_starts_no_second_guest(st
     await until(is_moving)
     moved = await storage.ends(web, "succeeded")
     assert storage.content(moved).endswith(b"moved\nboot\n")
+
+
+@pytest.mark.long
+async def test_a_wiped_old_host_gets_no_key_from_a_database_that_has_forgotten_a_live_migration(storage, monkeypatch):
+    open_for, refusals = pool_keys.open_for, []
+
+    async def noting_refusals(*arguments, **named):
+        try:
+            return await open_for(*arguments, **named)
+        except NoSecret as refusal:
+            refusals.append(refusal.why)
+            raise
+
+    monkeypatch.setattr(pool_keys, "open_for", noting_refusals)
+    web = await running_vm(storage, failover=False)
+    put_back = await storage.copy_database()
+    await hand_over_unreported(storage, web)
+    for node_id in ("h1", "h2"):
+        await storage.cut_off(node_id)
+    wipe(storage.hosts["h1"])
+    await put_back(finish=True)
+    storage.held_at = None
+    await storage.bring_back("h1")
+
+    async def is_refused(words):
+        async def has_asked():
+            return storage.hosts["h1"].running() or any(words in why for why in refusals)
+
+        await until(has_asked)
+        assert not storage.hosts["h1"].running()
+
+    await is_refused("pools scan")
+    await scan(storage)
+    await is_refused("h2 may still")
+    await storage.bring_back("h2")
+    back = await storage.becomes(web, "running")
+    assert storage.write(back, b"after\n") == "acknowledged"
+    assert storage.content(back).endswith(b"moved\nboot\nafter\n")

@@ -85,6 +85,8 @@ class FenceData(WorkflowData):
     command_id: str = ""
     asked_at_ms: int = 0
     answer: str = ""
+    withdrawn_pools: Sequence[str] = ()
+    """Those in which the agent has closed the number without having fenced."""
     fenced_pools: Sequence[str] = ()
     fenced_at_ms: int | None = None
     cleared_at_ms: int | None = None
@@ -120,6 +122,8 @@ class Facts:
     is_forced: bool = False
     is_forcing: bool = False
     """The forced fence is under way."""
+    has_withdrawn: bool = False
+    """The number is closed in a pool, because the host had returned."""
     doubt: Wait | None = None
     """Why the host may well be alive. See `doubt`."""
     is_restored: bool = False
@@ -154,11 +158,16 @@ class SetLifted:
 
 
 @dataclass(frozen=True, slots=True)
+class Reopen:
+    """Take a new number in each pool in which the last was withdrawn, because the host is offline again."""
+
+
+@dataclass(frozen=True, slots=True)
 class Finish:
     """Nothing is fenced, and no request under way can change that."""
 
 
-Step: TypeAlias = Ask | SetFenced | SetLifted | Finish | Wait | None
+Step: TypeAlias = Ask | SetFenced | SetLifted | Reopen | Finish | Wait | None
 """None: wait for the agent, or for the next look."""
 
 
@@ -172,6 +181,8 @@ def next_step(facts: Facts) -> Step:
             return SetFenced(asked.pool)
         if asked.answer is Answer.LIFTED:
             return _MIGRATING if facts.is_migrating and stage is not Stage.LOOKING else SetLifted(asked.pool)
+    if facts.has_withdrawn and facts.is_wanted and facts.cleared_ms_ago is None:
+        return Reopen()
     if not stages:
         return Finish()
     # Ceph refuses an IP address in all pools of its cluster, so no pool's fence is lifted while another may be set.
@@ -199,7 +210,8 @@ def doubt(*, is_in_grace: bool, rebooting_ms: int | None, pools: Sequence[tuple[
 
 
 def _fence(facts: Facts, looking: Sequence[str]) -> Ask | Wait:
-    if not facts.is_wanted:
+    # Approvers should not be asked to sign a number that the agent is about to close.
+    if not facts.is_wanted or facts.asked == Asked(looking[0], Request.WITHDRAW):
         return Ask(looking[0], Request.WITHDRAW)
     if facts.is_forced and not facts.is_forcing:
         return Ask(looking[0], Request.FORCE)

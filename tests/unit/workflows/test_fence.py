@@ -13,7 +13,18 @@ import pytest
 
 from bettercompute.delivery.interruptions import Wait
 from bettercompute.workflows import fence
-from bettercompute.workflows.fence import Answer, Ask, Asked, Facts, Finish, Request, SetFenced, SetLifted, Stage
+from bettercompute.workflows.fence import (
+    Answer,
+    Ask,
+    Asked,
+    Facts,
+    Finish,
+    Reopen,
+    Request,
+    SetFenced,
+    SetLifted,
+    Stage,
+)
 
 LONG_MS = 10**6
 
@@ -27,6 +38,7 @@ class World(NamedTuple):
     is_forced: bool = False
     forcing: str = ""
     """The pool for which a forced fence is under way."""
+    withdrawn: frozenset = frozenset()
     released: frozenset = frozenset()
     moved: frozenset = frozenset()
     # The agent and Ceph.
@@ -62,6 +74,7 @@ def control_plane(world, pools, rules):
         is_wanted=world.host != "connected",
         is_forced=world.is_forced,
         is_forcing=bool(world.forcing),
+        has_withdrawn=bool(world.withdrawn),
         cleared_ms_ago=LONG_MS if world.cleared == world.number else None,
     )
     match rules.next_step(facts):
@@ -76,9 +89,15 @@ def control_plane(world, pools, rules):
         case SetFenced(pool):
             yield changed(world, pool, Stage.FENCED)._replace(released=world.released | {pool}, forcing="")
         case SetLifted(pool):
+            if dict(world.stages)[pool] is Stage.LOOKING:
+                world = world._replace(withdrawn=world.withdrawn | {pool})
             yield changed(world, pool, Stage.LIFTED)._replace(released=world.released - {pool}, forcing="")
+        case Reopen():
+            assert not world.stages, "the model has one number for all pools"
+            stages = tuple((pool, Stage.LOOKING) for pool in sorted(world.withdrawn))
+            yield world._replace(number=world.number + 1, stages=stages, asked=None, withdrawn=frozenset())
         case Finish():
-            yield world._replace(stages=None, asked=None, is_forced=False)
+            yield world._replace(stages=None, asked=None, is_forced=False, withdrawn=frozenset())
 
 
 def carry_out(world, pool, request, number):
@@ -276,6 +295,16 @@ def test_looks_go_on_beside_a_forced_fence_only_where_they_would_without_it():
     assert fence.next_step(facts) == Ask("a", Request.LOOK)
     assert fence.next_step(replace(facts, is_automatic=False)) == fence.FORCING
     assert fence.next_step(replace(facts, doubt=Wait("rebooting", ""))) == fence.FORCING
+
+
+def test_a_host_that_leaves_again_during_a_withdrawal_gets_a_new_number():
+    withdrawing = Facts(stages=[("a", Stage.LOOKING)], asked=Asked("a", Request.WITHDRAW), is_forced=True)
+    assert fence.next_step(withdrawing) is None
+    for stages in ([], [("b", Stage.LOOKING)], [("b", Stage.FENCED)]):
+        assert fence.next_step(Facts(stages=stages, has_withdrawn=True)) == Reopen()
+    assert fence.next_step(Facts(stages=[], has_withdrawn=True, is_wanted=False)) == Finish()
+    lifting = Facts(stages=[("b", Stage.LIFTING)], has_withdrawn=True, cleared_ms_ago=LONG_MS)
+    assert fence.next_step(lifting) == Ask("b", Request.LIFT)
 
 
 def test_a_doubt_holds_looks_but_neither_a_forced_fence_nor_a_withdrawal():

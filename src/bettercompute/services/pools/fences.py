@@ -27,16 +27,21 @@ async def begin(context: ServiceContext, transaction: Transaction, *, node_id: s
         return running
     held = [one.disk_id for one in await pool_disks.attachments(transaction, node_id=node_id) if not one.released]
     names = sorted({disk.pool for disk in await pool_disks.get_many(transaction, held)})
-    hosts = [one for one in await pools.hosts(transaction, node_id=node_id) if one.pool in names]
-    if not hosts:
+    if not await open_in(transaction, names, node_id=node_id):
         return None
+    return await _begin(context, transaction, node_id, why=UNWATCHED)
+
+
+async def open_in(transaction: Transaction, names: Sequence[str], *, node_id: str) -> bool:
+    """Give a locked host a fence with a new number in these pools. Return whether it uses any of them."""
+    hosts = [one for one in await pools.hosts(transaction, node_id=node_id) if one.pool in names]
     # The time keeps a restored database from repeating a number.
     last = await fences.last_number(transaction, node_id, pools=names)
     number = max(last + 1, await controller_runs.now_ms(transaction))
     for host in hosts:
         fence = Fence(pool=host.pool, node_id=node_id, number=number, address=host.address, state=Stage.LOOKING)
         await fences.put(transaction, fence)
-    return await _begin(context, transaction, node_id, why=UNWATCHED)
+    return bool(hosts)
 
 
 async def force(context: ServiceContext, transaction: Transaction, node_id: str, *, asked_by: str, why: str) -> None:
@@ -53,11 +58,11 @@ async def adopt(
 ) -> None:
     """Replace what a restored database knows of a pool's fences by what an agent has recorded.
 
-    A fence that was lifted since the backup must not let a VM restart beside the one that runs there again.
+    A fence that was lifted since the backup must not let a VM restart beside the one that runs there again. That of a
+    forgotten host is adopted like any other, because Ceph still refuses its IP address.
     """
     known = [one for one in await fences.open_fences(transaction) if one.pool == pool]
-    members = {one.node_id for one in await pools.hosts(transaction, pool=pool)}
-    standing = {one.node_id: one for one in recorded if one.node_id in members}
+    standing = {one.node_id: one for one in recorded}
     node_ids = sorted({*standing, *(one.node_id for one in known)})
     await capacity.lock(transaction, node_ids=node_ids)
     for old in known:
@@ -70,7 +75,7 @@ async def adopt(
             await fences.put(transaction, fence)
             workflow = workflow or await _begin(context, transaction, node_id, why="the storage agent had recorded it")
         if workflow is not None:
-            data = replace(FenceData.of(workflow.data), forced_by="", forced_command_id="")
+            data = replace(FenceData.of(workflow.data), forced_by="", forced_command_id="", withdrawn_pools=())
             data = replace(data, request="", command_id="", answer="", cleared_at_ms=None)
             await instance_workflows.update(transaction, workflow.with_data(data))
             await recovery.release(transaction, [workflow.workflow_id])

@@ -18,7 +18,7 @@ from bettercompute.services.approvals import approve
 from bettercompute.services.capacity import hosts, room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.pools import agents, disks
-from bettercompute.services.pools.fences import ACTOR
+from bettercompute.services.pools.fences import ACTOR, open_in
 from bettercompute.services.storage import failover
 from bettercompute.session import liveness
 from bettercompute.store import capacity, commands, controller_runs, fences, instance_workflows, instances, pool_disks
@@ -130,7 +130,7 @@ class _Fencing:
         host = next(iter(await capacity.hosts(transaction, node_ids=[node_id])), None)
         away_since_ms = None if host is None else host.away_since_ms
         looking = [name for name, one in self.fences.items() if one.state is Stage.LOOKING]
-        if not looking and self.data.cleared_at_ms is None and await self._is_cleared(transaction):
+        if self.fences and not looking and self.data.cleared_at_ms is None and await self._is_cleared(transaction):
             self.note(cleared_at_ms=self.now_ms)
         data = self.data
         is_automatic = bool(data.fenced_pools) or any(self.pools[name].failover for name in looking)
@@ -145,6 +145,7 @@ class _Fencing:
             is_automatic=is_automatic,
             is_forced=bool(data.forced_by),
             is_forcing=bool(data.forced_command_id),
+            has_withdrawn=bool(data.withdrawn_pools),
             doubt=await self._doubt(transaction, looking) if looking else None,
             is_restored=any(self.pools[name].unscanned for name in self.fences),
             is_migrating=data.cleared_at_ms is not None and await failover.has_migration(transaction, node_id),
@@ -161,6 +162,9 @@ class _Fencing:
                 return True
             case fence.SetLifted(pool):
                 await self._set_lifted(transaction, pool)
+                return True
+            case fence.Reopen():
+                await self._reopen(transaction)
                 return True
             case fence.Finish():
                 await self._finish(transaction)
@@ -283,10 +287,22 @@ class _Fencing:
 
     async def _set_lifted(self, transaction: Transaction, name: str) -> None:
         await self._drop_forced_command(transaction)
+        if self.fences[name].state is Stage.LOOKING:
+            self.note(withdrawn_pools=sorted({*self.data.withdrawn_pools, name}))
+            # A declaration from before the host's return does not cover its next outage.
+            if not self.data.fenced_pools and not await capacity.is_lost(transaction, node_id=self.node_id):
+                self._stop_forcing()
         await self._enter(transaction, [name], Stage.LIFTED)
         if (lifted := self.fences.pop(name)).pool in self.data.fenced_pools:
             payload = {"nodeId": self.node_id, "pool": name, "address": lifted.address}
             await self.context.announce(transaction, telemetry.EVENT_NODE_UNFENCED, payload, node_id=self.node_id)
+
+    async def _reopen(self, transaction: Transaction) -> None:
+        await open_in(transaction, self.data.withdrawn_pools, node_id=self.node_id)
+        self.fences = {one.pool: one for one in await fences.open_fences(transaction, node_id=self.node_id)}
+        self.note(withdrawn_pools=())
+        if self.data.answer == Answer.LIFTED:  # it was about the old number
+            self.note(request="", command_id="", answer="")
 
     async def _finish(self, transaction: Transaction) -> None:
         state = WorkflowState.CANCELLED
