@@ -101,7 +101,7 @@ def losses(repaired: messages.InstanceSpec, *, backup_at_ms: int | None, keeps_a
         lost = [f"all data on its root disk, which is made from image {repaired.image.name} and not from a backup"]
     else:
         at = datetime.fromtimestamp(backup_at_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M UTC")
-        lost = [f"what it has written since backup {repaired.image.name}, which was finished at {at}"]
+        lost = [f"what it has written since backup {repaired.image.name}, which began at {at}"]
     lost += [text for kind in KINDS.values() if kind.loses for text in kind.loses(repaired)]
     if not keeps_address:
         addresses = " and ".join(plain_addresses(repaired))

@@ -79,7 +79,7 @@ class RepairShape(Model):
     image: str
     """The name of the image or backup that its disks are made from."""
     backup_at: Time | None
-    """When that backup was made. Null: the image is no backup."""
+    """When that backup began. Null: the image is no backup."""
     adopts: bool
     """No disk is made: the host has the instance from a move or repair that the database has forgotten."""
     keeps_address: bool

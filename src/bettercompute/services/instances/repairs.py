@@ -141,7 +141,7 @@ async def plan(
     keeps_address = host_is_off or not is_away
     if not keeps_address and (exhausted := await networks.why_exhausted(transaction, entry.networks[0].name)):
         raise refuse(Reason.NO_ROOM, f"{exhausted}; or turn {instance.node_id} off, and add --host-is-off")
-    backup_at_ms = source.created_at_ms if source is not None and source.backup_of else None
+    backup_at_ms = await _begun_at_ms(transaction, source) if source is not None and source.backup_of else None
     kept = set(blocks.public_leases(entry)).difference(() if keeps_address else floating.first_leases(entry))
     return Plan(
         node_id=node_id,
@@ -229,6 +229,12 @@ async def carry_out(
         },
         node_ids=sorted({held.node_id, node_id}),
     )
+
+
+async def _begun_at_ms(transaction: Transaction, backup: Image) -> int:
+    """A backup has the disks as they were at its beginning. Of a plain copy, only the end is recorded."""
+    record = (await streamed.of_images(transaction, [backup.name])).get(backup.name)
+    return backup.created_at_ms if record is None else record.order.asked_at_ms
 
 
 async def _source(
