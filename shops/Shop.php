@@ -94,10 +94,12 @@ final class Shop
         string $site = '',
         bool $backups = false,
     ): array {
+        $owner = $this->owner($client);
         if ($existing = $this->find($client, $order)) {
+            // A restored database finds the VM on its host again, but not the customer's account.
+            $this->addCustomer($owner);
             return $existing;
         }
-        $owner = $this->owner($client);
         $isWindows = (array_column([...$this->rows('images')], 'os', 'name')[$image] ?? '') === 'windows';
         $sshKey = $isWindows ? '' : trim($sshKey);
         $fields = array_filter([
@@ -118,8 +120,7 @@ final class Shop
         if (!isset($fields['password']) && !isset($fields['ssh_keys'])) {
             throw new RuntimeException('nobody could log in to this VM: give the service a password');
         }
-        // A conflict means that the customer exists, with the quotas that the provider has given it.
-        $this->request('POST', 'customers', ['name' => $owner], tolerated: 409);
+        $this->addCustomer($owner);
         try {
             return $this->request('POST', 'instances', $fields);
         } catch (RuntimeException $failure) {
@@ -214,6 +215,12 @@ final class Shop
             $sums[$line['reference']] = array_map(fn (float $value) => round($value, 6), $sum);
         }
         return $sums;
+    }
+
+    private function addCustomer(string $owner): void
+    {
+        // A conflict means that the customer exists, with the quotas that the provider has given it.
+        $this->request('POST', 'customers', ['name' => $owner], tolerated: 409);
     }
 
     private function owner(string $client): string

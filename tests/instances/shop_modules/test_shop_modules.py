@@ -139,6 +139,17 @@ def passwords(monkeypatch):
     return seen
 
 
+@pytest.mark.long
+@both_shops
+async def test_a_repeated_create_adds_the_account_that_a_restore_has_lost(module, shop):
+    await module.do("create")
+    await shop.database.query("DELETE FROM customers WHERE name = 'web-7'")
+    assert "no customer" in await module.error("sign-in")
+    await module.do("create")
+    assert "/portal/" in await module.do("sign-in")
+    assert len(await module.vms()) == 1
+
+
 @both_shops
 @pytest.mark.parametrize(
     "lost", [pytest.param(0, marks=pytest.mark.long), pytest.param(1, marks=pytest.mark.long), TRIES]
