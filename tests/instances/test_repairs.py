@@ -125,10 +125,12 @@ async def test_a_database_that_has_forgotten_a_repair_destroys_neither_guest(mov
         nodes["h1"].start()
         await moving.becomes((await moving.listed())["web-old"], "stopped")
     await asyncio.gather(*(node.stop() for node in nodes.values()))
-    await put_back()
+    await put_back(finish=old_host_returns)
 
     nodes["h2"].start()
     assert f"instances repair {web['instance_id']} --node h2" in await until(lambda: moving.problem("h2"))
+    listed = [one for one in (await moving.ask("GET", "recovery"))["decisions"] if one["kind"] == "host"]
+    assert [(one["id"], "it is web, " in one["text"]) for one in listed] == [("h2", True)] * old_host_returns
     if not old_host_returns:
 
         async def finds_it():

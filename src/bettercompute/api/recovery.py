@@ -35,14 +35,14 @@ class RecoveryDecision(Model):
     """Something that waits for a person."""
 
     kind: str
-    """`topic`, `webhook`, `backup`, `command`, `drain`, `move`, `rollout`, `run`, `machine`, `firewall`, `network`,
-    `plan`, `adopted` or `cost`."""
+    """`pool`, `host`, `topic`, `webhook`, `backup`, `command`, `drain`, `move`, `rollout`, `run`, `machine`,
+    `firewall`, `network`, `plan`, `adopted` or `cost`."""
     id: str
     """Its id or name. A drain has that of its host."""
     text: str
     """What it is about, in sentences."""
     choices: list[RecoveryChoice]
-    """Each of these takes it off the list."""
+    """Each of these takes it off the list. A `host` has none, because its text names the fix."""
 
 
 class RecoveryShape(Model):

@@ -154,8 +154,8 @@ def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_
             held = (floating.address_in(ip_network(one.prefix)) for one in status.spec.floating_addresses)
             cure += f". It still has {', '.join(map(str, held))}, which another instance may have too"
         raise _refuse(
-            f"it is another allocation, on node {row.node_id}; if the database has forgotten a move or repair, and "
-            f"that node does not report or you have deleted the instance there, {cure}"
+            f"it is {row.entry.name}, which the database has on node {row.node_id}; if that has forgotten a move or "
+            f"repair, and that node does not report or you have deleted the instance there, {cure}"
         )
 
 

@@ -18,7 +18,20 @@ from bettercompute.services import network_claims
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.ledger import days
 from bettercompute.services.ledger.lost_time import command_for, problem_of, span_of
-from bettercompute.store import firewalls, instances, intervals, ledger, lost_time, machines, pools, recovery, webhooks
+from bettercompute.store import (
+    conditions,
+    customers,
+    doctor,
+    firewalls,
+    instances,
+    intervals,
+    ledger,
+    lost_time,
+    machines,
+    pools,
+    recovery,
+    webhooks,
+)
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.intervals import Adopted
 from bettercompute.store.lost_time import Cost, ForgottenVersion, LostTime
@@ -87,6 +100,7 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
     """Return what is left to decide, in the order in which to do it."""
     topics, lost = await recovery.doubts(queries), await lost_time.get(queries)
     found = [_about_pool(pool.name) for pool in await pools.every(queries) if pool.unscanned]
+    found += await _about_hosts(queries) if topics else []
     found += [await _about_topic(queries, topic, lost) for topic in topics]
     found += [
         Decision(
@@ -105,7 +119,9 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
     found += await _about_firewalls(queries, at_most=at_most)
     found += await _about_networks(queries)
     found += map(_about_version, await lost_time.forgotten_versions(queries))
-    found += [_about_adopted(one, lost) for one in await intervals.open_doubts(queries, page_size=at_most)]
+    found += [
+        await _about_adopted(queries, one, lost) for one in await intervals.open_doubts(queries, page_size=at_most)
+    ]
     if lost is not None and Topic.LEDGER in topics:
         found += [_about_cost(one, lost) for one in await lost_time.returned(queries, at_most=at_most)]
     return found[:at_most]
@@ -195,6 +211,21 @@ async def _about_topic(queries: Queries, topic: Topic, lost: LostTime | None) ->
     return Decision(kind="topic", id=topic, text=text, choices=_choices({"when done": f"recovery confirm {topic}"}))
 
 
+async def _about_hosts(queries: Queries) -> list[Decision]:
+    """Return the hosts whose reports contradict the database. Their conditions name the instances and the fixes."""
+    return [
+        Decision(
+            kind="host",
+            id=host.node_id,
+            text=f"Its report does not fit the database: {condition.message}",
+            choices=(),
+        )
+        for host in await doctor.conditions(queries, types=(instances.OUT_OF_STEP,))
+        for condition in await conditions.of_node(queries, node_id=host.node_id)
+        if condition.type == instances.OUT_OF_STEP
+    ]
+
+
 def _about_pool(name: str) -> Decision:
     text = "Until its storage agents' records are adopted, no disk is made, attached or deleted, and no host is fenced."
     return Decision(kind="pool", id=name, text=text, choices=_choices({"adopt them": f"pools scan {name}"}))
@@ -273,9 +304,12 @@ def _about_version(forgotten: ForgottenVersion) -> Decision:
     return Decision(kind="plan", id=f"{forgotten.plan}/{forgotten.version}", text=text, choices=choices)
 
 
-def _about_adopted(adopted: Adopted, lost: LostTime | None) -> Decision:
+async def _about_adopted(queries: Queries, adopted: Adopted, lost: LostTime | None) -> Decision:
     what = f"{adopted.kind} {adopted.name or adopted.resource_id} of {adopted.owner or 'no customer'}"
     text = f"The {what} is not billed from {rfc3339(adopted.since_ms)} on, because only {adopted.node_id} knew of it."
+    if adopted.owner and await customers.find(queries, adopted.owner) is None:
+        add = f"better-compute customers add {shlex.quote(adopted.owner)}"
+        text += f" Its customer has no account: if it had one, first run `{add}`."
     accept = f"ledger accept {adopted.resource_id}"
     commands = {"it was ordered": accept}
     if lost is not None and adopted.kind != Kind.BOOKING and adopted.since_ms <= lost.until_ms:

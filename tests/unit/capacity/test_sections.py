@@ -191,6 +191,6 @@ def test_the_copy_of_a_forgotten_move_names_its_floating_addresses(prefix, is_na
     held = {copy.instance_id: Held(entry=entry(), node_id="other", ended=False)}
     reading = sections.read_report([status(copy, carried=True)], held, node_id="h1", now_ms=NOW_MS, secret_prefix="{}")
     [sentence] = reading.refused
-    assert "it is another allocation" in sentence
+    assert "which the database has on node" in sentence
     assert ("It still has 203.0.113.8, which" in sentence) == is_named
     assert "no address" not in sentence

@@ -62,7 +62,7 @@ async def check_reported(context: DoctorContext) -> Finding:
     return warning(
         f"{count_of(silent)} enabled without stating room: no instance or booking is placed there",
         cure="install a current bcd with libvirt or NVIDIA's driver, allow instances and devices in `[access]`, and "
-        "with approvers sign the request of `capacity enable`",
+        "with approvers sign the request of `capacity enable`; after a restore, see `recovery list`",
         nodes=silent,
     )
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Final
 
 from bettercompute.capacity.pool_disks import is_pooled
 from bettercompute.capacity.sections import Learned
@@ -20,11 +21,15 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import rows
 from bettercompute.services.pools import fences
 from bettercompute.services.unknown_node import no_node
+from bettercompute.session.liveness import GRACE_MS
 from bettercompute.store import capacity, contests, instances, nodes
 from bettercompute.store.database import Transaction
 from bettercompute.store.instances import Instance
 
 __all__ = ["declare", "take", "take_back"]
+
+# After a start of the control plane, no node counts as offline during a grace period.
+IF_DOWN: Final = f"a host that is down shows as offline within {GRACE_MS // 60_000} minutes"
 
 
 async def declare(context: ServiceContext, transaction: Transaction, node_id: str, *, asked_by: str, why: str) -> None:
@@ -39,7 +44,7 @@ async def declare(context: ServiceContext, transaction: Transaction, node_id: st
         raise conflict(Code.NOTHING_TO_DO, problem, "`better-compute nodes forget` removes it")
     if node.state == "connected":
         problem = f"node {node_id} is connected, so it is not lost"
-        raise conflict(Code.WRONG_STATE, problem, f"`better-compute capacity drain {node_id}` empties it")
+        raise conflict(Code.WRONG_STATE, problem, f"`better-compute capacity drain {node_id}` empties it; {IF_DOWN}")
     if not await capacity.is_lost(transaction, node_id=node_id):
         await identities.count_ending(transaction, node_id=node_id)
         await capacity.set_lost(transaction, node_id=node_id)

@@ -38,6 +38,7 @@ from bettercompute.services.instances import (
     image_urls,
     images,
     kept_backups,
+    losses,
     networks,
     pool_moves,
     relocation,
@@ -120,7 +121,7 @@ async def plan(
         raise conflict(Code.NOTHING_TO_DO, problem, fix)
     if not is_away and instance.state is not State.LOST:
         problem = f"instance {name} needs no repair, because {instance.node_id} is connected and has its disks"
-        fix = f"`better-compute instances move {name}` takes it elsewhere with all its data"
+        fix = f"`better-compute instances move {name}` takes it elsewhere with all its data; {losses.IF_DOWN}"
         raise conflict(Code.NOTHING_TO_DO, problem, fix)
     source = await _source(context, transaction, instance, image, destination)
     repaired = _remade(entry, source, now_ms=await controller_runs.now_ms(transaction))
