@@ -87,7 +87,9 @@ def explain_answer(answer: HttpResponse, *, address: str, token_given: bool = Fa
 def not_the_api(answer: HttpResponse, *, address: str) -> BetterComputeError:
     """Return the error for a response that must have come from a proxy or another server."""
     if answer.status_code >= 500:
-        return Unavailable(f"the API at {address} did not answer: a proxy returned HTTP {answer.status_code}")
+        # Our own HTTP server answers a request that its shutdown cuts off with a bare 500.
+        cause = "it is stopping, or a proxy" if answer.status_code == 500 else "a proxy"
+        return Unavailable(f"the API at {address} did not answer: {cause} returned HTTP {answer.status_code}")
     if answer.status_code == 413:
         return _refuse(
             f"the request is too large for the proxy at {address} (HTTP 413): raise its limit for request bodies; "
