@@ -69,11 +69,11 @@ class SimulationContext:
     story: list[str] = field(default_factory=list)
     """The faults and events of the run, a line each."""
     trace: hashlib._Hash = field(default_factory=hashlib.sha256)
-    on_trace: Callable[[str], None] | None = None
-    """Called with each line that goes into `trace`."""
     running_faults: set[asyncio.Future[None]] = field(default_factory=set)
     certificate_ends: dict[str, int] = field(default_factory=dict)
     """The expiry of each issued certificate by serial, including those that a restored database has lost."""
+    on_trace: Callable[[str], None] | None = None
+    """Called with each line that goes into `trace`."""
     instances: InstanceRules = field(init=False)
     bookings: BookingRules = field(init=False)
     pools: PoolRules = field(init=False)
