@@ -148,14 +148,14 @@ def read_report(
 def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_id: str) -> None:
     """Refuse a status whose instance has another allocation. Only that one's host, or a person, can take it away."""
     if row is not None and row.entry.allocation_id != status.allocation_id:
-        cure = f"`better-compute instances repair {row.entry.instance_id} --node {node_id}` takes this one"
+        fix = f"`better-compute instances repair {row.entry.instance_id} --node {node_id}` takes this one"
         # No row stands for this copy, so nothing else would tell that its host answers for these.
         if status.spec.floating_addresses and floating.are_valid(status.spec):
             held = (floating.address_in(ip_network(one.prefix)) for one in status.spec.floating_addresses)
-            cure += f". It still has {', '.join(map(str, held))}, which another instance may have too"
+            fix += f". It still has {', '.join(map(str, held))}, which another instance may have too"
         raise _refuse(
             f"it is {row.entry.name}, which the database has on node {row.node_id}; if that has forgotten a move or "
-            f"repair, and that node does not report or you have deleted the instance there, {cure}"
+            f"repair, and that node does not report or you have deleted the instance there, {fix}"
         )
 
 
