@@ -36,6 +36,8 @@ from bettercompute.transport.memory_file import in_memory
 __all__ = ["Chain", "Damaged", "Transfer"]
 
 _TAIL_BYTES: Final = 64 << 10
+# Half a pipe. The programs that fill it would stand still while a whole part is hashed.
+_HASHED_BYTES: Final = 512 << 10
 # A store that has not taken or given anything yet is not waited for: the guest of a move is off meanwhile.
 _FIRST_PAUSES_S: Final = (0, 0, 1, 2)
 _PAUSES_S: Final = (*_FIRST_PAUSES_S, 4, 8, 15, 30, *[60] * 9)
@@ -137,9 +139,16 @@ class Transfer:
         digest, buffers, size_bytes = hashlib.sha256(), (part_buffer(), part_buffer()), 0
 
         def read(buffer: memoryview) -> tuple[memoryview, bytes]:
-            # Every binary file has readinto, but typing.BinaryIO leaves it out.
-            digest.update(part := buffer[: source.readinto(buffer[:PART_BYTES])])  # type: ignore[attr-defined]
-            return part, md5_of(part)
+            md5, filled_bytes = hashlib.md5(usedforsecurity=False), 0
+            while filled_bytes < PART_BYTES:
+                free = buffer[filled_bytes:PART_BYTES][:_HASHED_BYTES]
+                # Every binary file has readinto, but typing.BinaryIO leaves it out.
+                if not (piece := free[: source.readinto(free)]):  # type: ignore[attr-defined]
+                    break
+                digest.update(piece)
+                md5.update(piece)
+                filled_bytes += len(piece)
+            return buffer[:filled_bytes], md5.digest()
 
         sending = asyncio.ensure_future(asyncio.sleep(0))
         try:
