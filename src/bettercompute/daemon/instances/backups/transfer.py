@@ -150,17 +150,20 @@ class Transfer:
                 filled_bytes += len(piece)
             return buffer[:filled_bytes], md5.digest()
 
-        sending = asyncio.ensure_future(asyncio.sleep(0))
+        sending: list[asyncio.Task[None]] = []
         try:
             for index in count():
                 part, md5 = await in_thread(partial(read, buffers[index % 2]))
-                await sending
                 if not part:
                     break
                 size_bytes += len(part)
-                sending = asyncio.ensure_future(self._with_tries(partial(self._put, path, index, part, md5)))
+                # It starts beside the part before, so that the store has work while an address is signed.
+                sending.append(asyncio.create_task(self._with_tries(partial(self._put, path, index, part, md5))))
+                if len(sending) == len(buffers):
+                    await sending.pop(0)
+            await asyncio.gather(*sending)
         finally:
-            await cancel_all(sending)
+            await cancel_all(*sending)
         return size_bytes, digest.digest()
 
     async def _fetch(self, backup_id: str, number: int, index: int, into: memoryview) -> memoryview:
