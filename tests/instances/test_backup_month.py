@@ -172,8 +172,7 @@ def content_of(disk):
 async def month(context, folder, store, tmp_path_factory, monkeypatch):  # noqa: F811
     # Short chains, so that a month has many in which retention removes the one before.
     monkeypatch.setattr(backup_chains, "INCREMENTS_MAX", 4)
-    for pauses in ("_PAUSES_S", "_FIRST_PAUSES_S"):
-        monkeypatch.setattr(transfer, pauses, (0,))
+    monkeypatch.setattr(transfer, "_PAUSES_S", (0,))
     site = await Month.open(context, folder, store)
     app = Starlette(routes=[Route("/{file:path}", site.serve, methods=["GET", "PUT"])])
     server = HttpServer(app, listener=listen("127.0.0.1", 0, purpose="store"))

@@ -16,11 +16,13 @@ from starlette.routing import Route
 
 from bettercompute.capacity.backup_store import Store
 from bettercompute.controllers.backup_checks import BackupChecksController
+from bettercompute.daemon.instances.backups import transfer
 from bettercompute.daemon.instances.ports import Copy, Destination
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.instances.store import HttpStore
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.errors import Refused, Unavailable
+from bettercompute.protocol import messages
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.services.instances.store_checks import check_store
 from bettercompute.services.store_client import StoreClient
@@ -29,7 +31,8 @@ from tests.instances.backup_requests import back_up, set_secret, use_store
 from tests.instances.hosting_site import GIB, hosting  # noqa: F401 - a fixture
 from tests.instances.made_up_hosts import CLAIMED
 
-HOST = HttpStore(lambda: LogsSettings(allow_http=True, allow_networks=("127.0.0.1/32",)))
+SETTINGS = LogsSettings(allow_http=True, allow_networks=("127.0.0.1/32",))
+HOST = HttpStore(lambda: SETTINGS)
 # Its last piece is shorter than what is read back.
 DISK = random.Random(0).randbytes((1 << 20) + 100)
 
@@ -108,6 +111,34 @@ async def test_a_host_believes_only_what_it_reads_back(store, ranges):
             await upload(store)
         assert failure.value.reason == "store-failed"
         assert says in failure.value.message
+
+
+async def test_a_part_starts_beside_the_one_before_and_outlasts_an_outage_once_that_is_stored(store, monkeypatch):
+    monkeypatch.setattr(transfer, "PART_BYTES", 1 << 20)
+    monkeypatch.setattr(transfer, "_HASHED_BYTES", 300_000)
+    monkeypatch.setattr(transfer, "_FIRST_PAUSE_S_MAX", 0)
+    monkeypatch.setattr(transfer, "_PAUSES_S", (0, 0.001, 0.001))
+    second_has_begun, first_is_stored, outage = asyncio.Event(), asyncio.Event(), iter(range(3))
+
+    async def secret(ref):
+        urls, (_, _, first, *md5) = [f"{store.url}/{part}" for part in range(2)], ref.split("//")[1].split("/")[1:]
+        if md5 and first == "0":
+            await second_has_begun.wait()
+        elif md5:
+            second_has_begun.set()
+            await first_is_stored.wait()
+            if next(outage, None) is not None:
+                raise InstanceFailed("secret-unavailable", "the control plane is away")
+        put_urls = urls[int(first) :][:1] if md5 else urls
+        return messages.BackupAccess(get_urls=urls, put_urls=put_urls, signs_checksums=True).SerializeToString()
+
+    async def progress(*_):
+        first_is_stored.set()
+
+    manifest, file = messages.BackupManifest(order={"backup_id": "a"}), messages.BackupFile()
+    await transfer.Transfer(secret, SETTINGS, progress=progress).write(manifest, file, DISK)
+    assert store.files["0"] + store.files["1"] == DISK
+    assert (file.size_bytes, file.sha256) == (len(DISK), hashlib.sha256(DISK).digest())
 
 
 async def test_the_control_plane_tells_a_store_from_another_server(store):

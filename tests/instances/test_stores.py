@@ -270,7 +270,7 @@ async def test_changed_stalled_and_throttled_uploads_are_sent_again(site, s3, pr
         return {2: error(400, "RequestTimeout"), 3: error(503, "SlowDown")}.get(len(tries))
 
     proxy.rule = rule
-    with mock.patch.object(transfer, "_FIRST_PAUSES_S", (0, 0, 0)):
+    with mock.patch.object(transfer, "_PAUSES_S", (0, 0, 0, 60)):
         assert (await back_up(site, web))["state"] == "succeeded"
     assert sorted((name.partition("/")[0], len(tries)) for name, tries in sent.items()) == [
         ("disks", 4),

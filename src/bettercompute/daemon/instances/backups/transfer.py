@@ -39,8 +39,8 @@ _TAIL_BYTES: Final = 64 << 10
 # Half a pipe. The programs that fill it would stand still while a whole part is hashed.
 _HASHED_BYTES: Final = 512 << 10
 # A store that has not taken or given anything yet is not waited for: the guest of a move is off meanwhile.
-_FIRST_PAUSES_S: Final = (0, 0, 1, 2)
-_PAUSES_S: Final = (*_FIRST_PAUSES_S, 4, 8, 15, 30, *[60] * 9)
+_FIRST_PAUSE_S_MAX: Final = 2
+_PAUSES_S: Final = (0, 0, 1, 2, 4, 8, 15, 30, *[60] * 9)
 
 _T = TypeVar("_T")
 
@@ -244,7 +244,9 @@ class Transfer:
             raise kind(failure.reason, message) from None
 
     async def _with_tries(self, work: Callable[[], Awaitable[_T]]) -> _T:
-        for pause_s in _PAUSES_S if self._moved_bytes else _FIRST_PAUSES_S:
+        for pause_s in _PAUSES_S:
+            if pause_s > _FIRST_PAUSE_S_MAX and not self._moved_bytes:
+                break
             with contextlib.suppress(ConnectionFailed, _Passing):
                 return await work()
             await asyncio.sleep(pause_s)
