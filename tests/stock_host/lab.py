@@ -23,7 +23,8 @@ WAIT = ("--wait", f"{WAIT_S}s")
 PUBLIC = "public"
 """The network whose addresses are on the router's segment."""
 
-# Now and then an emulated processor runs code that the other is patching, and the kernel panics early in its boot.
+# In a QEMU before 8.1, a processor now and then runs an old translation of code that the other has patched, and the
+# kernel panics, mostly early in its boot. `thread=single` is no way out: guests under KVM then hang in their boot.
 KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 net.ifnames=0 mitigations=off no_timer_check panic=3"
 SSH_OPTIONS = (
     *("BatchMode=yes", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR"),
