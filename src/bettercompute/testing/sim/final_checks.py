@@ -17,6 +17,7 @@ from bettercompute.services.commands.cancel import cancel
 from bettercompute.testing.sim import convergence, operator_faults, work
 from bettercompute.testing.sim.cluster import GatewayHost
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
+from bettercompute.testing.sim.ledger import Values
 from bettercompute.testing.sim.process import SimulatedProcess
 
 # How long idle sessions must stay up: three lifetimes of a lease, and more than three heartbeat intervals.
@@ -49,6 +50,17 @@ class _SentCommands:
     """Commands that must succeed."""
     cancelled: dict[str, bool] = field(default_factory=dict)
     """Commands to cancel once they run, mapped to whether the cancel was sent."""
+    first_session: dict[str, str] = field(default_factory=dict)
+    """The session in which each of those was dispatched."""
+
+    def due_to_cancel(self, row: Values) -> bool:
+        """Return whether a command runs, or may run unreported because its start was lost with a session.
+
+        A session also ends without a fault, when a certificate is renewed. The next one does not repeat the report.
+        """
+        session_id = row["session_id"]
+        outlived_session = session_id is not None and self.first_session.setdefault(row["id"], session_id) != session_id
+        return outlived_session or row["state"] == CommandState.RUNNING
 
 
 async def run_final_checks(context: SimulationContext) -> None:
@@ -129,7 +141,7 @@ async def _until(
             return found
         for command_id, cancel_sent in ({} if sent is None else sent.cancelled).items():
             row = context.ledger.row("commands", command_id)
-            if sent is not None and not cancel_sent and row is not None and row["state"] == CommandState.RUNNING:
+            if sent is not None and not cancel_sent and row is not None and sent.due_to_cancel(row):
                 sent.cancelled[command_id] = True
                 await cancel(context.services, command_id=command_id, cancelled_by=OPERATOR)
         await asyncio.sleep(POLL_INTERVAL_S)
