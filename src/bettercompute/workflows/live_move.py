@@ -43,6 +43,8 @@ class Words:
     """The new host got the guest only because the old one was declared lost."""
     is_named: bool = True
     """The old host's entry names the move. If not, a restored database has forgotten how the move ended."""
+    is_deleted_there: bool = False
+    """The new host has deleted the guest on request, which a restored database has forgotten."""
 
     @property
     def is_released(self) -> bool:
@@ -128,7 +130,8 @@ def _copying(facts: Facts, words: Words) -> Step:
     if facts.shares_disks and target.state in _GONE:
         return _dropped(facts)
     if words.is_released:
-        return Switch()
+        # The rows take a forgotten deletion only once the old host has reported. A switch would overrule it.
+        return None if words.is_deleted_there and not (source.is_present or source.is_lost) else Switch()
     if facts.shares_disks and (source.is_fenced or (source.state is State.LOST and not source.is_declared_lost)):
         return DropCopy()
     # A new host that has lost its record drops even a guest that was released to it. The old host knows better.

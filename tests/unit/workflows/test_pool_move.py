@@ -101,3 +101,9 @@ def test_the_guest_is_not_touched_until_the_keys_exist():
     late = move.next_step(shared(Phase.PREPARING, RUNS, RESERVED, preparing_ms=300_001))
     assert (type(late), late.reason) == (move.Abandon, "no-keys")
     assert move.next_step(shared(Phase.PREPARING, RUNS, RESERVED, has_keys=True)) == move.Proceed()
+
+
+def test_a_live_migration_does_not_overrule_a_deletion_that_a_restore_has_forgotten():
+    copy, words = Side(node_id="h2", state=State.STOPPING), said(SENDING, TAKEN, is_deleted_there=True)
+    assert live_move.next_step(shared(Phase.COPYING, replace(RUNS, is_present=False), copy), words) is None
+    assert live_move.next_step(shared(Phase.COPYING, FENCED, copy), words) == move.Switch()

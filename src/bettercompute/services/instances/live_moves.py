@@ -351,6 +351,7 @@ async def _words(queries: Queries, under_way: moves.Move) -> Words:
         is_overruled=data.overruled,
         is_named=entry.move.move_id == workflow.workflow_id,
         has_given_up=data.why_not_live is not None,
+        is_deleted_there=target.state == messages.INSTANCE_STATE_DELETED and not target.reason,
     )
 
 
