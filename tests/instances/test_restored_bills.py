@@ -3,10 +3,11 @@
 from decimal import Decimal
 
 from bettercompute.models.times import rfc3339
-from bettercompute.protocol import capabilities
+from bettercompute.protocol import capabilities, messages
 from bettercompute.services.doctor import ledger as doctor
 from bettercompute.store import instances, nodes
 from bettercompute.workflows.backup_plans import Plan
+from tests.instances.made_up_hosts import host_room
 from tests.instances.shop import CLAIMS, YEAR, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
 from tests.instances.shop_restores import back_up, decisions
 from tests.instances.streaming_site import STORE
@@ -64,6 +65,28 @@ async def test_an_instance_is_billed_from_its_creation_and_a_change_from_the_tim
     await shop.ask("POST", "ledger/accept", {"resource_ids": [grows], "since": rfc3339(at(1, 5))})
     await accept_all(shop)
     assert (await shop.costs(), await decisions(shop, "adopted")) == (before, {})
+
+
+async def test_an_instance_that_was_booting_at_the_backup_is_billed_from_then(shop):
+    booting = await instances.get(shop.database, await shop.order("web", runs=False))
+    status = messages.InstanceStatus(
+        instance_id=booting.instance_id,
+        allocation_id=booting.entry.allocation_id,
+        changed_at_ms=booting.entry.changed_at_ms,
+        state=messages.INSTANCE_STATE_CHANGING,
+        made=True,
+    )
+    await shop.signs("h1", status, at_ms=shop.now_ms, room=host_room(), knows_assignments=True)
+    backup = await back_up(shop)
+    await shop.obeys()
+    await shop.turn_to(at(1, 10))
+    before = await shop.costs()
+    assert before["web", "instance"]
+
+    await backup.restore()
+    assert list(await decisions(shop, "adopted")) == [booting.instance_id]
+    await accept_all(shop)
+    assert await shop.costs() == before
 
 
 async def test_forgotten_plans_and_prices_are_entered_again_and_days_get_the_same_lines(shop):

@@ -41,7 +41,10 @@ async def follow(
     lasting = await intervals.open_of(transaction, [item.entry.instance_id for item in items])
     pending = await clusters.pending(transaction, [item.entry for item in items])
     first = {item.entry.instance_id for item in items if _is_first_report(item, before)}
-    lost = await lost_time.get(transaction) if first else None
+    # Disks are made before the guest boots, so a backup may have an instance as made and still unbilled.
+    booting = [old for item in items if (old := before.get(item.entry.instance_id)) and _is_booting(old, lasting)]
+    lost = await lost_time.get(transaction) if first or booting else None
+    first |= {old.instance_id for old in booting if lost is not None and old.state_since_ms < lost.until_ms}
     ended: list[Change] = []
     begun: list[Change] = []
     for item in items:
@@ -116,6 +119,10 @@ def _is_parked(item: Learned) -> bool:
 def _is_first_report(item: Learned, before: Mapping[str, Instance]) -> bool:
     old = before.get(item.entry.instance_id)
     return old is None or not old.entry.made
+
+
+def _is_booting(old: Instance, lasting: Mapping[str, Sequence[Interval]]) -> bool:
+    return old.state is State.STARTING and not lasting.get(old.instance_id)
 
 
 def _delivered_at_ms(entry: messages.InstanceSpec, lost: LostTime | None, *, is_in_backup: bool) -> int:
