@@ -47,12 +47,18 @@ class FaultyStore:
     """The answer to every request of a method."""
     ranges: bool = True
     redirects: bool = False
+    failing_reads: int = 0
+    uploads: int = 0
 
     async def answer(self, request):
         name, body = request.path_params["name"], await request.body()
         if status := self.statuses.get(request.method):
             return Response(status_code=status)
+        if request.method == "GET" and self.failing_reads:
+            self.failing_reads -= 1
+            return Response(status_code=503)
         if request.method == "PUT":
+            self.uploads += 1
             # As a gateway to a bucket with Object Lock.
             md5 = hashlib.md5(body, usedforsecurity=False).digest()
             if request.headers.get("content-md5") != base64.b64encode(md5).decode():
@@ -139,6 +145,16 @@ async def test_a_part_starts_beside_the_one_before_and_outlasts_an_outage_once_t
     await transfer.Transfer(secret, SETTINGS, progress=progress).write(manifest, file, DISK)
     assert store.files["0"] + store.files["1"] == DISK
     assert (file.size_bytes, file.sha256) == (len(DISK), hashlib.sha256(DISK).digest())
+
+
+async def test_a_part_is_not_uploaded_again_because_reading_it_back_failed(store):
+    async def secret(_ref):
+        return messages.BackupAccess(get_urls=[f"{store.url}/0"], put_urls=[f"{store.url}/0"]).SerializeToString()
+
+    store.failing_reads = 2
+    manifest = messages.BackupManifest(order={"backup_id": "a"})
+    await transfer.Transfer(secret, SETTINGS).write(manifest, messages.BackupFile(), DISK)
+    assert (store.files, store.uploads, store.failing_reads) == ({"0": DISK}, 1, 0)
 
 
 async def test_the_control_plane_tells_a_store_from_another_server(store):

@@ -158,7 +158,7 @@ class Transfer:
                     break
                 size_bytes += len(part)
                 # It starts beside the part before, so that the store has work while an address is signed.
-                sending.append(asyncio.create_task(self._with_tries(partial(self._put, path, index, part, md5))))
+                sending.append(asyncio.create_task(self._store_part(path, index, part, md5)))
                 if len(sending) == len(buffers):
                     await sending.pop(0)
             await asyncio.gather(*sending)
@@ -169,8 +169,14 @@ class Transfer:
     async def _fetch(self, backup_id: str, number: int, index: int, into: memoryview) -> memoryview:
         return await self._with_tries(partial(self._get, backup_id, number, index, into))
 
-    async def _put(self, path: str, index: int, part: memoryview, md5: bytes) -> None:
-        """Upload a part, and believe only what the store gives back."""
+    async def _store_part(self, path: str, index: int, part: memoryview, md5: bytes) -> None:
+        """Upload a part, and believe only what the store gives back. A read that fails does not repeat the upload."""
+        exists = await self._with_tries(partial(self._put, path, index, part, md5))
+        await self._with_tries(partial(self._read_back, path, index, part, md5, exists=exists))
+        await self._count("uploading", len(part))
+
+    async def _put(self, path: str, index: int, part: memoryview, md5: bytes) -> bool:
+        """Return whether the store had a part of this name already."""
         address = await self._address(path, index)
         condition = [("if-none-match", "*")] if address.conditional else []
         url = address.put_url
@@ -181,11 +187,14 @@ class Transfer:
         exists = answer.status == 412
         if not (exists or answer.is_success):
             raise _refusal("PUT", answer)
+        return exists
+
+    async def _read_back(self, path: str, index: int, part: memoryview, md5: bytes, *, exists: bool) -> None:
+        address = await self._address(path, index)
         # Web servers ignore the checksum. Without TLS, only reading all of it shows a part that was changed on its way.
-        is_protected = address.signs_checksums or url.startswith("https:")
+        is_protected = address.signs_checksums or address.put_url.startswith("https:")
         tail = part if exists or not is_protected else part[-_TAIL_BYTES:]
         wanted = [("range", f"bytes={len(part) - len(tail)}-")] if len(tail) < len(part) else []
-        address = await self._address(path, index)
         found = await self._requests.get(address.get_url, [*address.headers, *wanted], into=part_buffer())
         if not found.is_success and (refusal := _refusal("GET", found)).reason != MISSING:
             raise refusal
@@ -198,7 +207,6 @@ class Transfer:
                 raise InstanceFailed("interrupted", "the host's bcd was restarted during the upload: try again")
             fault = "it has other bytes" if found.is_success else f"status {found.status}"
             raise InstanceFailed("store-failed", not_kept(fault))
-        await self._count("uploading", len(part))
 
     async def _get(self, backup_id: str, number: int, index: int, into: memoryview) -> memoryview:
         """Download a part that is one byte shorter than the buffer."""
