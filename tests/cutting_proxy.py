@@ -32,7 +32,7 @@ def cutting_proxy(address, port, *, new_socket=socket.socket):
         passed_bytes = 0
         with contextlib.suppress(OSError):
             while piece := source.recv(256 << 10):
-                is_short_answer = is_answer and len(piece) < 400
+                is_short_answer = is_answer and (len(piece) < 400 or piece.startswith(b"HTTP/1.1 206"))
                 if is_doomed and (passed_bytes >= proxy.cuts_after_bytes or (is_short_answer and not passed_bytes)):
                     proxy.cuts += 1
                     break
