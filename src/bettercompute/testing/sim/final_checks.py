@@ -60,7 +60,7 @@ class _SentCommands:
         """
         session_id = row["session_id"]
         outlived_session = session_id is not None and self.first_session.setdefault(row["id"], session_id) != session_id
-        return outlived_session or row["state"] == CommandState.RUNNING
+        return outlived_session or CommandState(row["state"]) is CommandState.RUNNING
 
 
 async def run_final_checks(context: SimulationContext) -> None:
