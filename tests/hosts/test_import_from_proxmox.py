@@ -141,3 +141,5 @@ def test_debian_stays_itself_through_the_import_and_all_that_follows(hosts, node
     provider.run("instances", "delete", NAME, *WAIT)
     provider.run("instances", "create", NAME, "--image", "last", "--memory", "512MiB", "--address", ADDRESS, *WAIT)
     assert guest.after_boot(IDENTITY) == (True, identity)
+    # Otherwise the host keeps its domain, whose UUID the next import needs.
+    provider.run("instances", "delete", NAME, *WAIT)
