@@ -90,7 +90,7 @@ class Pair:
 
     def outcome(self, name):
         until(lambda: self.provider.show(name)["workflow"]["state"] != "running", what="the end of the move")
-        until(lambda: self.provider.show(name)["state"] == "running", what="the guest")
+        until(lambda: (shown := self.provider.show(name))["state"] == "running" and shown["confirmed"], what="the VM")
         return self.provider.show(name)["workflow"]
 
 
