@@ -435,6 +435,8 @@ def test_clusters(page):
     page.start_stack("--nodes", "2", "--gpus", "8", "--runtime", "files")
     page.run("bookings create")
     page.instead["BOOKING"] = page.stack.client.get("/v1/bookings")["items"][0]["booking_id"]
+    page.play(before="delete-cluster")
+    page.run("delete-cluster", answer=("[y/N]", "y"))
 
 
 @plays("gpu-health.md", commands=2)
