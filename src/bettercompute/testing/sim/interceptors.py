@@ -158,13 +158,15 @@ class FrameRules:
         """
         if command_id in self._dispatch_lost:
             return None
-        rows_lost_ms = max(self._restored_ms, self._forgotten.get(node_id, -1))
-        return self.durability.lost_end(command_id, node_id, state=state, since_ms=rows_lost_ms)
+        return self.durability.lost_end(command_id, node_id, state=state, since_ms=self._rows_lost_ms(node_id))
+
+    def _rows_lost_ms(self, node_id: str) -> int:
+        """Return when the database last lost what it knew of a node."""
+        return max(self._restored_ms, self._forgotten.get(node_id, -1))
 
     def _lost_on_both_sides(self, node_id: str, *, since_ms: int) -> bool:
         """Return whether both the database and the node's journal have lost what happened at this time."""
-        rows_lost_ms = max(self._restored_ms, self._forgotten.get(node_id, -1))
-        return min(rows_lost_ms, self._journal_gone.get(node_id, -1)) >= since_ms
+        return min(self._rows_lost_ms(node_id), self._journal_gone.get(node_id, -1)) >= since_ms
 
     def _copy_ran_it_first(self, node_id: str, runs: list[tuple[str, int]]) -> bool:
         """Return whether a disk copy ran the command first, and the machine that ran it last has had no Welcome since.
@@ -209,7 +211,7 @@ class FrameRules:
         # Two machines with one identity may receive their Welcomes in the wrong order, so compare for each machine.
         self._server_ahead_ms[stream] = welcome.server_time_ms - self._monotonic_ms()
         last_epoch, last_ms = self._epochs.get(machine, (0, 0))
-        refused = self._hello_epoch.pop(stream, last_epoch) < last_epoch and self._restored_ms >= last_ms
+        refused = self._hello_epoch.pop(stream, last_epoch) < last_epoch and self._rows_lost_ms(node_id) >= last_ms
         if welcome.epoch <= last_epoch and not refused and not self._lost_on_both_sides(node_id, since_ms=last_ms):
             self._violations.add("epochs rise", f"{machine} was welcomed at {welcome.epoch} after {last_epoch}")
         self._epochs[machine] = (welcome.epoch, self._monotonic_ms())
