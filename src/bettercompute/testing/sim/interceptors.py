@@ -71,8 +71,10 @@ class FrameRules:
         """The epoch and time of each machine's last Welcome."""
         self._hello_epoch: dict[int, int] = {}
         """`last_epoch` from the Hello of each stream. It is out of date if the node refused its last Welcome."""
-        self._previous_welcome_ms: dict[str, int] = {}
-        """The time of each machine's second-to-last Welcome."""
+        self._hello_ms: dict[int, int] = {}
+        """When the Hello of each stream was sent."""
+        self._answered_hellos_ms: dict[str, tuple[int, int]] = {}
+        """When each machine sent the last two Hellos that got a Welcome, the earlier first."""
         self.ends_with_a_reason: Counter[str] = Counter()
         """Expected session ends per node: a new trust bundle requires a reconnect, or a certificate expires early
         because the database's clock was ahead when the session began.
@@ -104,6 +106,7 @@ class FrameRules:
                 hello = frame.hello
                 done = (*hello.done_ids, *(update.command_id for update in hello.done_results))
                 self._hello_epoch[stream] = hello.last_epoch
+                self._hello_ms[stream] = self._monotonic_ms()
                 self._running[stream] = set(hello.running_command_ids)
                 self._known_commands[stream] = {*hello.running_command_ids, *done}
             case "update":
@@ -169,12 +172,13 @@ class FrameRules:
         return min(self._rows_lost_ms(node_id), self._journal_gone.get(node_id, -1)) >= since_ms
 
     def _copy_ran_it_first(self, node_id: str, runs: list[tuple[str, int]]) -> bool:
-        """Return whether a disk copy ran the command first, and the machine that ran it last has had no Welcome since.
+        """Return whether a disk copy ran the command first, and the other machine's last Hello is older than that copy.
 
-        The gateway cannot detect this case: it looks like a healthy node whose Welcome was lost.
+        The gateway cannot detect this case: both have that Hello's nonce, as a healthy node whose Welcome was lost has.
         """
         (first, first_ms), (second, _) = ((who.rpartition("#")[0], at_ms) for who, at_ms in runs[-2:])
-        return first != second and self._previous_welcome_ms.get(second, 0) <= self.copied.get(node_id, -1) <= first_ms
+        hello_ms, _ = self._answered_hellos_ms.get(second, (0, 0))
+        return first != second and hello_ms <= self.copied.get(node_id, -1) <= first_ms
 
     def has_begun(self, command_id: str) -> bool:
         """Return whether a node has started the effect of a command."""
@@ -215,7 +219,8 @@ class FrameRules:
         if welcome.epoch <= last_epoch and not refused and not self._lost_on_both_sides(node_id, since_ms=last_ms):
             self._violations.add("epochs rise", f"{machine} was welcomed at {welcome.epoch} after {last_epoch}")
         self._epochs[machine] = (welcome.epoch, self._monotonic_ms())
-        self._previous_welcome_ms[machine] = last_ms
+        _, hello_before_ms = self._answered_hellos_ms.get(machine, (0, 0))
+        self._answered_hellos_ms[machine] = hello_before_ms, self._hello_ms.pop(stream, self._monotonic_ms())
         for command_id in self._running.pop(stream, ()):
             row = self._ledger.row("commands", command_id)
             if row is None or row["state"] >= TERMINAL_FROM or command_id in self._dispatch_lost:
