@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     import http.client
     from email.message import Message
 
+# How long an idle connection is reused. The API closes it after 5 s, and a request that crosses the close is lost.
+_IDLE_S = 3.0
+
 
 class HttpError(Exception):
     """The response is missing or incomplete."""
@@ -63,12 +66,13 @@ class HttpClient:
         self.headers = headers
         self._timeout_s = timeout_s
         # A list, because its `pop` is atomic: no two threads get the same connection.
-        self._idle: list[http.client.HTTPConnection] = []
+        self._idle: list[tuple[http.client.HTTPConnection, float]] = []
+        """Connections, each with the time until which it may be reused."""
 
     def close(self) -> None:
         """Close the connection."""
         while (idle := self._take_idle()) is not None:
-            idle.close()
+            idle[0].close()
 
     def request(self, method: str, path: str, **options: Any) -> HttpResponse:
         """Send a request and read the whole response. Options and exceptions are the same as for `stream`."""
@@ -139,11 +143,11 @@ class HttpClient:
             raise HttpError(str(error) or type(error).__name__) from error
         finally:
             if reusable and not self._idle:
-                self._idle.append(connection)
+                self._idle.append((connection, time.monotonic() + _IDLE_S))
             else:
                 connection.close()
 
-    def _take_idle(self) -> http.client.HTTPConnection | None:
+    def _take_idle(self) -> tuple[http.client.HTTPConnection, float] | None:
         try:
             return self._idle.pop()
         except IndexError:
@@ -152,14 +156,14 @@ class HttpClient:
     def _open(self) -> http.client.HTTPConnection:
         from bettercompute.api_access.routed_connection import RoutedConnection
 
-        idle = self._take_idle()
-        if idle is not None:
+        if (idle := self._take_idle()) is not None:
+            connection, until_s = idle
             # An idle connection becomes readable only when the server closes it.
             poll = select.poll()
-            poll.register(idle.sock, select.POLLIN)
-            if not poll.poll(0):
-                return idle
-            idle.close()
+            poll.register(connection.sock, select.POLLIN)
+            if time.monotonic() < until_s and not poll.poll(0):
+                return connection
+            connection.close()
         return RoutedConnection(self.route, timeout_s=self._timeout_s)
 
 

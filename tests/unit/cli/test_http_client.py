@@ -2,9 +2,11 @@
 
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
 
 import pytest
 
+from bettercompute.api_access import http_client
 from bettercompute.api_access.http_client import HttpClient, HttpError
 
 
@@ -70,6 +72,15 @@ def test_a_connection_serves_on_until_the_server_hangs_up(server):
         assert client.request("GET", path).is_success
     ports = [port for port, *_ in served.seen]
     assert ports[0] == ports[1] == ports[2] != ports[3]
+
+
+def test_a_connection_is_given_up_before_the_api_would_close_it(server, monkeypatch):
+    served, client = server
+    for now_s in (100, 102, 106):
+        monkeypatch.setattr(http_client, "time", SimpleNamespace(monotonic=lambda now_s=now_s: now_s))
+        assert client.request("POST", "/x").is_success
+    ports = [port for port, *_ in served.seen]
+    assert ports[0] == ports[1] != ports[2]
 
 
 def test_half_an_answer_is_none(server):
