@@ -5,15 +5,11 @@ The tutorials run on the same stack, so nothing here has a name that they use.
 
 from __future__ import annotations
 
-import time
 from itertools import cycle
 from pathlib import Path
 from typing import Final
 
-from bettercompute.api_access.patience import pauses
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.errors import Refused
-from bettercompute.protocol.statuses import Reason
 
 __all__: list[str] = []
 
@@ -23,7 +19,6 @@ SITES: Final = {"node-3": "ams"}
 _CUSTOMER: Final = "example-studio"
 _TOKEN: Final = "demo-visitor"  # noqa: S105 - the token's name
 _GIB: Final = 1 << 30
-_ORDER_S: Final = 30.0
 _LOGO: Final = """<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32">
 <rect width="32" height="32" rx="8" fill="#4f46e5"/>
 <path d="M10.5 22.5a4.5 4.5 0 0 1-.6-8.96 6.2 6.2 0 0 1 12.06.98A4 4 0 0 1 22 22.5z" fill="#fff"/></svg>"""
@@ -65,7 +60,7 @@ def brand(folder: Path) -> dict[str, str]:
 
 
 def fill(client: ApiClient) -> None:
-    """Add plans, and a customer with servers, unless a kept stack has customers or plans. No start is waited for."""
+    """Add plans, and a customer with servers, unless a kept stack has customers or plans. Nothing is waited for."""
     if any(client.pages("/v1/customers")) or any(client.pages("/v1/plans")):
         return
     _add_offer(client)
@@ -73,7 +68,7 @@ def fill(client: ApiClient) -> None:
     sites = [one["site"] for one in client.pages("/v1/locations") if one["plans"]]
     for (name, plan, image, stage), site in zip(_SERVERS, cycle(sites)):
         order = {"name": name, "plan": plan, "image": image, "site": site, "labels": {"env": stage}}
-        _order(client, order | {"owner": _CUSTOMER})
+        client.post("/v1/instances", order | {"owner": _CUSTOMER})
 
 
 def link(client: ApiClient) -> str | None:
@@ -84,20 +79,6 @@ def link(client: ApiClient) -> str | None:
         client.delete(path_of("api-tokens", _TOKEN))
     made = client.post("/v1/api-tokens", {"name": _TOKEN, "role": "operator", "owner": _CUSTOMER, "self_service": True})
     return f"{client.address}/portal/#token={made['token']}"
-
-
-def _order(client: ApiClient, order: dict[str, object]) -> None:
-    """Create an instance. A host that has just got its first one takes no other until it has looked at its guests."""
-    schedule = pauses(until_s=time.monotonic() + _ORDER_S)
-    while True:
-        try:
-            client.post("/v1/instances", order)
-        except Refused as error:
-            if error.reason != Reason.NO_ROOM or (pause_s := next(schedule, None)) is None:
-                raise
-            time.sleep(pause_s)
-        else:
-            return
 
 
 def _add_offer(client: ApiClient) -> None:

@@ -77,6 +77,8 @@ class InstancesPart:
         self._room: messages.HostRoom | None = None
         self._storage = messages.VolumeStorage()
         self._refused = False
+        self._was_empty = False
+        """The host had neither records nor entries before its worker began."""
         self._worker: Worker | None = None
         self._working: asyncio.Task[None] | None = None
         self._report_due = asyncio.Event()
@@ -136,8 +138,11 @@ class InstancesPart:
             self._refused = refused
             self._report_due.set()
         entries = [] if refused else self._entries().instances
-        if self._worker is None and self._room is not None and any(map(is_obeyed, entries)):
-            self._begin_worker()
+        if self._worker is None and self._room is not None and not refused:
+            if any(map(is_obeyed, entries)):
+                self._begin_worker()
+            else:
+                self._was_empty = True
         if self._worker is not None:
             self._worker.take(entries)
         elif any(pool.fence for pool in self._entries().pools):
@@ -160,7 +165,11 @@ class InstancesPart:
 
     def add_to_statement(self, body: messages.AttestedReportBody) -> None:
         """Fill in the instances and the room, which the node signs."""
-        if self._room is not None and (statuses := self._statuses()) is not None:
+        statuses = self._statuses()
+        # The worker's first look at the runtime can take minutes, and a host that signs no room gets no orders.
+        if statuses is None and self._was_empty and self._refusal() is None:
+            statuses = []
+        if self._room is not None and statuses is not None:
             body.instances.extend(statuses)
             body.room.CopyFrom(self._room)
             body.room.lacks.extend(self._fitness.lacks)
@@ -299,6 +308,7 @@ class InstancesPart:
             await cancel_all(self._working)
             await self._worker.save_usage()
         self._worker = self._working = None
+        self._was_empty = False
 
     async def _secret(self, ref: str, allocation_id: str) -> bytes:
         return await _for_ports(lambda ref: self._fetch_secret(ref, allocation_id))(ref)
@@ -317,6 +327,7 @@ class InstancesPart:
         if hosting is not self._hosting:
             return
         if needs_worker and self._worker is None:
+            self._was_empty = False
             self._begin_worker()
         if room != self._room:
             self._report_due.set()

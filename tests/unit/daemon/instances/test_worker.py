@@ -81,6 +81,16 @@ async def test_no_room_is_reported_before_the_first_look(bench):
 
 
 @on_bench
+async def test_an_empty_host_goes_on_reporting_its_room_while_it_starts_its_first_instance(bench):
+    bench.host.delays_s["look"] = 10
+    await bench.put(entry())
+    assert bench.statement().HasField("room")
+    assert bench.part.guests() is None, "its GPUs may be lent already"
+    await asyncio.sleep(11)
+    assert bench.state() == RUNNING
+
+
+@on_bench
 async def test_what_the_spec_leaves_out_or_has_older_stays_and_is_reported_whole(bench):
     await bench.put(entry(1, changed_at_ms=200), entry(2))
     bench.spec = {A: entry(1, state=DELETED)}
