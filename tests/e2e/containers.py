@@ -7,13 +7,13 @@ import contextlib
 import functools
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
+from tests.build_cache import kept
 from tests.e2e.conftest import until
 from tests.e2e.installing import BOUND_S, ROOT
 
@@ -38,15 +38,13 @@ exec systemd-nspawn --quiet --directory=/run/root --machine="$2" --bind-ro="$3:/
 @functools.cache
 def debian(*packages):
     """Return the root of a Debian without Python, or with these packages. It is made once, below build/."""
-    root = ROOT / "build" / "+".join(["debian-12", *packages])
-    if not root.exists():
-        partial = root.with_name(f"{root.name}.partial")
-        shutil.rmtree(partial, ignore_errors=True)
-        root.parent.mkdir(exist_ok=True)
+
+    def build(folder):
         include = f"--include={','.join((*PACKAGES, *packages))}"
-        subprocess.run([*UNSHARE, "debootstrap", "--variant=minbase", include, "bookworm", partial], check=True)
-        partial.rename(root)
-    return root
+        subprocess.run([*UNSHARE, "debootstrap", "--variant=minbase", include, "bookworm", folder / "root"], check=True)
+        return folder / "root"
+
+    return kept(ROOT / "build" / "containers", "+".join(["debian-12", *packages]), [Path(__file__)], build)
 
 
 class Machine:
