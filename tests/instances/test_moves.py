@@ -247,6 +247,27 @@ async def test_a_drain_says_what_it_costs_and_moves_one_instance_after_another_u
     assert len(await moving.database.query("SELECT FROM audit_log WHERE action = 'capacity.drain'")) == 2
 
 
+async def test_a_restored_move_gives_up_a_reservation_that_was_sold_again(moving):
+    await moving.add_hosts("h1", "h2")
+    web = await moving.create("web", node_id="h1", memory_bytes=40 * GIB)
+    moving.held_at = "stopping"
+    await moving.move(web)
+    await moving.in_phase(web, "stopping")
+    await moving.cut_off("h1")  # so it never learns of the cancellation
+    put_back = await moving.copy_database()
+    await moving.ask("POST", "instances/web/move/cancel")
+    moving.held_at = None
+    await moving.ends(web, "cancelled", "starting")
+    big = await moving.create("big", node_id="h2", memory_bytes=40 * GIB)
+
+    await put_back(finish=True)
+    await moving.ask("POST", "recovery/resume", {"kind": "move", "id": None})
+    moving.site.nodes["h1"].start()
+    stayed = await moving.ends(web, "failed")
+    assert (stayed["node_id"], stayed["workflow"]["reason"]) == ("h1", "no-room")
+    assert moving.hosts["h2"].running() == {big["allocation_id"]}
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("phase", ["before", *PHASES])
 async def test_a_database_that_is_restored_into_a_move_destroys_nothing(moving, phase):

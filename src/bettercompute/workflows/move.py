@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 
 from bettercompute.capacity.states import HOST_LOST, State, is_paused
 from bettercompute.delivery.interruptions import RESTORED, Cancel, Verdict, Wait
+from bettercompute.protocol.statuses import Reason
 
 __all__ = [
     "BEFORE_SWITCH",
@@ -80,6 +81,8 @@ class Side:
     away_ms: int = 0
     is_fenced: bool = False
     """Ceph refuses the host, so this allocation writes no more. It implies `is_lost`."""
+    is_oversold: bool = False
+    """More of its memory is sold than it has. A restored database may bring back a reservation that was sold again."""
 
     @property
     def is_declared_lost(self) -> bool:
@@ -230,6 +233,9 @@ def _trouble(facts: Facts) -> TurnBack | None:
         return TurnBack(verdict.reason, verdict.message)
     if target.is_lost or target.away_ms > _TARGET_AWAY_MS_MAX:
         return TurnBack("host-away", f"the new host {target.node_id} went offline")
+    if target.is_oversold and target.is_present and not (is_gone or source.state is State.LOST):
+        problem = f"more memory is sold on the new host {target.node_id} than it has"
+        return TurnBack(Reason.NO_ROOM, f"{problem}: see `better-compute capacity show {target.node_id}`")
     if facts.phase is not Phase.ARRIVING:
         # A guest that has failed before the move has touched it may well run on another host.
         has_failed = source.state is State.LOST or (source.state is State.FAILED and facts.phase is not Phase.PREPARING)

@@ -66,6 +66,13 @@ def test_a_guest_waits_five_minutes_for_its_new_host_and_for_ever_for_its_old_on
     assert step(Phase.ARRIVING, replace(OFF, is_present=False, away_ms=10**10)) is None
 
 
+def test_no_guest_goes_to_an_oversold_host_unless_that_has_its_only_disks():
+    oversold = replace(ARRIVED, is_oversold=True)
+    assert step(Phase.ARRIVING, target=oversold).reason == "no-room"
+    assert step(Phase.ARRIVING, target=replace(oversold, is_present=False)) is None
+    assert step(Phase.ARRIVING, replace(OFF, state=State.LOST), oversold) == move.Switch()
+
+
 def test_disks_that_have_arrived_outlive_their_old_host():
     assert step(Phase.ARRIVING, replace(OFF, state=State.LOST, is_present=False, is_lost=True)) == move.Switch()
     unconfirmed = replace(OFF, state=State.STOPPING)

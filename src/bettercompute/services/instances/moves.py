@@ -501,6 +501,7 @@ class Move:
             state=None,
             is_present=host is not None and away_since_ms is None and host.is_reported and bool(host.room.runtimes),
             is_fenced=is_fenced,
+            is_oversold=host is not None and host.free.memory_bytes < 0,
             is_lost=host is None or is_fenced or await capacity.is_lost(transaction, node_id=node_id),
             away_ms=0 if away_since_ms is None else self.now_ms - away_since_ms,
         )
