@@ -194,7 +194,7 @@ def test_a_backup_outlives_kill_9_and_says_why_a_store_refuses_it(provider, stor
 
 @pytest.mark.long
 def test_a_repaired_guest_counts_on_and_the_old_one_is_kept_when_its_host_returns(machine_site, provider):
-    provider.run("networks", "add", "repairs", "--range", "192.0.2.120-192.0.2.130")
+    provider.run("networks", "add", "repairs", "--range", "192.0.2.121-192.0.2.130")
     before = provider.json("instances", "create", "app-1", "--image", "sector", "--network", "repairs", *SMALL, *WAIT)
     until_boots(provider, before, "1")
     provider.run("instances", "backup", "app-1", *WAIT)
