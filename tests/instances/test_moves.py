@@ -268,6 +268,35 @@ async def test_a_restored_move_gives_up_a_reservation_that_was_sold_again(moving
     assert moving.hosts["h2"].running() == {big["allocation_id"]}
 
 
+@pytest.mark.parametrize("phase", ["copying", pytest.param("arriving", marks=pytest.mark.long)])
+async def test_a_restored_move_catches_up_with_a_switch_that_the_old_host_has_missed(moving, phase, monkeypatch):
+    switch, old_host = moves.Move.switch, "h1"
+
+    async def unheard(*arguments, **options):
+        await moving.site.nodes[old_host].stop()
+        await switch(*arguments, **options)
+
+    await moving.add_hosts(old_host, "h2")
+    web = await moving.create("web", node_id=old_host)
+    moving.held_at = phase
+    await moving.move(web)
+    await moving.in_phase(web, phase)
+    put_back = await moving.copy_database()
+    with monkeypatch.context() as patch:
+        patch.setattr(moves.Move, "switch", unheard)
+        moving.held_at = None
+        moved = await moving.ends(web, "succeeded")
+    moving.disks(moved)[""] += b"orders\n"
+    await moving.do(web, "stop", "stopped")
+
+    await put_back(finish=True)
+    await moving.ask("POST", "recovery/resume", {"kind": "move", "id": None})
+    moving.site.nodes[old_host].start()
+    again = await moving.ends(web, "succeeded", "stopped")
+    assert (again["allocation_id"], moving.disks(again)[""]) == (moved["allocation_id"], b"boot\nboot\norders\n")
+    await moving.is_tidy()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("phase", ["before", *PHASES])
 async def test_a_database_that_is_restored_into_a_move_destroys_nothing(moving, phase):

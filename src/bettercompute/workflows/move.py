@@ -99,6 +99,8 @@ class Facts:
     target: Side
     is_overtaken: bool = False
     """The instance is not as the move left it, because a restored database has learnt what happened later."""
+    is_switch_forgotten: bool = False
+    """The new host has signed that it has the instance itself, although the rows have not given it that yet."""
     cancelled_by: str = ""
     host_is_off: bool = False
     """Who cancelled the move vouches that the new host runs nothing."""
@@ -130,6 +132,9 @@ class CopyDisks:
 @dataclass(frozen=True, slots=True)
 class Switch:
     """Give the instance its new allocation, and keep the old one aside."""
+
+    is_repeated: bool = False
+    """The new host has the instance already, and what it knows must stand."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +199,8 @@ def next_step(facts: Facts) -> Step:
         return _returning(facts)
     if phase is Phase.STARTING:
         return _starting(facts)
+    if facts.is_switch_forgotten and facts.source.is_present and facts.source.state is State.STOPPED:
+        return Switch(is_repeated=True)  # the old host never heard of it, and turning back would start a second guest
     return _trouble(facts) or _before_switch(facts)
 
 

@@ -242,8 +242,8 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
             await under_way.stop(transaction)
         case move.CopyDisks(may_deliver):
             return await under_way.copy(transaction, may_deliver=may_deliver)
-        case move.Switch():
-            await under_way.switch(transaction)
+        case move.Switch(is_repeated):
+            await under_way.switch(transaction, is_repeated=is_repeated)
         case move.Clean():
             await under_way.discard_second(transaction)
             await under_way.enter(transaction, Phase.CLEANING)
@@ -305,10 +305,14 @@ class Move:
             and await instances.has_allocation(transaction, data.target_allocation_id)
         )
         allocation_id = data.target_allocation_id if has_moved else data.source_allocation_id
+        new_side = await self._side(transaction, workflow.node_ids[1], target, pool=data.target_pool)
+        # A host that claims an instance which the rows have elsewhere does not count as present.
+        may_claim = phase in move.BEFORE_SWITCH and not (new_side.is_present or data.live or data.target_pool)
         return Facts(
             phase=phase,
             source=await self._side(transaction, workflow.node_ids[0], source, pool=data.source_pool),
-            target=await self._side(transaction, workflow.node_ids[1], target, pool=data.target_pool),
+            target=new_side,
+            is_switch_forgotten=may_claim and await self._is_claimed(transaction),
             is_overtaken=(
                 instance is None
                 or is_room_taken
@@ -325,6 +329,12 @@ class Move:
             has_keys=phase is Phase.PREPARING and await pool_moves.has_keys(transaction, data.target_allocation_id),
             preparing_ms=0 if data.prepared_from_ms is None else self.now_ms - data.prepared_from_ms,
         )
+
+    async def _is_claimed(self, transaction: Transaction) -> bool:
+        host = await instances.host(transaction, self.workflow.node_ids[1], condition="")
+        statuses = () if host is None or host.statement is None else host.statement.instances
+        ids = (self.workflow.instance_id, self.data.target_allocation_id)
+        return any((status.instance_id, status.allocation_id) == ids for status in statuses)
 
     def _was_changed(self, entry: messages.InstanceSpec) -> bool:
         """No request changes a stopped entry meanwhile, except by deleting it."""
@@ -364,12 +374,19 @@ class Move:
             await self.enter(transaction, Phase.ARRIVING, replace(self.data, second_id=entry.instance_id))
         return False
 
-    async def switch(self, transaction: Transaction) -> None:
+    async def switch(self, transaction: Transaction, *, is_repeated: bool = False) -> None:
         """Carry out `move.Switch`."""
+        if is_repeated:
+            await copies.stop(self.context, transaction, self.workflow)
         there = await self.reserved(transaction) if self.second is None else self.second.entry
         old_ports = [[one.protocol, one.guest_port, one.port] for one in self._instance.entry.ports]
         second_id = await self.exchange(
-            transaction, there, node_id=self.workflow.node_ids[1], state=self._wanted, suffix="old"
+            transaction,
+            there,
+            node_id=self.workflow.node_ids[1],
+            state=self._wanted,
+            suffix="old",
+            is_backdated=is_repeated,
         )
         data = replace(self.data, second_id=second_id, was_switched=True, old_ports=old_ports)
         await self.enter(transaction, Phase.STARTING, data)
@@ -530,13 +547,15 @@ class Move:
         node_id: str,
         state: messages.InstanceState.ValueType,
         suffix: str,
+        is_backdated: bool = False,
     ) -> str:
         """Give the instance the other allocation, and its present one to a new second row. Return that row's id.
 
-        If `there` has public ports, the instance asks for those in place of its own.
+        If `there` has public ports, the instance asks for those in place of its own. `is_backdated`: its entry gets
+        the earliest possible time, so that the one which the host has wins.
         """
-        instance = self._instance
-        entry = handover.later(instance.entry, now_ms=max(self.now_ms, there.changed_at_ms + 1), state=state)
+        instance, at_ms = self._instance, max(0 if is_backdated else self.now_ms, there.changed_at_ms + 1)
+        entry = handover.later(instance.entry, now_ms=at_ms, state=state)
         entry = handover.housed(entry, like=there)
         entry.made |= self.data.shares_disks and instance.entry.made
         # A migration that an earlier release has begun lacks the UUID.
