@@ -198,7 +198,7 @@ def test_a_repaired_guest_counts_on_and_the_old_one_is_kept_when_its_host_return
     before = provider.json("instances", "create", "app-1", "--image", "sector", "--network", "repairs", *SMALL, *WAIT)
     until_boots(provider, before, "1")
     provider.run("instances", "backup", "app-1", *WAIT)
-    with provider.second_host(machine_site, "host-3") as second:
+    with provider.second_host(machine_site, "host-4") as second:
         provider.kill_bcd()
         until(lambda: provider.show("app-1")["host_away_since"], what="the loss of the host")
         provider.run("instances", "repair", "app-1", *WAIT)
