@@ -14,7 +14,6 @@ from typing import Final, TypeAlias
 
 from bettercompute.capacity.states import HOST_LOST, State, is_paused
 from bettercompute.delivery.interruptions import RESTORED, Cancel, Verdict, Wait
-from bettercompute.protocol.statuses import Reason
 
 __all__ = [
     "BEFORE_SWITCH",
@@ -242,7 +241,7 @@ def _trouble(facts: Facts) -> TurnBack | None:
         return TurnBack("host-away", f"the new host {target.node_id} went offline")
     if target.is_oversold and target.is_present and not (is_gone or source.state is State.LOST):
         problem = f"more memory is sold on the new host {target.node_id} than it has"
-        return TurnBack(Reason.NO_ROOM, f"{problem}: see `better-compute capacity show {target.node_id}`")
+        return TurnBack("no-room", f"{problem}: see `better-compute capacity show {target.node_id}`")
     if facts.phase is not Phase.ARRIVING:
         # A guest that has failed before the move has touched it may well run on another host.
         has_failed = source.state is State.LOST or (source.state is State.FAILED and facts.phase is not Phase.PREPARING)
