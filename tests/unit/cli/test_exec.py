@@ -178,7 +178,7 @@ def test_a_shell_in_a_terminal(window: Callable[..., Window]) -> None:
     shell.resize(20, 60)
     until(lambda: (shell.type("stty size\n"), time.sleep(0.1), "20 60" in shell.text)[2])
     shell.type("sh -c 'while :; do echo on; sleep 0.1; done'\n")
-    shell.wait_for("on")
+    shell.wait_for("on\non")  # the echo of the command has the word too
     shell.type("\x03")
     shell.type("echo code $?\n")
     shell.wait_for("code 130")
@@ -206,10 +206,11 @@ def test_vim_edits_a_file_and_a_cut_restores_the_window(
 
 def test_the_keys_that_leave(window: Callable[..., Window]) -> None:
     away = window("exec", "-it", "web-7", "--", "cat")
+    until(lambda: not away.as_before())  # until then, the window itself would echo the keys too
     away.type("a~.b\r")
-    away.wait_for("a~.b\na~.b")
+    away.wait_for_lines("a~.b", "a~.b")
     away.type("~~.\r")
-    away.wait_for("~.\n~.")
+    away.wait_for_lines("a~.b", "a~.b", "~.", "~.")
     away.type("~.")
     assert away.ended() == 255
     assert "~.\n\nerror: disconnected with `~.`" in away.text
@@ -219,9 +220,8 @@ def test_the_keys_that_leave(window: Callable[..., Window]) -> None:
 @pytest.mark.parametrize("messages", [2])
 def test_a_lost_connection_restores_the_terminal(window: Callable[..., Window], api: TunnelApi, messages: int) -> None:
     api.cut_after = messages
-    lost = window(
-        "exec", "-it", "web-7", "--", "sh", "-c", r"printf '\033[?25l\033[?1049h'; sleep 0.2; echo x; sleep 600"
-    )
+    program = r"printf '\033[?25l\033[?1049h'; while sleep 0.2; do echo x; done"
+    lost = window("exec", "-it", "web-7", "--", "sh", "-c", program)
     assert lost.ended() == 255
     assert lost.as_before()
     assert lost.written.index(b"\x1b[?1049l") < lost.written.index(b"\x1b[?25h") < lost.written.index(b"was lost")

@@ -63,6 +63,11 @@ class Window:
         except AssertionError:
             pytest.fail(f"{text!r} did not appear:\n{self.text}")
 
+    def wait_for_lines(self, *lines: str) -> None:
+        """Wait until the window begins with these lines, and the last one has ended."""
+        self.wait_for("\n".join(lines))
+        until(lambda: (self.read(), self.screen.cursor.y)[1] == len(lines))
+
     def type(self, keys: str) -> None:
         os.write(self.master, keys.encode())
 
