@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -14,7 +15,8 @@ import pytest
 
 from bettercompute.protocol.statuses import Reason
 from bettercompute.testing.fake_dial import over_tls
-from bettercompute.transport.dialing import DialKind
+from bettercompute.transport.dialing import DialFailed, DialKind
+from bettercompute.transport.limits import DEFAULT_LIMITS
 from tests.e2e.gateways import WAIT_S, WORLD, Site, open_site
 from tests.e2e.overload import bystanders, held, power_on
 
@@ -25,6 +27,22 @@ REFUSALS_MAX = 2
 async def site(tmp_path: Path, dsn: str) -> AsyncIterator[Site]:
     async with open_site(tmp_path, dsn) as site:
         yield site
+
+
+def patient_dial(target):
+    """Wait for a handshake however long it takes. The gateway drops what has waited `queued_ms`, so then dial again."""
+    dial = over_tls(replace(target, timeout_s=WAIT_S), world=WORLD)
+
+    async def patiently():
+        while True:
+            began = time.monotonic()
+            try:
+                return await dial()
+            except DialFailed:
+                if time.monotonic() - began < DEFAULT_LIMITS.queued_ms / 1000:
+                    raise
+
+    return patiently
 
 
 @pytest.mark.parametrize(
@@ -46,7 +64,7 @@ async def test_a_herd_is_let_in_at_the_buckets_rate(
     def dial(identity):
         target = site.target(gateway.url, identity)
         # Beside other tests the handshakes take longer than a daemon waits. Only a held gateway is to meet that limit.
-        return over_tls(target if cores else replace(target, timeout_s=WAIT_S), world=WORLD)
+        return over_tls(target, world=WORLD) if cores else patient_dial(target)
 
     daemons = await site.join(nodes, dial=dial)
     async with bystanders(site, gateway):
