@@ -46,6 +46,8 @@ class BothRuntimes(Provider):
         }.items():
             (self.bus.folder / name).parent.mkdir(parents=True, exist_ok=True)
             (self.bus.folder / name).write_text(text)
+        for real in ("usr/bin", "usr/sbin", "usr/share", "dev/net", "proc/net"):
+            (self.bus.folder / real).symlink_to(f"/{real}")
         for program in ("nvidia-smi", "modprobe"):  # This machine's own must not be found.
             (self.bus.folder / "usr/local/bin" / program).symlink_to("/bin/false")
 
@@ -59,7 +61,7 @@ class BothRuntimes(Provider):
 @pytest.fixture
 def provider(machine, images, tmp_path, monkeypatch):
     made = BothRuntimes(machine, tmp_path)
-    monkeypatch.setenv("PATH", f"{made.bus.folder}/usr/local/bin:{os.environ['PATH']}")
+    monkeypatch.setenv("PATH", f"{made.bus.folder}/usr/local/bin:{os.environ['PATH']}:/usr/local/bin")
     try:
         made.begin()
         made.run("images", "add", "sector", "--url", images.add(sector.SECTOR).url)

@@ -25,6 +25,7 @@ from bettercompute.daemon.instances.records import FileRecords
 from bettercompute.daemon.instances.runtime import Disk, Plan, Tap
 from bettercompute.daemon.instances.virsh import virsh
 from bettercompute.daemon.instances.worker import Worker
+from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.daemon.status.conditions import Conditions
 from bettercompute.daemon.storage.cluster import Grant
@@ -359,7 +360,7 @@ async def test_a_host_s_check_and_a_tap_that_is_cut_off_and_connected_again(mach
         return tap_name(guest.allocation_id) in machine.network.run("ip", "route")
 
     with machine.entered():
-        assert [one.reason for one in await needs.examine()][:2] == ["", ""]
+        assert [one.reason for one in await needs.examine(HostRoot.live())][:2] == ["", ""]
         network, guest = HostNetwork(SETTINGS, metadata_listen=""), entry(pool=messages.InstancePool(name="fast"))
         await network.apply([guest])
         await network.attach(guest)

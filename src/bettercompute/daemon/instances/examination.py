@@ -9,10 +9,8 @@ import asyncio
 import errno
 import os
 import re
-import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 from bettercompute.capacity import lacks
@@ -42,7 +40,7 @@ _FOR_BACKUPS: Final = {
 _FOR_BITMAPS: Final = {"qemu-storage-daemon": "qemu-system-common or qemu-img"}
 _FOR_POOLS: Final = {"rbd": "ceph-common", "rados": "ceph-common", "setpriv": "util-linux"}
 # Debian's and Red Hat's places.
-_RBD_MODULES: Final = ("lib/*-linux-gnu/qemu/block-rbd.so", "lib64/qemu*/block-rbd.so")
+_RBD_MODULES: Final = ("usr/lib/*-linux-gnu/qemu/block-rbd.so", "usr/lib64/qemu*/block-rbd.so")
 _FOR_TPM: Final = ("swtpm", "swtpm_setup", "swtpm_ioctl")
 # Since those of 2011 have expired, Microsoft signs its own loaders and those of others with these.
 _CERTIFICATES_2023: Final = (b"Windows UEFI CA 2023", b"Microsoft UEFI CA 2023")
@@ -92,7 +90,7 @@ async def examine(runtimes: Sequence[str], settings: InstancesSettings, root: Ho
         lacks_kvm = any(one.reason == "no-kvm" for one in verdicts)
         verdicts += await _ask_libvirt(emulated=lacks_kvm or settings.accelerator == "tcg")
         if any(one.name == "firmware" and one.runtime == LIBVIRT_KVM and not one.reason for one in verdicts):
-            verdicts.append(await asyncio.to_thread(_secure_boot, settings))
+            verdicts.append(await asyncio.to_thread(_secure_boot, settings, root))
     return verdicts
 
 
@@ -111,16 +109,18 @@ def judge_space(storage: messages.VolumeStorage, *, before: str = "") -> Verdict
     return Verdict(name="space", message=f"{format_size(storage.available_bytes)} are free")
 
 
-def lacking_for_backups(runtimes: Sequence[str]) -> dict[str, str]:
+def lacking_for_backups(runtimes: Sequence[str], root: HostRoot | None = None) -> dict[str, str]:
     """Return the missing programs of streamed backups and snapshots, each with its package."""
+    root = root or HostRoot.live()
     needed = _FOR_BACKUPS | (_FOR_BITMAPS if LIBVIRT_KVM in runtimes else {})
-    return {program: package for program, package in needed.items() if shutil.which(program) is None}
+    return {program: package for program, package in needed.items() if not root.has_program(program)}
 
 
-def lacking_for_pools() -> list[str]:
+def lacking_for_pools(root: HostRoot | None = None) -> list[str]:
     """Return the packages that the host must install before it can use a storage pool."""
-    packages = {package for program, package in _FOR_POOLS.items() if shutil.which(program) is None}
-    if not any(any(Path("/usr").glob(pattern)) for pattern in _RBD_MODULES):
+    root = root or HostRoot.live()
+    packages = {package for program, package in _FOR_POOLS.items() if not root.has_program(program)}
+    if not any(any(root.folder.glob(pattern)) for pattern in _RBD_MODULES):
         packages.add("qemu-block-extra or qemu-kvm-block-rbd")
     return sorted(packages)
 
@@ -128,23 +128,23 @@ def lacking_for_pools() -> list[str]:
 def _examine_files(runtimes: Sequence[str], settings: InstancesSettings, root: HostRoot) -> Iterator[Verdict]:
     if CLOUD_HYPERVISOR in runtimes or (LIBVIRT_KVM in runtimes and settings.accelerator == "kvm"):
         yield _kvm(root, runtime="" if settings.accelerator == "kvm" else CLOUD_HYPERVISOR)
-    yield _programs(_PACKAGES)
-    if lacking := lacking_for_backups(runtimes):
+    yield _programs(root, _PACKAGES)
+    if lacking := lacking_for_backups(runtimes, root):
         effect = f"without {', '.join(lacking)}, the host makes only plain backups, and restores no others"
         cure = f"install {'; '.join(lacking.values())}, and restart bcd"
         yield _verdict("backups", f"{effect}: {cure}", reason="no-backup-programs", closes="")
-    if shutil.which("tc") is None:
+    if not root.has_program("tc"):
         no_tc = "without tc, the host cannot find a firewall that cuts its guests off: install iproute2 or iproute-tc"
         yield _verdict("tc", no_tc, reason="no-tc", closes="")
-    yield _taps()
+    yield _taps(root)
     yield _folder(settings)
     if (problem := why_no_passthrough(root)) is not None:
         yield _verdict("iommu", problem, reason="no-iommu", closes=lacks.GPUS)
     if LIBVIRT_KVM in runtimes:
         yield from _huge_pages(root)
-        yield _tpm()
+        yield _tpm(root)
     if CLOUD_HYPERVISOR in runtimes:
-        yield from _cloud_hypervisor(settings)
+        yield from _cloud_hypervisor(settings, root)
 
 
 def _verdict(name: str, problem: str, *, reason: str, closes: str = lacks.INSTANCES, runtime: str = "") -> Verdict:
@@ -164,15 +164,15 @@ def _kvm(root: HostRoot, *, runtime: str) -> Verdict:
     return _verdict("kvm", problem, reason="no-kvm", runtime=runtime)
 
 
-def _programs(packages: dict[str, str], *, runtime: str = "") -> Verdict:
-    missing = [name for name in packages if shutil.which(name) is None]
+def _programs(root: HostRoot, packages: dict[str, str], *, runtime: str = "") -> Verdict:
+    missing = [name for name in packages if not root.has_program(name)]
     problem = f"the host has no {' and no '.join(missing)}: install {', and '.join(map(packages.__getitem__, missing))}"
     return _verdict("programs", problem if missing else "", reason="no-program", runtime=runtime)
 
 
-def _taps() -> Verdict:
+def _taps(root: HostRoot) -> Verdict:
     problem = "the host has no /dev/net/tun for the network cards of guests: run `modprobe tun`"
-    return _verdict("taps", "" if os.access("/dev/net/tun", os.F_OK) else problem, reason="no-tun")
+    return _verdict("taps", "" if root.exists("dev/net/tun") else problem, reason="no-tun")
 
 
 def _folder(settings: InstancesSettings) -> Verdict:
@@ -184,21 +184,22 @@ def _folder(settings: InstancesSettings) -> Verdict:
 
 def _huge_pages(root: HostRoot) -> Iterator[Verdict]:
     unmounted = {pages.size_bytes for pages in host_room(root).huge_pages} - hugetlbfs.mounted_sizes(root)
-    if unmounted and shutil.which(hugetlbfs.MOUNTER) is None:
+    if unmounted and not root.has_program(hugetlbfs.MOUNTER):
         problem = f"pages of {format_size(max(unmounted))} have no mount of hugetlbfs: make one, and restart libvirt"
         yield _verdict("huge-pages", problem, reason="no-hugetlbfs", closes=lacks.HUGE_PAGES, runtime=LIBVIRT_KVM)
 
 
-def _tpm() -> Verdict:
-    problem = "" if all(map(shutil.which, _FOR_TPM)) else "the host cannot emulate a TPM: install swtpm and swtpm-tools"
+def _tpm(root: HostRoot) -> Verdict:
+    has_programs = all(map(root.has_program, _FOR_TPM))
+    problem = "" if has_programs else "the host cannot emulate a TPM: install swtpm and swtpm-tools"
     return _verdict("tpm", problem, reason="no-swtpm", closes=lacks.TPM, runtime=LIBVIRT_KVM)
 
 
-def _secure_boot(settings: InstancesSettings) -> Verdict:
+def _secure_boot(settings: InstancesSettings, root: HostRoot) -> Verdict:
     # Imported late: a host without instances must stay small.
     from bettercompute.daemon.instances import firmware_state, uefi_variables
 
-    if not (variables := uefi_variables.template(with_keys=True)):
+    if not (variables := uefi_variables.template(with_keys=True, root=root)):
         problem = "the host has no UEFI firmware with Microsoft's keys for Secure Boot: install ovmf or edk2-ovmf"
         return _verdict("secure-boot", problem, reason="no-secure-boot", closes=lacks.SECURE_BOOT, runtime=LIBVIRT_KVM)
     problem = ""
@@ -210,11 +211,11 @@ def _secure_boot(settings: InstancesSettings) -> Verdict:
     return _verdict("secure-boot", problem, reason=lacks.OLD_CERTIFICATES, closes="", runtime=LIBVIRT_KVM)
 
 
-def _cloud_hypervisor(settings: InstancesSettings) -> Iterator[Verdict]:
+def _cloud_hypervisor(settings: InstancesSettings, root: HostRoot) -> Iterator[Verdict]:
     from bettercompute.daemon.instances.cloud_hypervisor.landlock import LANDLOCK_ABI_MIN, landlock_abi
 
     runtime = CLOUD_HYPERVISOR
-    yield _programs({runtime: "Cloud Hypervisor 52 or later", "systemd-run": "systemd"}, runtime=runtime)
+    yield _programs(root, {runtime: "Cloud Hypervisor 52 or later", "systemd-run": "systemd"}, runtime=runtime)
     cure = "put Cloud Hypervisor's CLOUDHV.fd there, or name it by `firmware` under [instances]"
     problem = "" if os.access(settings.firmware, os.F_OK) else f"the host has no file {settings.firmware}: {cure}"
     yield _verdict("firmware", problem, reason="no-firmware", runtime=runtime)

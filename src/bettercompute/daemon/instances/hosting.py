@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
-import shutil
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
@@ -143,10 +142,11 @@ class LocalHosting:
 
     def capabilities(self) -> list[str]:
         """Return what the host enforces. A driver is not told of processors to pin or to limit."""
+        root = self._means.root()
         untold = [capabilities.INSTANCE_PLACEMENT, capabilities.INSTANCE_CPU_LIMIT] if self._by_driver else []
         if self._pretends and self._config.storage.simulated is None:
             untold.append(capabilities.INSTANCE_POOLS)
-        if not self._pretends and lacking_for_backups((self.runtime_name, *self._others)):
+        if not self._pretends and lacking_for_backups((self.runtime_name, *self._others), root):
             untold += [capabilities.INSTANCE_BACKUP_CHAINS, capabilities.INSTANCE_SNAPSHOTS]
         elif not self._has_libvirt:
             untold.append(capabilities.INSTANCE_SNAPSHOTS)
@@ -161,9 +161,9 @@ class LocalHosting:
             ]
         if not (self._pretends or self._has_link):
             untold += [capabilities.INSTANCE_LIVE_MOVE, capabilities.INSTANCE_PRIVATE_NETWORKS]
-        if not (self._pretends or shutil.which("dnsmasq")):
+        if not (self._pretends or root.has_program("dnsmasq")):
             untold.append(capabilities.INSTANCE_DHCP)
-        if not (self._pretends or (self._has_libvirt and not lacking_for_pools())):
+        if not (self._pretends or (self._has_libvirt and not lacking_for_pools(root))):
             untold.append(capabilities.INSTANCE_POOLS)
         untold += [name for name, power in _POWERS.items() if self._denial(power)]
         return [name for name in CAPABILITIES if name not in untold]
@@ -252,6 +252,12 @@ class LocalHosting:
         """Look at the host without changing it."""
         return await examine((self.runtime_name, *self._others), self._config.instances, self._means.root())
 
+    async def examine_for_pools(self) -> list[Verdict]:
+        """Look at what storage pools need of the host."""
+        from bettercompute.daemon.instances.pools import needs
+
+        return await needs.examine(self._means.root())
+
     async def try_out(self, examined: Sequence[Verdict], *, sold_page_bytes: Collection[int]) -> list[Verdict]:
         """Boot a guest, and send packets."""
         verdicts = await self._trial().run(examined, sold_page_bytes=sold_page_bytes)
@@ -268,7 +274,8 @@ class LocalHosting:
 
     @property
     def _has_link(self) -> bool:
-        return self._has_libvirt and link_identity.has_programs() and link_identity.has_ipv6()
+        root = self._means.root()
+        return self._has_libvirt and link_identity.has_programs(root) and link_identity.has_ipv6(root)
 
     @functools.cached_property
     def _link(self) -> WireGuardLink:
@@ -288,7 +295,7 @@ class LocalHosting:
 
         if not self._has_link:
             why = "for live moves, install wireguard-tools and restart bcd"
-            if not link_identity.has_ipv6():
+            if not link_identity.has_ipv6(self._means.root()):
                 why = "for live migrations and private networks, boot the host without `ipv6.disable=1`"
             return Verdict(name="link", reason="no-link", message=why, skipped=True)
         own = await asyncio.to_thread(link_identity.own_link, self._config.instances, self._config.state_dir)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
-import shutil
 import socket
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
@@ -14,6 +12,7 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from bettercompute.daemon.instance_settings import LINK_PORT, InstancesSettings, parse_endpoint
+from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.pki.durable_files import LocalFiles, replace_file
 from bettercompute.protocol import messages
 from bettercompute.protocol.limits import LINK_KEY_BYTES
@@ -27,18 +26,14 @@ _FAR: Final = {socket.AF_INET: "192.88.99.1", socket.AF_INET6: "3fff::1"}
 _MTU_OPTIONS: Final = {4: (socket.AF_INET, socket.IPPROTO_IP, 14), 6: (socket.AF_INET6, socket.IPPROTO_IPV6, 24)}
 
 
-def has_programs() -> bool:
+def has_programs(root: HostRoot | None = None) -> bool:
     """Return whether wireguard-tools is installed."""
-    return shutil.which("wg") is not None
+    return (root or HostRoot.live()).has_program("wg")
 
 
-def has_ipv6() -> bool:
+def has_ipv6(root: HostRoot) -> bool:
     """Return whether the kernel was booted with IPv6, which the link carries."""
-    try:
-        socket.socket(socket.AF_INET6, socket.SOCK_DGRAM).close()
-    except OSError as error:
-        return error.errno != errno.EAFNOSUPPORT
-    return True
+    return root.exists("proc/net/if_inet6")
 
 
 def private_key(file: Path) -> bytes:

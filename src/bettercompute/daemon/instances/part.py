@@ -225,9 +225,7 @@ class InstancesPart:
         living = (entry for entry in self._entries().instances if entry.state != messages.INSTANCE_STATE_DELETED)
         verdicts = await self._fitness.check(sold_page_bytes={entry.placement.huge_page_bytes for entry in living})
         if self._entries().pools and isinstance(self._hosting, LocalHosting) and self._hosting.is_real:
-            from bettercompute.daemon.instances.pools import needs
-
-            verdicts = [*verdicts, *await needs.examine()]
+            verdicts = [*verdicts, *await self._hosting.examine_for_pools()]
         if self._worker is not None:
             self._worker.try_firewall_soon()
         return [verdict.check for verdict in verdicts]

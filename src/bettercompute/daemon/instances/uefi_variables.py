@@ -16,6 +16,7 @@ from typing import Any, BinaryIO, Final, cast
 
 import structlog
 
+from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.pki.durable_files import LocalFiles, replace_file
 
 __all__ = ["BYTES_MAX", "carried", "install", "of_disk", "restore", "with_variables"]
@@ -29,7 +30,7 @@ BYTES_MAX: Final = 1 << 20
 # The header of a firmware volume has the store's kind and length, and no variable.
 _VOLUME_HEADER_BYTES: Final = 72
 # A description in a later folder replaces one of the same name.
-_FIRMWARE_FOLDERS: Final = (Path("/usr/share/qemu/firmware"), Path("/etc/qemu/firmware"))
+_FIRMWARE_FOLDERS: Final = ("usr/share/qemu/firmware", "etc/qemu/firmware")
 
 
 class _Joined(io.RawIOBase):
@@ -112,17 +113,19 @@ def fit(variables: bytes, *, with_keys: bool = False) -> bool:
     return bool(variables) and template(with_keys=with_keys).startswith(variables[:_VOLUME_HEADER_BYTES])
 
 
-def template(*, with_keys: bool = False) -> bytes:
+def template(*, with_keys: bool = False, root: HostRoot | None = None) -> bytes:
     """Return the default store of the firmware that libvirt chooses, with or without Secure Boot. Empty: none."""
-    descriptions = {path.name: path for folder in _FIRMWARE_FOLDERS for path in folder.glob("*.json")}
+    top = (root or HostRoot.live()).folder
+    descriptions = {path.name: path for folder in _FIRMWARE_FOLDERS for path in (top / folder).glob("*.json")}
     for _, path in sorted(descriptions.items()):
-        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
             found: dict[str, Any] = json.loads(path.read_bytes())
             is_ours = any(target["architecture"] == "x86_64" for target in found["targets"])
             features = {"secure-boot", "enrolled-keys"} & set(found["features"])
             is_wanted = is_ours and "uefi" in found["interface-types"] and len(features) == (2 if with_keys else 0)
+            file = top / found["mapping"]["nvram-template"]["filename"].lstrip("/")
             # Not one in a qcow2 file, which libvirt does not choose for a domain that names a raw one.
-            if is_wanted and _is_store(store := Path(found["mapping"]["nvram-template"]["filename"]).read_bytes()):
+            if is_wanted and _is_store(store := file.read_bytes()):
                 return store
     return b""
 

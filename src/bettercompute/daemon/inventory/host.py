@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -195,6 +196,11 @@ class HostRoot:
     def exists(self, path: str) -> bool:
         """Return whether the path exists and is accessible, following symlinks."""
         return os.path.exists(self.folder / path)  # noqa: PTH110 - Path.exists raises on a permission error
+
+    def has_program(self, name: str) -> bool:
+        """Return whether a program is installed in a folder of the PATH."""
+        folders = (self.folder.joinpath(*Path(each).absolute().parts[1:]) for each in os.get_exec_path())
+        return shutil.which(name, path=os.pathsep.join(map(str, folders))) is not None
 
     def link_target(self, path: str) -> str:
         """Return a symlink's target without resolving it. Empty if the path is not a symlink."""

@@ -9,7 +9,7 @@ import pytest
 from bettercompute.daemon.config import DaemonConfig
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.instance_settings import InstancesSettings
-from bettercompute.daemon.instances import files, uefi_variables
+from bettercompute.daemon.instances import files
 from bettercompute.daemon.instances.cloud_hypervisor import landlock
 from bettercompute.daemon.instances.examination import Verdict, examine, judge_space
 from bettercompute.daemon.instances.fitness import Fitness
@@ -37,50 +37,52 @@ def fails(text):
     [
         ("", SOUND, []),
         ("dev/kvm", SOUND, [("no-kvm", "", "instances")]),
-        ("bin/nft", SOUND, [("no-program", "", "instances")]),
-        ("bin/tc", SOUND, [("no-tc", "", "")]),
-        ("bin/nbdcopy", SOUND, [("no-backup-programs", "", "")]),
-        ("bin/systemd-run", SOUND, [("no-program", BOTH[1], "instances")]),
+        ("dev/net/tun", SOUND, [("no-tun", "", "instances")]),
+        ("programs/nft", SOUND, [("no-program", "", "instances")]),
+        ("programs/tc", SOUND, [("no-tc", "", "")]),
+        ("programs/nbdcopy", SOUND, [("no-backup-programs", "", "")]),
+        ("programs/systemd-run", SOUND, [("no-program", BOTH[1], "instances")]),
         ("CLOUDHV.fd", SOUND, [("no-firmware", BOTH[1], "instances")]),
         (f"sys/bus/pci/devices/{GPU}/iommu_group", SOUND, [("no-iommu", "", "gpus")]),
         ("landlock", SOUND, [("no-landlock", BOTH[1], "")]),
-        ("bin/virsh", SOUND, [("no-libvirt", "", "instances")]),
+        ("programs/virsh", SOUND, [("no-libvirt", "", "instances")]),
         ("", fails("failed to connect to the hypervisor"), [("no-libvirt", "", "instances")]),
         ("", fails("the accel 'kvm' is not supported"), [("no-kvm", BOTH[0], "instances")]),
         ("", fails("unable to find any emulator"), [("no-qemu", BOTH[0], "instances")]),
         ("", "true", [("no-uefi", BOTH[0], "uefi")]),
         ("proc/self/mounts", SOUND, [("no-hugetlbfs", BOTH[0], "huge-pages")]),
-        ("bin/swtpm_setup", SOUND, [("no-swtpm", BOTH[0], "tpm")]),
-        ("keys.json", SOUND, [("no-secure-boot", BOTH[0], "secure-boot")]),
+        ("programs/swtpm_setup", SOUND, [("no-swtpm", BOTH[0], "tpm")]),
+        ("etc/qemu/firmware/keys.json", SOUND, [("no-secure-boot", BOTH[0], "secure-boot")]),
     ],
 )
 async def test_each_lack_is_found_and_closes_only_what_needs_it(tmp_path, monkeypatch, without, virsh, stated):
     bus = PciBus(tmp_path)
     bus.add(GPU, COMPUTE, group=7)
-    contents = {f"bin/{name}": "" for name in ("qemu-img", "nft", "ip", "tc", "cloud-hypervisor", "systemd-run")}
-    contents |= {f"bin/{name}": "" for name in ("age", "zstd", "nbdcopy", "qemu-nbd", "qemu-storage-daemon")}
-    contents |= {"bin/virsh": f"#!/bin/sh\n{virsh}\n", "dev/kvm": "", "CLOUDHV.fd": "", "landlock": ""}
+    contents = {f"programs/{name}": "" for name in ("qemu-img", "nft", "ip", "tc", "cloud-hypervisor", "systemd-run")}
+    contents |= {f"programs/{name}": "" for name in ("age", "zstd", "nbdcopy", "qemu-nbd", "qemu-storage-daemon")}
+    contents |= {"programs/virsh": f"#!/bin/sh\n{virsh}\n", "dev/kvm": "", "CLOUDHV.fd": "", "landlock": ""}
     contents |= {"sys/devices/system/cpu/online": "0-1\n", "proc/meminfo": "MemTotal: 8388608 kB\n"}
-    contents |= {"sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages": "8\n"}
+    contents |= {"sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages": "8\n", "dev/net/tun": ""}
     contents |= {"proc/self/mounts": "hugetlbfs /dev/hugepages hugetlbfs rw,nosuid,nodev,relatime,pagesize=2M 0 0\n"}
-    contents |= {f"bin/{name}": "" for name in ("swtpm", "swtpm_setup", "swtpm_ioctl")}
+    contents |= {f"programs/{name}": "" for name in ("swtpm", "swtpm_setup", "swtpm_ioctl")}
     firmware = {"interface-types": ["uefi"], "targets": [{"architecture": "x86_64"}]}
     firmware["features"] = ["secure-boot", "enrolled-keys"]
-    contents["keys.json"] = json.dumps(firmware | {"mapping": {"nvram-template": {"filename": f"{tmp_path}/keys"}}})
+    contents["etc/qemu/firmware/keys.json"] = json.dumps(
+        firmware | {"mapping": {"nvram-template": {"filename": "/keys"}}}
+    )
     (tmp_path / "keys").write_bytes(KEYED)
-    monkeypatch.setattr(uefi_variables, "_FIRMWARE_FOLDERS", (tmp_path,))
     for name, text in contents.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
     if without:
         (tmp_path / without).unlink()
-    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    # Programs are looked for below the root, and virsh is also run.
+    monkeypatch.setenv("PATH", f"/programs:{tmp_path}/programs")
     monkeypatch.setattr(landlock, "landlock_abi", lambda: 2 if without == "landlock" else 3)
     settings = InstancesSettings(folder=tmp_path / "disks", firmware=tmp_path / "CLOUDHV.fd")
     found = await examine(BOTH, settings, bus.root)
-    # Taps are looked for on the machine itself.
-    assert [(one.reason, one.runtime, one.closes) for one in found if one.reason and one.name != "taps"] == stated
+    assert [(one.reason, one.runtime, one.closes) for one in found if one.reason] == stated
     if without == "dev/kvm":
         emulated = await examine(BOTH, replace(settings, accelerator="tcg"), bus.root)
         assert [one.runtime for one in emulated if one.reason == "no-kvm"] == [BOTH[1]]

@@ -14,11 +14,24 @@ from bettercompute.protocol.statuses import Status
 from bettercompute.system import system_world
 from tests.unit.daemon.instances.signed_specs import publish, signed_report
 from tests.unit.daemon.instances.worker_bench import entry
-from tests.unit.daemon.inventory.recorded import recorded_host
+from tests.unit.daemon.inventory.recorded import host_at, recorded_host
 from tests.unit.daemon.tunnel_bench import Bench, bench_in
 
+PROGRAMS = ("age", "zstd", "nbdcopy", "qemu-nbd", "qemu-storage-daemon", "rbd", "rados", "setpriv", "wg", "dnsmasq")
+RBD_MODULE = "usr/lib/x86_64-linux-gnu/qemu/block-rbd.so"
 
-def hosting(runtime, config, root=None):
+
+@pytest.fixture
+def equipped(tmp_path, monkeypatch):
+    """A machine that has all that a host can use, except virsh."""
+    monkeypatch.setenv("PATH", "/usr/bin")
+    for name in (*(f"usr/bin/{program}" for program in PROGRAMS), RBD_MODULE, "proc/net/if_inet6"):
+        (tmp_path / "root" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "root" / name).touch(0o755)
+    return host_at(tmp_path / "root")
+
+
+def hosting(runtime, config, root):
     means = Means(
         world=system_world(), boot_id="b", root=lambda: root, config=lambda: config, driver={}.get, keeps_trash=bool
     )
@@ -36,9 +49,23 @@ async def test_the_room_is_that_of_the_machine_and_of_the_file_system_that_will_
     assert not (tmp_path / "not").exists()
 
 
-def test_a_driver_lists_its_runtime_itself_and_pins_no_processors(monkeypatch):
-    monkeypatch.setattr("shutil.which", lambda program: program)
-    served = hosting("libvirt-kvm", DaemonConfig(drivers={"libvirt-kvm": Path("/run/s")}))
+@pytest.mark.parametrize(
+    ("without", "lost"),
+    [
+        (RBD_MODULE, {"instance.pools"}),
+        ("usr/bin/setpriv", {"instance.pools"}),
+        ("usr/bin/dnsmasq", {"instance.dhcp"}),
+        ("usr/bin/wg", {"instance.live-move", "instance.private-networks"}),
+        ("proc/net/if_inet6", {"instance.live-move", "instance.private-networks"}),
+    ],
+)
+def test_capabilities_follow_from_the_root_alone(equipped, without, lost):
+    (equipped.folder / without).unlink()
+    assert set(CAPABILITIES) - set(hosting("libvirt-kvm", DaemonConfig(), equipped).capabilities()) == lost
+
+
+def test_a_driver_lists_its_runtime_itself_and_pins_no_processors(equipped):
+    served = hosting("libvirt-kvm", DaemonConfig(drivers={"libvirt-kvm": Path("/run/s")}), equipped)
     assert served.manifests() == []
     assert set(CAPABILITIES) - set(served.capabilities()) == {
         "instance.placement",
@@ -57,15 +84,13 @@ def test_a_driver_lists_its_runtime_itself_and_pins_no_processors(monkeypatch):
     }
 
 
-async def test_a_node_becomes_a_host_when_virsh_is_found_and_signs_its_room_in_each_session(tmp_path, monkeypatch):
-    monkeypatch.setattr("shutil.which", lambda program: program)  # wg, dnsmasq and the programs for backups
+async def test_a_node_becomes_a_host_when_virsh_is_found_and_signs_its_room_in_each_session(tmp_path, equipped):
     bench = bench_in(tmp_path)
     bench.config = replace(bench.config, instances=InstancesSettings(folder=tmp_path / "disks"))
     async with bench.running():
         assert list(bench.session.hello.drivers) == []
         assert set(CAPABILITIES).isdisjoint(bench.session.hello.capabilities)
-        (tmp_path / "root/usr/bin").mkdir(parents=True)
-        (tmp_path / "root/usr/bin/virsh").touch()
+        (equipped.folder / "usr/bin/virsh").touch()
         bench.agent.node.reconfigure()
         for session_id in ("s2", "s3"):
             bench.session = await bench.gateway.session()
