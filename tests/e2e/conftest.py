@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import io
 import json
 import os
 import re
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -27,6 +27,7 @@ import uvloop
 
 from bettercompute.cli import better_compute
 from bettercompute.cli.client import ApiClient
+from tests.polling import poll
 
 # Each says only that something will never come: processes start here that share two cores with other tests.
 READY_S = 120.0
@@ -146,18 +147,7 @@ def loop_lag_s(stack: Stack) -> float:
     return float(re.findall(r"(?m)^\w+loop_lag_seconds (.+)", metrics)[0])
 
 
-def until(found: Callable[[], Any], *, what: str, timeout_s: float = WAIT_S, pause_s_max: float = 0.3) -> Any:
-    """Return the first truthy answer of `found`, or fail saying what never came."""
-    deadline = time.monotonic() + timeout_s
-    pause_s = 0.02
-    while True:
-        answer = found()
-        if answer:
-            return answer
-        assert time.monotonic() < deadline, f"{what} did not come within {timeout_s} s"
-        # Another process is awaited, which has no signal to give us; asking it often takes its time away.
-        time.sleep(pause_s)
-        pause_s = min(pause_s * 1.4, pause_s_max)
+until = functools.partial(poll, timeout_s=WAIT_S)
 
 
 def far_from_now() -> str:

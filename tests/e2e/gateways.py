@@ -9,7 +9,7 @@ import signal
 import subprocess
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -29,6 +29,7 @@ from bettercompute.testing.fake_daemon import FakeDaemon
 from bettercompute.testing.fake_dial import Dial, over_tls
 from bettercompute.transport.streams import Connection, DialTarget, TlsIdentity
 from tests.e2e.conftest import BETTER_COMPUTE, READY_S, WAIT_S
+from tests.polling import poll_async
 from tests.ports import free_port
 
 WORLD = system_world()
@@ -359,16 +360,5 @@ def processes_of(server: subprocess.Popen[bytes] | psutil.Process) -> list[psuti
     return found
 
 
-async def until(
-    holds: Callable[[], object] | Callable[[], Awaitable[object]], *, what: str, within_s: float = WAIT_S
-) -> None:
-    """Wait until something of another process holds, which has no signal to give."""
-    deadline = time.monotonic() + within_s
-    while True:
-        answer = holds()
-        if isinstance(answer, Awaitable):
-            answer = await answer
-        if answer:
-            return
-        assert time.monotonic() < deadline, f"{what} did not come within {within_s} s"
-        await asyncio.sleep(POLL_S)
+async def until(holds, *, what, within_s=WAIT_S):
+    await poll_async(holds, what=what, timeout_s=within_s, pause_s_max=POLL_S)

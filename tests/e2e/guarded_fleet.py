@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import functools
 from dataclasses import dataclass, replace
 
 import httpx
@@ -26,6 +27,7 @@ from bettercompute.daemon.status.systemd import SystemdNotifier
 from bettercompute.pki import certificates
 from bettercompute.protocol import capabilities
 from tests.e2e.in_process import WAIT_S, WORLD, Node, Site
+from tests.polling import poll_async
 
 SPKI = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 REAL_KINDS = {"spec.allow", "logs.collect"}
@@ -41,11 +43,7 @@ class Reached:
         raise HandlerFailed("reached", "the command has passed every check before its handler")
 
 
-async def eventually(probe):
-    async with asyncio.timeout(WAIT_S):
-        while not (found := await probe()):  # noqa: ASYNC110 - the state is in the database
-            await asyncio.sleep(0.05)
-    return found
+eventually = functools.partial(poll_async, timeout_s=WAIT_S, pause_s_max=0.05)
 
 
 @dataclass

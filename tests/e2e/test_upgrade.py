@@ -7,9 +7,10 @@ are away, and an unsigned spec and an unsigned command that wait for each.
 from __future__ import annotations
 
 import asyncio
+import functools
 import gzip
 import tarfile
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from bettercompute.store import migrations
 from bettercompute.store.database import DedicatedConnection
 from tests.archives import extract
 from tests.e2e.in_process import WAIT_S, WORLD, Site
+from tests.polling import poll_async
 from tests.ports import free_port
 
 VECTORS = Path(__file__).parents[1] / "vectors"
@@ -94,10 +96,7 @@ async def newest_command(site: Site, node_id: str) -> tuple[str, str]:
     return listed["items"][0]["state"], listed["items"][0]["reason"]
 
 
-async def until(holds: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while not await holds():  # noqa: ASYNC110 - the state of a node, as the API has it
-            await asyncio.sleep(0.1)
+until = functools.partial(poll_async, timeout_s=WAIT_S, pause_s_max=0.1)
 
 
 async def test_what_waits_unsigned_is_delivered_and_specs_also_once_signing_is_on(site: Site) -> None:

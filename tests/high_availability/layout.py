@@ -5,9 +5,9 @@ units start them. The control plane runs as root, because the tests' Python may 
 """
 
 import contextlib
+import functools
 import json
 import shutil
-import time
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,7 @@ import pytest
 from tests.e2e.manual import pages
 from tests.high_availability.machines import Machine
 from tests.hosts.namespaces import Namespace
+from tests.polling import poll
 
 EXAMPLES = pages.ROOT / "docs/examples/high-availability"
 NAME, SHARED_ADDRESS = "compute.example.com", "192.0.2.10"
@@ -38,12 +39,7 @@ STATE = "/var/lib/better-compute"
 BOUND_S = 180
 
 
-def until(holds, *, what):
-    deadline = time.monotonic() + BOUND_S
-    while not (found := holds()):
-        assert time.monotonic() < deadline, f"waited {BOUND_S} s for {what}"
-        time.sleep(1)
-    return found
+until = functools.partial(poll, timeout_s=BOUND_S, pause_s_max=1)
 
 
 class Layout:

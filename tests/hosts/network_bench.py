@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import json
 import re
 import socket
@@ -17,6 +18,7 @@ from bettercompute.daemon.instances.network import host as host_module
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from tests.hosts.namespaces import FAR, FAR6, HOST, ROUTER, ROUTER6, UPLINK, Namespace, site
 from tests.hosts.pretended_guests import PATIENCE_S, Attempt, PretendedGuest, entry, passes
+from tests.polling import poll_async
 
 A, B, C = "203.0.113.9", "203.0.113.10", "203.0.113.11"
 A6, B6 = "2001:db8:100:1::1", "2001:db8:100:2::1"
@@ -137,10 +139,7 @@ def bench(tmp_path, monkeypatch):
         yield made
 
 
-async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - the kernel has no event for it
-            await asyncio.sleep(0.02)
+until = functools.partial(poll_async, timeout_s=PATIENCE_S, pause_s_max=0.02)
 
 
 def far(address):

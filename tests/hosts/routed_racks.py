@@ -11,7 +11,6 @@ import contextlib
 import json
 import shutil
 import subprocess
-import time
 
 import pytest
 
@@ -20,6 +19,7 @@ from bettercompute.daemon.instances.network import HostNetwork
 from tests.e2e.manual import pages
 from tests.hosts.namespaces import FAR, FAR6, Namespace
 from tests.hosts.pretended_guests import PATIENCE_S, PretendedGuest
+from tests.polling import poll
 
 _SPINE = f"""
 router id {FAR};
@@ -52,10 +52,7 @@ def from_page(title):
 
 def eventually(look, expected=True):
     """Wait until a function returns a value."""
-    deadline = time.monotonic() + PATIENCE_S
-    while (found := look()) != expected:
-        assert time.monotonic() < deadline, f"{found} is not {expected}"
-        time.sleep(0.05)
+    poll(look, accept=lambda found: found == expected, what=repr(expected), timeout_s=PATIENCE_S, pause_s_max=0.05)
 
 
 class Router(Namespace):

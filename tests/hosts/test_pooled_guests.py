@@ -38,6 +38,7 @@ from tests.e2e.conftest import WAIT_S
 from tests.hosts import agent_guest, namespaces, sector, small_linux
 from tests.hosts.libvirt_host import SETTINGS
 from tests.hosts.machine import need
+from tests.polling import poll_async
 from tests.unit.daemon.instances.worker_bench import DELETED, RUNNING, STOPPED, entry
 
 pytestmark = needs_ceph
@@ -165,10 +166,7 @@ class Host:
         return json.loads(self.ceph.run("rbd", "status", "--format=json", f"guests/bc-{disk.disk_id}"))["watchers"]
 
 
-async def until(condition):
-    async with asyncio.timeout(4 * WAIT_S):
-        while not await condition():  # noqa: ASYNC110 - other processes are polled
-            await asyncio.sleep(0.1)
+until = functools.partial(poll_async, timeout_s=4 * WAIT_S, pause_s_max=0.1)
 
 
 async def test_a_guest_lives_on_ceph_and_its_disk_outlives_its_allocation(host, machine, monkeypatch):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import json
 import shutil
 from dataclasses import replace
@@ -13,19 +14,13 @@ from bettercompute.daemon.instance_settings import InstancesSettings
 from bettercompute.protocol import messages
 from bettercompute.store import client_programs, dumps, specs
 from tests.e2e.in_process import WAIT_S
+from tests.polling import poll_async
 
 GIB = 1 << 30
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f me@laptop"
 
 
-async def until(condition):
-    """Return the first true value of an asynchronous function."""
-    pause_s = 0.04
-    async with asyncio.timeout(WAIT_S):
-        while not (value := await condition()):
-            await asyncio.sleep(pause_s)
-            pause_s = min(0.5, pause_s * 1.5)  # asking costs the process that has to do the work
-    return value
+until = functools.partial(poll_async, timeout_s=WAIT_S, pause_s_max=0.5)
 
 
 class Hosting:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ import pytest
 
 from bettercompute.daemon.instances.runtime import GuestState, InstanceFailed, Plan, Runtime
 from bettercompute.daemon.tasks import cancel_all
+from tests.polling import poll_async
 
 WAIT_S = 120
 
@@ -23,10 +25,7 @@ class Subject:
     has_screen: bool = True
 
 
-async def until(holds):
-    async with asyncio.timeout(WAIT_S):
-        while not await holds():  # noqa: ASYNC110 - the guest is another process
-            await asyncio.sleep(0.02)
+until = functools.partial(poll_async, timeout_s=WAIT_S, pause_s_max=0.02)
 
 
 async def boots_of(runtime, guest):

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import io
 import os
 import shutil
 import struct
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +15,7 @@ import pytest
 
 from bettercompute.cli import copy_upload
 from bettercompute.cli.copy_exchange import CopyProgress
+from tests.polling import poll
 from tests.unit.cli.tunnel_api import PROGRAM, TunnelApi, tunnel_api
 
 BOUND_S = 60
@@ -81,11 +82,7 @@ def archive_of(source):
     return recording.getvalue()
 
 
-def until(found) -> None:
-    deadline = time.monotonic() + BOUND_S
-    while not found():
-        assert time.monotonic() < deadline, "it did not come"
-        time.sleep(0.02)
+until = functools.partial(poll, timeout_s=BOUND_S, pause_s_max=0.02)
 
 
 ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"

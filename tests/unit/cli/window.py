@@ -6,22 +6,19 @@ import errno
 import os
 import subprocess
 import termios
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 import pyte
 import pytest
 
+from tests.polling import poll
 from tests.unit.cli.tunnel_api import PROGRAM
 
 BOUND_S = 60
 
 
-def until(found: Callable[[], object], *, bound_s: float = BOUND_S) -> None:
-    deadline = time.monotonic() + bound_s
-    while not found():
-        assert time.monotonic() < deadline, "it did not come"
-        time.sleep(0.02)
+def until(found, *, bound_s=BOUND_S):
+    poll(found, timeout_s=bound_s, pause_s_max=0.02)
 
 
 class Window:

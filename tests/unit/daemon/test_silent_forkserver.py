@@ -1,6 +1,7 @@
 """A fork server that stops answering is replaced, a slow one is not, and no program is lost or runs twice."""
 
 import asyncio
+import functools
 import os
 import signal
 import subprocess
@@ -15,6 +16,7 @@ from bettercompute.daemon.commands.forkserver import ForkServer
 from bettercompute.daemon.commands.process_groups import is_busy, session_is_alive
 from bettercompute.daemon.commands.programs import Programs
 from bettercompute.daemon.status.conditions import Conditions
+from tests.polling import poll_async
 
 STOP = "posix.kill(posix.getpid(), 19)"
 
@@ -64,10 +66,7 @@ def node(tmp_path, monkeypatch):
     return Node(tmp_path, monkeypatch)
 
 
-async def until(found):
-    async with asyncio.timeout(30):
-        while not found():  # noqa: ASYNC110 - other processes give no signal
-            await asyncio.sleep(0.01)
+until = functools.partial(poll_async, pause_s_max=0.01)
 
 
 async def test_programs_keep_their_exit_codes_whether_they_end_before_or_after_the_server(node):

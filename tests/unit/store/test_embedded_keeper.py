@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
 import threading
-import time
 
 import pytest
 
 from bettercompute.errors import Unavailable
 from bettercompute.store import embedded, embedded_keeper
 from bettercompute.testing.thread_connection import ThreadConnection
+from tests.polling import poll
 
 
 def answers(dsn):
@@ -23,11 +24,7 @@ def answers(dsn):
         return False
 
 
-def wait_until(true):
-    deadline = time.monotonic() + 30
-    while not true():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+wait_until = functools.partial(poll, pause_s_max=0.02)
 
 
 @pytest.fixture

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
+import functools
 
+from tests.polling import poll_async
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Give other tasks turns until `condition` holds."""
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110 - the server signals nobody of what is awaited
-            await asyncio.sleep(0.001)
+until = functools.partial(poll_async, pause_s_max=0.001)

@@ -1,7 +1,7 @@
 """A site agent's part without the rest of the daemon. The test is its control plane, its journal and its clock."""
 
-import asyncio
 import contextlib
+import functools
 import io
 import socket
 import tarfile
@@ -21,6 +21,7 @@ from bettercompute.protocol import messages
 from bettercompute.system import system_world
 from tests.hosts.image_server import serve_images
 from tests.manual_clock import ManualClock
+from tests.polling import poll_async
 from tests.ports import free_port
 from tests.unit.daemon.fake_gateway import control_plane, join, state_config, token_of
 
@@ -49,11 +50,7 @@ def source(images, content, image_format):
     return messages.site.ImageSource(url=image.url, sha256=image.sha256, format=image_format)
 
 
-async def until(holds, *, timeout_s=30):
-    async with asyncio.timeout(timeout_s):
-        while not (found := holds()):  # noqa: ASYNC110 - the conditions have no event
-            await asyncio.sleep(0.01)
-    return found
+until = functools.partial(poll_async, pause_s_max=0.01)
 
 
 class SiteBench:
