@@ -5,6 +5,8 @@ SHELL := /bin/bash
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
+# The environment of the system tests and the benches. It has the packages' Python, which only micromamba can fetch.
+PACKAGED ?= $(if $(shell command -v micromamba),build/packaged,$(VENV))
 # Trust the system's certificates, which may include the CA of an inspecting proxy.
 export UV_SYSTEM_CERTS ?= 1
 # Many container images set it. Each process of the demo, the tests and the benches would compile all that it imports.
@@ -13,22 +15,25 @@ UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
 # Each prints one line a figure; together they take nearly two hours on 2 quiet cores.
 BENCHES := scale_ratios database_growth events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel placement instances guest_start pools forwarding private_network floating_address network_members bookings booking_room ledger gpu_calendar machine_list machine_rollout console portal openstack caller_limit client_import herd herd_sim overload timings
 # The folder of the commit that `make bench-peers` compares with. A name such as HEAD~1 moves, so the hash is used.
-EARLIER := $(if $(AGAINST),build/against/$(or $(shell git rev-parse --verify --quiet --short=12 '$(AGAINST)^{commit}'),$(error AGAINST=$(AGAINST) is no commit of this repository)))
+EARLIER := $(if $(AGAINST),$(PACKAGED)/against/$(or $(shell git rev-parse --verify --quiet --short=12 '$(AGAINST)^{commit}'),$(error AGAINST=$(AGAINST) is no commit of this repository)))
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
-# One test process more than cores: tests often wait for other processes. The long runs only compute.
+# One test process more than cores: tests often wait for other processes. Most long runs only compute.
 TEST_JOBS ?= $(shell expr $(JOBS) + 1)
 # A file's tests stay on one worker, so that its fixtures are built once. tests/schedule.py orders the files.
-PYTEST := $(BIN)/python -m pytest -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder
+BY_FILE := -n $(TEST_JOBS) --dist loadfile --no-loadscope-reorder
+BY_TEST := -n $(JOBS) --maxschedchunk 1 --timeout 3600 $(addprefix --slice ,$(SLICE))
+# Which seeds `make test-search` tries. Each day has its own.
+ROUND ?= $(shell date -u +%y%m%d)
 SKIPPED := build/skipped.txt
 
 # What `make sim` runs: one seed or a range (1..200), a scenario's name or file.
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup demo terminal wheel release test test-skipped test-system test-long durations test-tpm test-ceph api-tools rack-setup test-rack test-host sim check format golden proto fuzz mutation bench bench-peers docs site pictures lock clean
+.PHONY: help setup packaged demo terminal wheel release release-check test test-skipped test-system test-long test-search durations test-tpm test-ceph api-tools rack-setup test-rack test-host sim check format golden proto fuzz mutation bench bench-peers docs site pictures lock clean
 
 help:  ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 $(VENV)/.uv: requirements/setup.lock
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is %d.%d: make PYTHON=python3.11" % sys.version_info[:2])'
@@ -50,6 +55,19 @@ $(VENV)/.terminal: packaging/fetch-terminal | $(VENV)/.runtime
 	$(BIN)/python packaging/fetch-terminal || true
 	@touch $@
 
+build/python/bin/python3: requirements/python.lock packaging/build-release tests/packaged_python.py | $(VENV)/.uv
+	rm -rf build/python build/packaged
+	$(BIN)/python -m tests.packaged_python build/python
+
+build/packaged/.dev: build/python/bin/python3 requirements/setup.lock requirements/runtime.lock requirements/dev.lock pyproject.toml
+	$< -m venv $(@D)
+	$(UV) pip install --quiet --python $(@D) --require-hashes $(addprefix -r ,$(filter %.lock,$^))
+	$(UV) pip install --quiet --python $(@D) --no-deps --no-build-isolation --editable .
+	@touch $@
+
+packaged: $(VENV)/.dev $(PACKAGED)/.dev  ## build/packaged: the environment with the packages' Python; needs micromamba
+	@[ $(PACKAGED) = build/packaged ] || echo "note: this uses the Python of $(PACKAGED); that of the packages needs micromamba" >&2
+
 setup: $(VENV)/.dev $(VENV)/.terminal  ## the environment for development, from the hash locks
 
 demo: $(VENV)/.runtime $(VENV)/.terminal  ## control plane, three real nodes, and simulated instances, GPUs and machines; ONCE=1 ends after the first full round
@@ -68,18 +86,24 @@ release: terminal  ## a new dist/: that wheel, the archive of bcd, .deb and .rpm
 	$(BIN)/python packaging/build-shop-modules
 	cd dist && sha256sum -- * > SHA256SUMS
 
+release-check: $(VENV)/.dev build/packaged/.dev  ## all that a release must pass; it goes on where it stopped. ONLY= some steps; LIST=1 shows them; needs root
+	@PATH="$$PATH:$(CURDIR)/build/programs/bin" $(BIN)/python -m tests.release_check $(if $(LIST),--list) $(addprefix --only ,$(ONLY)) $(addprefix --since ,$(SINCE)) $(addprefix --records ,$(RECORDS))
+
 test: $(VENV)/.dev $(VENV)/.terminal  ## the tests that run in process, and a smoke test of each capability: 5 minutes on 2 cores
-	$(PYTEST) --suite quick --list-skipped=$(SKIPPED)
+	$(BIN)/python -m pytest $(BY_FILE) --suite quick --list-skipped=$(SKIPPED) $(PYTEST_ARGS)
 
 test-skipped: $(VENV)/.dev  ## the tests that the last `make test` skipped, once you have installed their programs
 	@[ -e $(SKIPPED) ] || { echo "run make test first: it lists the tests that it skips" >&2; exit 2; }
-	if [ -s $(SKIPPED) ]; then $(PYTEST) @$(SKIPPED); fi
+	if [ -s $(SKIPPED) ]; then $(BIN)/python -m pytest $(BY_FILE) @$(SKIPPED); fi
 
-test-system: $(VENV)/.dev $(VENV)/.terminal build/schemathesis/.installed  ## real processes, kills, the browser, hosts and the linters
-	$(PYTEST) --suite system
+test-system: packaged $(VENV)/.terminal build/schemathesis/.installed  ## real processes, kills, the browser, hosts and the linters
+	$(PACKAGED)/bin/python -m pytest $(BY_FILE) --suite system $(PYTEST_ARGS)
 
-test-long: $(VENV)/.dev $(VENV)/.terminal api-tools build/peers/.installed build/openstack/.collection  ## the exhaustive runs; SLICE=1 to 10 runs a tenth of them
-	$(BIN)/python -m pytest -n $(JOBS) -m long --timeout 3600 $(if $(SLICE),--slice $(SLICE) --maxschedchunk 1)
+test-long: packaged $(VENV)/.terminal api-tools build/peers/.installed build/openstack/.collection  ## the slow regression tests; SLICE=1 to 10 runs a tenth of them
+	$(PACKAGED)/bin/python -m pytest $(BY_TEST) -m long $(PYTEST_ARGS)
+
+test-search: packaged  ## look for new faults with fresh seeds; ROUND= repeats a day's seeds; SLICE=1 to 10
+	BC_TEST_ROUND=$(ROUND) $(PACKAGED)/bin/python -m pytest $(BY_TEST) -m search $(PYTEST_ARGS)
 
 durations: $(VENV)/.dev  ## record how long the tests took that have run here; that orders the files and balances the slices
 	$(BIN)/python -m tests.durations
@@ -109,14 +133,14 @@ api-tools: build/schemathesis/.installed build/generator/.installed  ## the prog
 rack-setup: $(VENV)/.dev build/sushy/.installed  ## install the programs of test-rack, and build its ramdisk and image; needs root
 	$(BIN)/python -m tests.rack.builds --install
 
-test-rack: $(VENV)/.dev build/sushy/.installed  ## deploy and wipe machines with real firmware in QEMU; ONLY= one part; needs root
-	VENV=$(VENV) ONLY=$(ONLY) tests/rack/run
+test-rack: packaged build/sushy/.installed  ## deploy and wipe machines with real firmware in QEMU; ONLY= one part; needs root
+	VENV=$(PACKAGED) ONLY=$(ONLY) tests/rack/run $(PYTEST_ARGS)
 
-test-host: $(VENV)/.dev  ## instances on a stock Debian 13 with KVM, in QEMU; ONLY= some parts; needs root
-	VENV=$(VENV) ONLY=$(ONLY) tests/stock_host/run
+test-host: packaged  ## instances on a stock Debian 13 with KVM, in QEMU; ONLY= some parts; needs root
+	VENV=$(PACKAGED) ONLY=$(ONLY) tests/stock_host/run
 
-sim: $(VENV)/.dev  ## simulate seeded faults on virtual time: SEED=7 or SEED=1..200, SCENARIO=name or file.toml
-	$(BIN)/better-compute sim run --seed $(SEED) --scenario $(SCENARIO)
+sim: packaged  ## simulate seeded faults on virtual time: SEED=7 or SEED=1..200, SCENARIO=name or file.toml
+	$(PACKAGED)/bin/better-compute sim run --seed $(SEED) --scenario $(SCENARIO)
 
 check: $(VENV)/.dev  ## lint, types, import contracts, protocol lint and breaking changes
 	$(BIN)/python -m pytest -q -p no:cacheprovider -n 0 tests/tidy
@@ -137,7 +161,7 @@ $(VENV)/.fuzz: $(VENV)/.dev requirements/fuzz.lock
 	@touch $@
 
 fuzz: $(VENV)/.fuzz  ## fuzz the parsers with atheris; SECONDS=60 each, TARGET= one of them
-	$(BIN)/python -m tests.fuzz.run $(if $(TARGET),$(TARGET) $(or $(SECONDS),60),)
+	$(BIN)/python -m tests.fuzz.run $(or $(TARGET),all) $(or $(SECONDS),60)
 
 $(VENV)/mutation/.installed: $(VENV)/.dev requirements/mutation.lock
 	$(UV) pip install --quiet --target $(VENV)/mutation --require-hashes -r requirements/mutation.lock
@@ -147,18 +171,20 @@ mutation: $(VENV)/mutation/.installed  ## change the rules of sessions and comma
 	PYTHONPATH=$(VENV)/mutation $(BIN)/python -m mutmut run --max-children $(JOBS)
 	PYTHONPATH=$(VENV)/mutation $(BIN)/python -m mutmut results
 
-bench: $(VENV)/.dev  ## the figures of bench/README.md, as JSON lines; BENCHES= some of them; QUICK=1 only shows that the benches run
-	@for name in $(BENCHES); do $(BIN)/python bench/$$name.py $(if $(QUICK),--quick); done
+bench: packaged  ## the figures of bench/README.md, as JSON lines; BENCHES= some of them; QUICK=1 only shows that the benches run
+	@for name in $(BENCHES); do $(PACKAGED)/bin/python bench/$$name.py $(if $(QUICK),--quick); done
 
-bench-peers: $(VENV)/.dev $(if $(AGAINST),$(EARLIER)/.venv/.dev,build/peers/.installed)  ## beside OpenSSH, Salt, ClusterShell, Ansible, JetStream, restic and virsh; ONLY= some parts; AGAINST= a commit to compare with
-	@$(BIN)/python -m bench.peers $(if $(QUICK),--quick) $(addprefix --only ,$(ONLY)) $(addprefix --repeats ,$(REPEATS)) $(addprefix --against ,$(EARLIER))
+bench-peers: packaged $(if $(AGAINST),$(EARLIER)/.venv/.dev,build/peers/.installed)  ## beside OpenSSH, Salt, ClusterShell, Ansible, JetStream, restic and virsh; ONLY= some parts; AGAINST= a commit to compare with
+	@$(PACKAGED)/bin/python -m bench.peers $(if $(QUICK),--quick) $(addprefix --only ,$(ONLY)) $(addprefix --repeats ,$(REPEATS)) $(addprefix --against ,$(EARLIER))
 
-# An earlier commit with today's benches, installed from its own locks. It is compiled now, so that its first turn does not pay for that.
-build/against/%/.venv/.dev: | $(VENV)/.dev
-	mkdir -p build/against/$* && git archive $* | tar -x -C build/against/$*
-	rm -rf build/against/$*/bench && ln -s ../../../bench build/against/$*/bench
-	$(BIN)/python -m compileall -q build/against/$*/src
-	$(MAKE) -C build/against/$* PYTHON=$(abspath $(BIN)/python) VENV=.venv .venv/.dev
+# An earlier commit with today's benches and Python, installed from its own locks. It is compiled now, so that its first turn does not pay for that.
+ifdef AGAINST
+$(EARLIER)/.venv/.dev: | packaged
+	mkdir -p $(EARLIER) && git archive $(notdir $(EARLIER)) | tar -x -C $(EARLIER)
+	rm -rf $(EARLIER)/bench && ln -sr bench $(EARLIER)/bench
+	$(PACKAGED)/bin/python -m compileall -q $(EARLIER)/src
+	$(MAKE) -C $(EARLIER) PYTHON=$(abspath $(PACKAGED)/bin/python) VENV=.venv .venv/.dev
+endif
 
 docs: $(VENV)/.dev  ## the generated pages of docs/
 	$(BIN)/python -m docs.generate
@@ -185,4 +211,4 @@ lock:  ## recompile the hash locks from the ranges in pyproject.toml
 	$$compile requirements/mutation.in --constraint requirements/dev.lock -o requirements/mutation.lock
 
 clean:  ## remove the environment and all caches
-	rm -rf $(VENV) src/bettercompute/console/web/terminal mutants .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) build/packaged build/python src/bettercompute/console/web/terminal mutants .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache

@@ -35,11 +35,14 @@ def _shared_setup(item):
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
     # Before `-k` deselects any, so that it does not move a test to another slice.
-    long = [item for item in items if item.get_closest_marker("long")]
+    marker = "search" if config.getoption("markexpr") == "search" else "long"
+    long = [item for item in items if item.get_closest_marker(marker)]
     yield
     if number := config.getoption("slice"):
         selected = set(items)
         items[:] = [item for item in slices(long)[number - 1] if item in selected]
         config.hook.pytest_deselected(items=list(selected - set(items)))
+    elif config.getoption("markexpr") == marker:
+        items[:] = [item for _, batch in longest_first(items, together=_shared_setup) for item in batch]
     elif config.getoption("suite"):
         items[:] = [item for _, batch in longest_first(items, together=lambda item: item.path) for item in batch]

@@ -5,17 +5,16 @@ They come from conda-forge, so the result does not depend on what this machine h
 
 import os
 import re
-import runpy
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests import packaged_python
 from tests.e2e.installing import ROOT, install, make_environment, skip_unless_it_runs
+from tests.packaged_python import BUILD
 
-BUILD = runpy.run_path(str(ROOT / "packaging/build-release"))
 CLAIMED = re.findall(r"Programming Language :: Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text("utf-8"))
 BREADTH = (
     # Each capability with real processes.
@@ -35,15 +34,10 @@ BREADTH = (
 def fetch(version: str, folder: Path) -> Path:
     """Return a Python of this version. That of the packages is their locked build, without what they leave out."""
     skip_unless_it_runs("micromamba", "--version")
-    conda, packaged = folder / "conda", folder / "packaged"
-    if version != BUILD["PYTHON"]:
-        BUILD["micromamba_create"]("--quiet", "--no-pyc", "--prefix", conda, f"python={version}")
-        return conda / "bin/python3"
-    BUILD["fetch_python"](conda)
-    BUILD["copy_python"](conda, to=packaged)
-    for for_tests in ("unittest", "venv"):
-        shutil.copytree(conda / BUILD["LIBRARY"] / for_tests, packaged / BUILD["LIBRARY"] / for_tests)
-    return packaged / "bin/python3"
+    if version == BUILD["PYTHON"]:
+        return packaged_python.fetch(folder / "packaged")
+    BUILD["micromamba_create"]("--quiet", "--no-pyc", "--prefix", folder / "conda", f"python={version}")
+    return folder / "conda/bin/python3"
 
 
 def run_tests(version: str, folder: Path, *arguments: str) -> None:
@@ -72,7 +66,7 @@ def test_make_test_passes_on_the_python_of_the_packages(tmp_path):
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("version", CLAIMED)
 def test_routes_and_commands_work_on_python(version, tmp_path):
-    if version != BUILD["PYTHON"] and sys.version.startswith(f"{version}."):
+    if sys.version.startswith(f"{version}."):
         pytest.skip(f"every other test runs on it: {version}")
     run_tests(version, tmp_path, *BREADTH)
 

@@ -46,7 +46,7 @@ def main(arguments: list[str]) -> int:
         return 0
     from tests.fuzz.targets import TARGETS
 
-    names = arguments[:1] or list(TARGETS)
+    names = list(TARGETS) if arguments[:1] in ([], ["all"]) else arguments[:1]
     if unknown := set(names) - TARGETS.keys():
         sys.stderr.write(f"no target {unknown.pop()!r}: {', '.join(TARGETS)}\n")
         return 2

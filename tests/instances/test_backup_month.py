@@ -30,6 +30,7 @@ from bettercompute.services.store_client import Answer
 from bettercompute.store import backups
 from bettercompute.workflows.backup_plans import Plan
 from tests.instances.streaming_site import RECOVERY, STORE, Streaming
+from tests.seeds import seeds
 from tests.unit.services.signing_site import context, folder, store  # noqa: F401 - fixtures
 
 PROGRAMS = ("age", "zstd", "jq", "qemu-img", "qemu-io", "qemu-nbd", "nbdcopy")
@@ -181,7 +182,7 @@ async def month(context, folder, store, tmp_path_factory, monkeypatch):  # noqa:
     await server.stop()
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 21))])
+@pytest.mark.parametrize("seed", seeds(20, in_every_run=[1]))
 async def test_some_listed_backup_restores_or_an_alert_says_that_none_does(month, seed):
     rng = random.Random(seed)
     keep = rng.randint(1, 3)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import subprocess
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -45,7 +46,7 @@ def explain(outcome: Outcome) -> str:
         again = f"make sim SEED={outcome.seed} SCENARIO={outcome.scenario}"
     else:  # only the test knows this scenario; `-m ''` lets a long test run too
         test = os.environ["PYTEST_CURRENT_TEST"].removesuffix(" (call)")
-        again = f".venv/bin/python -m pytest -n 0 -m '' {shlex.quote(test)}"
+        again = f"{sys.executable} -m pytest -n 0 -m '' {shlex.quote(test)}"
     return f"{again} at commit {commit()}\n{broken}\nbefore it:\n{story}"
 
 

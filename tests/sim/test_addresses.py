@@ -4,10 +4,11 @@ import pytest
 
 from bettercompute.services.instances import floating_addresses
 from bettercompute.testing.sim import scenario as scenarios
+from tests.seeds import seeds
 from tests.sim.conftest import explain, until_noticed
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 101))])
+@pytest.mark.parametrize("seed", seeds(100, in_every_run=[1]))
 def test_one_host_answers_for_an_address_and_every_request_ends(simulate, seed):
     outcome = simulate("addresses", seed)
     assert not outcome.violations, explain(outcome)

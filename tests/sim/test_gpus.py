@@ -5,10 +5,11 @@ import pytest
 from bettercompute.daemon.devices import rules
 from bettercompute.daemon.devices.health import Health
 from bettercompute.testing.sim import scenario as scenarios
+from tests.seeds import seeds
 from tests.sim.conftest import explain, until_noticed
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 101))])
+@pytest.mark.parametrize("seed", seeds(100, in_every_run=[1]))
 def test_delivered_seconds_are_those_that_customers_had(simulate, seed):
     outcome = simulate("gpus", seed)
     assert not outcome.violations, explain(outcome)

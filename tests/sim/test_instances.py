@@ -6,10 +6,11 @@ from bettercompute.capacity import room, sections
 from bettercompute.protocol import messages
 from bettercompute.testing.memory_host import MemoryHost
 from bettercompute.testing.sim import scenario as scenarios
+from tests.seeds import seeds
 from tests.sim.conftest import explain, until_noticed
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 301))])
+@pytest.mark.parametrize("seed", seeds(300, in_every_run=[1]))
 def test_no_host_is_oversold_no_guest_made_twice_and_no_wanted_disk_destroyed(simulate, seed):
     outcome = simulate("instances", seed)
     assert not outcome.violations, explain(outcome)

@@ -4,12 +4,11 @@ import pytest
 
 from bettercompute.daemon.instances import handover
 from bettercompute.testing.sim import scenario as scenarios
+from tests.seeds import seeds
 from tests.sim.conftest import explain, until_noticed
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed in (2, 149) else pytest.mark.long) for seed in range(1, 301)]
-)
+@pytest.mark.parametrize("seed", seeds(300, in_every_run=[2, 149]))
 def test_no_guest_runs_twice_loses_a_write_or_stays_off_unnoticed(simulate, seed):
     outcome = simulate("live-moves", seed)
     assert not outcome.violations, explain(outcome)

@@ -10,6 +10,7 @@ from bettercompute.services.pools import disks
 from bettercompute.testing.sim import check_pools
 from bettercompute.testing.sim import scenario as scenarios
 from bettercompute.testing.sim.scenario import FaultPlan
+from tests.seeds import seeds
 from tests.sim.conftest import explain, until_noticed
 
 pytestmark = pytest.mark.long
@@ -26,7 +27,7 @@ def with_only(kind, *, for_s):
     )
 
 
-@pytest.mark.parametrize("seed", range(1, 301))
+@pytest.mark.parametrize("seed", seeds(300))
 def test_no_disk_has_two_writers_or_loses_a_write_and_no_guest_restarts_without_a_cause(simulate, seed):
     outcome = simulate("pools", seed)
     assert not outcome.violations, explain(outcome)

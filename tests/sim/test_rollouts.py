@@ -14,6 +14,7 @@ from bettercompute.testing.sim import convergence, faults, simulation
 from bettercompute.testing.sim import scenario as scenarios
 from bettercompute.testing.sim.network import Direction
 from bettercompute.testing.sim.scenario import Fleet, Scenario, Work
+from tests.seeds import seeds
 from tests.sim.conftest import explain, until_noticed
 from tests.sim.sql_patches import rewrite_sql
 
@@ -22,7 +23,7 @@ def long(*values):
     return pytest.param(*values, marks=pytest.mark.long)
 
 
-@pytest.mark.parametrize("seed", [1, *map(long, range(2, 51))])
+@pytest.mark.parametrize("seed", seeds(50, in_every_run=[1]))
 def test_every_node_is_asked_once_whatever_is_lost(simulate, seed):
     outcome = simulate("rollouts", seed)
     assert not outcome.violations, explain(outcome)

@@ -17,17 +17,18 @@ from bettercompute.testing.sim.faults import FAULTS
 from bettercompute.testing.sim.ledger import Ledger
 from bettercompute.testing.sim.query_cache import QueryCache
 from bettercompute.testing.sim.scenario import Scenario
+from tests.seeds import regression_seeds, seeds
 from tests.sim.conftest import Run, explain
 
-ALL_SEEDS = range(1, 201)
-DAYS_SEEDS = range(1, 8)
+ALL_SEEDS = 200
+DAYS_SEEDS = 7
 # Those of `all` that its own range runs are not run twice.
 KEPT = [
     (scenario, int(seed))
     for line in (Path(__file__).parent / "seeds.txt").read_text().splitlines()
     if line.strip() and not line.startswith("#")
     for scenario, seed in [line.split()]
-    if scenario != "all" or int(seed) not in ALL_SEEDS
+    if scenario != "all" or int(seed) not in regression_seeds(ALL_SEEDS)
 ]
 TWICE = 2  # run and judged by the comparison of two runs
 DAILY = (1, 3)
@@ -113,16 +114,15 @@ def test_every_fault_there_is_befalls_the_shipped_scenarios(name: str) -> None:
     assert {plan.kind for plan in scenarios.load("outages").faults} >= needs_two_workers
 
 
-def test_the_long_runs_last_as_long_as_promised() -> None:
-    """What `make test-long` amounts to is printed at its end; this is what it is at least."""
-    runs = [(scenarios.load("all"), len(ALL_SEEDS)), (scenarios.load("days"), len(DAYS_SEEDS))]
+def test_the_search_lasts_as_long_as_promised() -> None:
+    """What `make test-search` amounts to is printed at its end; this is what it is at least."""
+    runs = [(scenarios.load("all"), ALL_SEEDS), (scenarios.load("days"), DAYS_SEEDS)]
     hours = sum(count * (run.phases.calm_s + run.phases.faults_s) / 3600 for run, count in runs)
     assert hours > HOURS_WANTED
     assert sum(count * faults_expected(run) for run, count in runs) > 2 * FAULTS_WANTED
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", ALL_SEEDS)
+@pytest.mark.parametrize("seed", seeds(ALL_SEEDS))
 def test_every_fault_for_a_while(simulate: Run, seed: int) -> None:
     lines, lines_again = [], []
     outcome = simulate("all", seed, on_trace=lines.append)
@@ -132,8 +132,7 @@ def test_every_fault_for_a_while(simulate: Run, seed: int) -> None:
         assert again.trace == outcome.trace, first_difference(lines, lines_again)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", DAYS_SEEDS)
+@pytest.mark.parametrize("seed", seeds(DAYS_SEEDS))
 def test_a_day_with_a_fault_now_and_then(simulate: Run, seed: int) -> None:
     outcome = simulate("days", seed)
     assert not outcome.violations, explain(outcome)

@@ -9,11 +9,12 @@ from tests.instances.greedy.calls import CALLS, FIELDS_NOT_PLAYED, NOT_PLAYED, R
 from tests.instances.greedy.game import check_bill, game  # noqa: F401 - a fixture
 from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
 from tests.instances.shop_gpus import gpus  # noqa: F401 - a fixture
+from tests.seeds import seeds
 
 # ruff: noqa: F811 - fixtures
 
 STEPS = 120
-SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 31))]
+SEEDS = seeds(30, in_every_run=[1])
 
 
 def _preparation(key):

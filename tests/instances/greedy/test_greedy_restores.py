@@ -17,10 +17,11 @@ from tests.instances.greedy.game import game  # noqa: F401 - a fixture
 from tests.instances.shop import YEAR, api_context, context, folder, shop, store  # noqa: F401 - fixtures
 from tests.instances.shop_gpus import gpus  # noqa: F401 - a fixture
 from tests.instances.shop_restores import back_up
+from tests.seeds import seeds
 
 # ruff: noqa: F811 - fixtures
 
-SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 31))]
+SEEDS = seeds(30, in_every_run=[1])
 
 
 async def costs(shop):
