@@ -18,6 +18,7 @@ from typing import Final
 import httpx
 
 from bettercompute.daemon.blocking import run_blocking
+from bettercompute.daemon.download_progress import DownloadProgress
 from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.metal.image_manifest import MANIFEST_BYTES_MAX, ImageManifest
 from bettercompute.metal.partitions import MIB
@@ -118,28 +119,23 @@ async def _feed(url: str, zstd: asyncio.StreamWriter) -> None:
 
 async def _download(url: str) -> AsyncGenerator[bytes]:
     """Yield each byte of a file once, over as many connections as it takes."""
-    now_s = asyncio.get_running_loop().time
-    offset, heard_at_s = 0, now_s()
+    progress = DownloadProgress()
     # The agent speaks plain HTTP, so no certificates are loaded.
     async with httpx.AsyncClient(trust_env=False, timeout=_SILENCE_S, verify=False) as client:  # noqa: S501
         while True:
             patience_s = _PATIENCE_S
             try:
-                async with client.stream("GET", url, headers={"Range": f"bytes={offset}-"} if offset else {}) as answer:
+                async with client.stream("GET", url, headers=progress.headers) as answer:
                     if answer.status_code in {httpx.codes.OK, httpx.codes.PARTIAL_CONTENT}:
-                        position = offset if answer.status_code == httpx.codes.PARTIAL_CONTENT else 0
-                        async for piece in answer.aiter_raw():
-                            position += len(piece)
-                            if position > offset:
-                                yield piece[offset - position :]
-                                offset, heard_at_s = position, now_s()
+                        async for piece in progress.new_pieces(answer):
+                            yield piece
                         return
                     problem = f"it answers {answer.status_code}"
                     if answer.is_client_error:
                         patience_s = _NO_LEASE_PATIENCE_S
             except httpx.TransportError as error:
                 problem = str(error) or type(error).__name__
-            if now_s() - heard_at_s >= patience_s:
+            if progress.stalled_s >= patience_s:
                 raise HandlerFailed(
                     "image-unavailable",
                     f"the site agent has not sent {url} for {patience_s:g} s ({problem}): check that `bcd site` runs, "
