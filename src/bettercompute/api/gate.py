@@ -28,6 +28,9 @@ async def check_request(request: HTTPConnection) -> None:
     route = request.scope["route"]
     if not needs_principal(route.path, request.scope.get("method", "")):
         return  # monitors add parameters of their own to `/healthz`, to get past caches
+    # The router sees the decoded path, in which the name `web%2Fsnapshots%2Fs1` selects the route of a snapshot.
+    if b"%2f" in (request.scope.get("raw_path") or b"").lower() and ":path}" not in route.path:
+        raise refuse(Reason.NOT_FOUND, "a name in this path has a slash: check the name")
     declared = declared_access(route.dependant)
     if not declared:
         raise Bug(f"the route {route.path} declares no access: give it a parameter that depends on `auth.require`")

@@ -53,8 +53,11 @@ def path_of(*parts: str) -> str:
     Surrounding whitespace is stripped. Raises `Refused` for a part that cannot be a segment.
     """
     parts = tuple(part.strip() for part in parts)
-    for part in parts:
-        if part in {"", ".", ".."} or not part.isprintable():
+    for position, part in enumerate(parts):
+        # Servers and proxies route by the decoded path, so escaping a slash is not enough. Only a customer's name may
+        # have one: its routes take the rest of the path.
+        has_stray_slash = "/" in part and parts[:position] != ("customers",)
+        if not part or has_stray_slash or {".", ".."} & set(part.split("/")) or not part.isprintable():
             raise _refuse(f"{part!a} is not an id")
     return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 

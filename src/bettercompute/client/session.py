@@ -192,8 +192,6 @@ def path_of(*parts: str) -> str:
     for part in parts:
         if not isinstance(part, str):
             raise ApiError(f"an id or a name must be text, not {type(part).__name__}", "invalid-request")
-    if slashed := [part for part in parts if "/" in part]:  # the server routes by the decoded path
-        raise ApiError(f"{slashed[0]!a} is not an id", "invalid-request")
     try:
         return requests.path_of(*parts)
     except Refused as error:

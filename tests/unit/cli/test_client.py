@@ -109,16 +109,22 @@ def test_a_token_that_no_header_carries_is_refused(token: str) -> None:
 
 @pytest.mark.parametrize(
     ("part", "path"),
-    [("n1", "/v1/nodes/n1"), ("a/../b", "/v1/nodes/a%2F..%2Fb"), ("n?x=1#y", "/v1/nodes/n%3Fx%3D1%23y")],
+    [("n1", "/v1/nodes/n1"), ("n?x=1#y", "/v1/nodes/n%3Fx%3D1%23y")],
 )
 def test_an_id_stays_one_segment(part: str, path: str) -> None:
     assert path_of("nodes", part) == path
 
 
-@pytest.mark.parametrize("part", ["", ".", "..", "a\x00b", "\udcff"])
+@pytest.mark.parametrize("part", ["", ".", "..", "a/b", "a/../b", "a\x00b", "\udcff"])
 def test_what_cannot_be_a_segment_is_no_id(part: str) -> None:
     with pytest.raises(Refused, match="is not an id"):
         path_of("nodes", part)
+
+
+def test_a_customer_s_name_may_have_a_slash_but_cannot_leave_its_routes() -> None:
+    assert path_of("customers", "org/team", "suspend") == "/v1/customers/org%2Fteam/suspend"
+    with pytest.raises(Refused, match="is not an id"):
+        path_of("customers", "../instances/web")
 
 
 def test_a_query_that_cannot_be_written_is_refused() -> None:
