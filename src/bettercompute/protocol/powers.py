@@ -178,7 +178,9 @@ POWERS: Mapping[str, Power] = MappingProxyType(
                 "cuts a host off from Ceph once it has had no disk open for a minute",
                 host_keys="`[storage] fences_per_hour`",
             ),
-            _command(STORAGE_FORCED_FENCE_KIND, "cuts a host off from Ceph at once", host_keys=_STORAGE),
+            _command(
+                STORAGE_FORCED_FENCE_KIND, "cuts a host off from Ceph at once", token=Token.ADMIN, host_keys=_STORAGE
+            ),
             _command(STORAGE_UNFENCE_KIND, "lets a fenced host reach Ceph again", host_keys=_STORAGE),
             _command(WIPE_KIND, "wipes disks of a machine in its ramdisk", token=Token.ADMIN, consent=Consent.NONE),
             _command(IMAGE_KIND, "overwrites disks of such a machine", token=Token.ADMIN, consent=Consent.NONE),
