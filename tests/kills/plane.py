@@ -138,7 +138,7 @@ class Plane:
         key = f"{node.node_id}-{kind}-{name}"
         while True:
             try:
-                made = await asyncio.to_thread(self.client.post, "/v1/commands", wanted, idempotency_key=key)
+                made = await asyncio.to_thread(self.client.post, "/v1/commands", wanted, idempotency_key=key, retry_s=0)
             except Unavailable:
                 await self.revive()
             else:
@@ -147,7 +147,9 @@ class Plane:
     async def cancel(self, command_id: str) -> None:
         """Ask for a command's end; it may have ended already."""
         with contextlib.suppress(BetterComputeError):
-            await asyncio.to_thread(self.client.post, f"/v1/commands/{command_id}/cancel", {"reason": "killed"})
+            await asyncio.to_thread(
+                self.client.post, f"/v1/commands/{command_id}/cancel", {"reason": "killed"}, retry_s=0
+            )
 
     async def query(self, sql: str, *arguments: object) -> list[Row]:
         """Read the database, once it answers."""

@@ -23,12 +23,19 @@ if TYPE_CHECKING:
     import http.client
     from email.message import Message
 
-# How long an idle connection is reused. The API closes it after 5 s, and a request that crosses the close is lost.
+    from bettercompute.api_access.routed_connection import RoutedConnection
+
+# How long an idle connection is reused. Up to 0.4.0 the API closes it after 5 s, and a request that crosses the close
+# is lost.
 _IDLE_S = 3.0
 
 
 class HttpError(Exception):
     """The response is missing or incomplete."""
+
+
+class NotSentError(HttpError):
+    """No connection was made, so the server knows nothing of the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +73,7 @@ class HttpClient:
         self.headers = headers
         self._timeout_s = timeout_s
         # A list, because its `pop` is atomic: no two threads get the same connection.
-        self._idle: list[tuple[http.client.HTTPConnection, float]] = []
+        self._idle: list[tuple[RoutedConnection, float]] = []
         """Connections, each with the time until which it may be reused."""
 
     def close(self) -> None:
@@ -140,20 +147,21 @@ class HttpClient:
         except http.client.InvalidURL as error:
             raise ValueError(str(error)) from None
         except (OSError, http.client.HTTPException) as error:
-            raise HttpError(str(error) or type(error).__name__) from error
+            failure = HttpError if connection.has_connected else NotSentError
+            raise failure(str(error) or type(error).__name__) from error
         finally:
             if reusable and not self._idle:
                 self._idle.append((connection, time.monotonic() + _IDLE_S))
             else:
                 connection.close()
 
-    def _take_idle(self) -> tuple[http.client.HTTPConnection, float] | None:
+    def _take_idle(self) -> tuple[RoutedConnection, float] | None:
         try:
             return self._idle.pop()
         except IndexError:
             return None
 
-    def _open(self) -> http.client.HTTPConnection:
+    def _open(self) -> RoutedConnection:
         from bettercompute.api_access.routed_connection import RoutedConnection
 
         if (idle := self._take_idle()) is not None:

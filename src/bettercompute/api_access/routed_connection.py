@@ -18,7 +18,9 @@ class RoutedConnection(http.client.HTTPConnection):
         self.default_port = route.default_port
         self._route = route
         self._timeout_s = timeout_s
+        self.has_connected = False
 
     def connect(self) -> None:
         """Open the socket. `http.client` calls this when it sends the first request."""
         self.sock = self._route.connect(self._timeout_s)
+        self.has_connected = True

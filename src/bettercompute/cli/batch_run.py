@@ -20,7 +20,6 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.waiting import retry
 from bettercompute.errors import Refused, Unavailable
-from bettercompute.system import system_world
 
 # How long after a deadline a node may still take to report its result.
 GRACE_S = 15.0
@@ -152,9 +151,7 @@ def take_step(client: ApiClient, body: dict[str, Any], run: Run, rolling: Rollin
         step = body | {"nodes": nodes} | ({"batch_id": run.batch_id} if run.batch_id else {})
         if (left_ms := int((run.sends_from - time.monotonic()) * 1000)) > 0:
             step["not_before_ms"] = left_ms
-        # Retries use the same idempotency key, so that a lost response does not run anything twice.
-        key = system_world().ids.uuid7()
-        run.add(retry_unavailable(lambda: client.post("/v1/commands", step, idempotency_key=key)))
+        run.add(client.post("/v1/commands", step))
     elif not _release(client, run, nodes):
         return
     run.not_asked = run.not_asked[len(nodes) :]
@@ -164,7 +161,7 @@ def _release(client: ApiClient, run: Run, nodes: list[str]) -> bool:
     """Release the commands of these nodes. Return False if the run is not approved (yet)."""
     commands = {run.held[node]: node for node in nodes}
     path = path_of("batches", run.batch_id, "steps")
-    answer = retry_unavailable(lambda: client.post(path, {"commands": list(commands)}))
+    answer = client.post(path, {"commands": list(commands)})
     before, run.approval = run.approval, answer["state"]
     if run.approval == "approved":
         if before != run.approval:
@@ -182,7 +179,7 @@ def stop_rest(client: ApiClient, run: Run, *, within_s: float = RESTART_S) -> st
         return ""
     path = path_of("batches", run.batch_id, "stop")
     try:
-        stopped = retry_unavailable(lambda: client.post(path, {}), until=time.monotonic() + within_s)
+        stopped = client.post(path, {}, retry_s=within_s)
     except (Refused, Unavailable) as error:
         return (
             f"the held commands of {output.pluralize(len(run.not_asked), 'node')} could not be cancelled ({error}); "
@@ -192,6 +189,6 @@ def stop_rest(client: ApiClient, run: Run, *, within_s: float = RESTART_S) -> st
 
 
 def retry_unavailable(action: Callable[[], T], *, until: float = math.inf) -> T:
-    """Call `action`, and retry while the API is down: for as long as a restart may take, but not past `until`."""
+    """Repeat a read while the API is down: for as long as a restart may take, but not past `until`."""
     until_s = min(until, time.monotonic() + RESTART_S)
     return retry(action, pauses(until_s=until_s, first_s=RETRY_S_MIN, longest_s=RETRY_S_MAX))

@@ -1,28 +1,31 @@
 """The CLI's client for the HTTP API. It turns problem documents into readable errors.
 
-`profile` provides the address and the token. `connection` opens the connection.
+`profile` provides the address and the token. `connection` opens the connection. All writes have one policy for
+lost answers, which is `ApiClient._write`.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import queue
-import sys
+import re
 import threading
 import time
 import weakref
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from bettercompute.api_access import connection, profile
-from bettercompute.api_access.http_client import HttpError, HttpResponse
-from bettercompute.api_access.patience import read_page
+from bettercompute.api_access.http_client import HttpError, HttpResponse, NotSentError
+from bettercompute.api_access.patience import pauses, read_page
 from bettercompute.api_access.requests import client_for, is_replayed, not_the_api
 from bettercompute.api_access.requests import explain_answer as explain_answer  # noqa: PLC0414 - exported
 from bettercompute.api_access.requests import path_of as path_of  # noqa: PLC0414 - exported
 from bettercompute.cli.ca_file import chosen_ca_file
-from bettercompute.errors import Refused, Unavailable
+from bettercompute.errors import BetterComputeError, Refused, Unavailable
 from bettercompute.protocol.statuses import Reason, Status
 from bettercompute.system import environment
 
@@ -32,6 +35,13 @@ PAGE_ROWS = 500
 RESUME_S_MIN = 0.25
 RESUME_S_MAX = 5.0
 RESUME_FOR_S = 300.0
+# How long a write is repeated after its first failure. The API can restart in this time.
+_RETRY_S = 120.0
+# The API was too busy to begin the request.
+_BUSY = frozenset({Reason.RATE_LIMITED, "overloaded"})
+# Every release that has these routes takes a key on them, or does their work only once anyway.
+_ALWAYS_REPEATABLE = re.compile(r"/v1/(commands|rollouts(/machines|/[^/]+/pause)?|batches/[^/]+/(steps|stop))")
+_MAY_BE_MADE = "the change may have been made: check before you repeat the command"
 
 
 class _Document(dict[str, Any]):
@@ -41,6 +51,15 @@ class _Document(dict[str, Any]):
         raise _missing_field(name)
 
 
+@dataclass(frozen=True, slots=True)
+class _Failure:
+    """How one attempt at a write has failed."""
+
+    error: BetterComputeError
+    is_temporary: bool
+    may_be_made: bool
+
+
 class ApiClient:
     """A synchronous client: a command line does one thing at a time."""
 
@@ -48,6 +67,8 @@ class ApiClient:
         """Raises `Refused` for an invalid http(s) URL, a token unfit for a header, or an unusable CA file or proxy."""
         self.address = address.rstrip("/")
         self.http = client_for(address, token=token, ca_file=ca_file, timeout_s=REQUEST_TIMEOUT_S)
+        self._has_token = bool(token)
+        self._has_reached_api = False
         # Commands may exit without calling `close`, so also close on garbage collection.
         weakref.finalize(self, self.http.close)
 
@@ -73,10 +94,12 @@ class ApiClient:
         }
         return self._request("GET", path, params=params)
 
-    def post(self, path: str, body: Mapping[str, Any], *, idempotency_key: str | None = None) -> Any:
-        """Return the JSON of `POST path`."""
+    def post(
+        self, path: str, body: Mapping[str, Any], *, idempotency_key: str | None = None, retry_s: float | None = None
+    ) -> Any:
+        """Return the JSON of `POST path`. `retry_s` limits the repeats for a caller that cannot wait for a restart."""
         headers = {"idempotency-key": idempotency_key} if idempotency_key else {}
-        return self._request("POST", path, json=dict(body), headers=headers)
+        return self._request("POST", path, json=dict(body), headers=headers, retry_s=retry_s)
 
     def upload(self, path: str, file: bytes, content_type: str, **query: str) -> Any:
         """Return the JSON of `POST path` with a file as its body."""
@@ -178,24 +201,113 @@ class ApiClient:
             raise connection.explain_failure(error, address=self.address) from None
 
     def _request(self, method: str, path: str, **options: Any) -> Any:
+        if method != "GET":
+            return self._write(method, path, **options)
+        try:
+            return self._read_answer(self._send(method, path, **options))
+        except HttpError as error:
+            raise connection.explain_failure(error, address=self.address) from None
+
+    def _write(self, method: str, path: str, *, retry_s: float | None = None, **options: Any) -> Any:
+        """Send a change with an idempotency key, and repeat it with that key until the API accepts or refuses it."""
+        options["headers"] = {"idempotency-key": os.urandom(16).hex(), **options.get("headers", {})}
+        is_preview = path.endswith(("/preview", "-previews")) or options.get("json", {}).get("dry_run")
+        # A key belongs to a token, so a request to sign in cannot be repeated. It changes nothing to check either.
+        is_change = self._has_token and not is_preview
+        may_be_made, schedule = False, None
+        try:
+            while True:
+                try:
+                    if may_be_made and not self._honours_key(path):
+                        break
+                except BetterComputeError as error:
+                    failure = _Failure(error, is_temporary=isinstance(error, Unavailable), may_be_made=False)
+                else:
+                    earlier, may_be_made = may_be_made, is_change  # for a Ctrl-C during the attempt
+                    outcome = self._attempt(method, path, **options)
+                    if not isinstance(outcome, _Failure):
+                        return self._read_answer(outcome)
+                    failure, may_be_made = outcome, earlier or (is_change and outcome.may_be_made)
+                is_first = schedule is None
+                # The time starts now, because a timeout of the first attempt would use it up.
+                schedule = schedule or pauses(until_s=time.monotonic() + (_RETRY_S if retry_s is None else retry_s))
+                if not (failure.is_temporary and self._has_token) or (pause_s := next(schedule, None)) is None:
+                    break
+                if is_first:
+                    _note(f"{failure.error.message}; waiting for the API")
+                time.sleep(pause_s)
+        except KeyboardInterrupt:
+            if may_be_made:
+                _note(f"interrupted; {_MAY_BE_MADE}")
+            raise
+        raise _with_warning(failure.error) if may_be_made else failure.error
+
+    def _attempt(self, method: str, path: str, **options: Any) -> HttpResponse | _Failure:
+        try:
+            answer = self._send(method, path, **options)
+        except HttpError as cause:
+            error, was_sent = (
+                connection.explain_failure(cause, address=self.address),
+                not isinstance(cause, NotSentError),
+            )
+            self._has_reached_api |= was_sent
+            # A command that has sent nothing yet fails at once. One that is half done waits for the API to return.
+            is_temporary = isinstance(error, Unavailable) and self._has_reached_api
+            # TLS can also fail after the request has arrived.
+            may_be_made = was_sent and (is_temporary or self.address.startswith("https:"))
+            return _Failure(error, is_temporary=is_temporary, may_be_made=may_be_made)
+        if answer.is_success:
+            return answer
+        error = explain_answer(answer, address=self.address)
+        is_from_api = answer.headers.get("content-type") == "application/problem+json"
+        # The database's answer to a commit can be lost too.
+        is_lost = answer.status_code >= 500 and (not is_from_api or error.reason == Reason.DATABASE)
+        return _Failure(
+            error, is_temporary=is_lost or error.reason in _BUSY, may_be_made=is_lost or error.reason == "bug"
+        )
+
+    def _honours_key(self, path: str) -> bool:
+        """Return whether a repeat is safe. Before 0.3.0, which added `self_service`, many routes ignore the key."""
+        try:
+            return bool(_ALWAYS_REPEATABLE.fullmatch(path)) or "self_service" in self.get("/v1/me")
+        except Refused as refusal:
+            if refusal.status == Status.NOT_FOUND:  # the first release
+                return False
+            raise
+
+    def _send(self, method: str, path: str, **options: Any) -> HttpResponse:
         try:
             answer = self.http.request(method, path, **options)
         except UnicodeEncodeError:
             raise _refuse("cannot send this request: an argument contains bytes that are not UTF-8") from None
         except ValueError as error:
             raise _refuse(f"cannot send this request: {error}") from None
-        except HttpError as error:
-            raise connection.explain_failure(error, address=self.address) from None
+        self._has_reached_api = True
+        return answer
+
+    def _read_answer(self, answer: HttpResponse) -> Any:
         if answer.is_success:
             if is_replayed(answer):
-                sys.stderr.write(
-                    "an earlier attempt has reached the API: this is its answer, and nothing was done twice\n"
-                )
+                _note("an earlier attempt has reached the API: this is its answer, and nothing was done twice")
             try:
                 return json.loads(answer.content, object_hook=_Document) if answer.content else None
             except ValueError:
                 raise not_the_api(answer, address=self.address) from None
         raise explain_answer(answer, address=self.address)
+
+
+def _with_warning(error: BetterComputeError) -> BetterComputeError:
+    """A refused repeat gets the warning too: the first attempt may be the cause, as when a token revokes itself."""
+    message = f"{error.message}; {_MAY_BE_MADE}"
+    if isinstance(error, Unavailable):
+        return Unavailable(message, reason=error.reason)
+    return Refused(message, status=error.status, reason=error.reason, code=error.code)
+
+
+def _note(sentence: str) -> None:
+    from bettercompute.cli import output  # it imports typer, which tunnels start without
+
+    output.note(sentence)
 
 
 def _refuse(sentence: str) -> Refused:

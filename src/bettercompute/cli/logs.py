@@ -18,7 +18,7 @@ from typing import Annotated, Any
 import typer
 
 from bettercompute.cli import output
-from bettercompute.cli.batch_run import TERMINAL, retry_unavailable
+from bettercompute.cli.batch_run import STOP_S, TERMINAL, retry_unavailable
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.options import Api
 from bettercompute.cli.times import parse_past
@@ -112,7 +112,7 @@ def _print_all(client: ApiClient, body: dict[str, Any]) -> dict[str, Any]:
             time.sleep(POLL_S)  # the API has no stream of one command's output
     finally:
         if not ended:
-            _cancel(client, command_id, lambda: client.post("/v1/commands", body, idempotency_key=key))
+            _cancel(client, command_id, lambda: client.post("/v1/commands", body, idempotency_key=key, retry_s=0))
 
 
 class _WaitExplainer:
@@ -171,7 +171,7 @@ class _OutputPrinter:
 def _cancel(client: ApiClient, command_id: str, repeat_request: Callable[[], dict[str, Any]]) -> None:
     try:
         path = path_of("commands", command_id or repeat_request()["commands"][0]["id"], "cancel")
-        client.post(path, {"reason": "the client stopped reading"})
+        client.post(path, {"reason": "the client stopped reading"}, retry_s=STOP_S)
     except BetterComputeError as error:
         # Without an id, the request that creates the command failed as well. The caller reports that failure.
         if command_id:

@@ -299,7 +299,7 @@ def resume_hint(rollout: dict[str, Any]) -> str:
 def _pause(client: ApiClient, rollout_id: str) -> None:
     path = path_of("rollouts", rollout_id)
     try:
-        rollout = retry_unavailable(lambda: client.post(f"{path}/pause", {}), until=time.monotonic() + STOP_S)
+        rollout = client.post(f"{path}/pause", {}, retry_s=STOP_S)
     except Refused as refusal:  # the rollout has already stopped
         output.note(refusal.message)
     except Unavailable as error:

@@ -40,7 +40,6 @@ from bettercompute.delivery.limits import BATCH_NODES_MAX, describe_too_many
 from bettercompute.errors import Refused
 from bettercompute.protocol.limits import MAX_NOT_AFTER_MS, MAX_TIMEOUT_MS
 from bettercompute.protocol.statuses import Status
-from bettercompute.system import system_world
 from bettercompute.text.quantities import format_duration
 
 PAYLOAD_BYTES_MAX = 1 << 20
@@ -328,10 +327,7 @@ def begin_rollout(client: ApiClient, body: dict[str, Any], run_options: RunOptio
             request[f"{name}_ms"] = (
                 0 if off else parse_duration_ms(text, option=f"--{name}", at_most_ms=MAX_NOT_AFTER_MS)
             )
-    key = system_world().ids.uuid7()
-    rollout: dict[str, Any] = retry_unavailable(
-        lambda: selector_hints.post(client, "/v1/rollouts", request, idempotency_key=key)
-    )
+    rollout: dict[str, Any] = selector_hints.post(client, "/v1/rollouts", request)
     return rollout
 
 

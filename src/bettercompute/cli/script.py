@@ -207,7 +207,7 @@ def _follow_rollout(client: ApiClient, rollout: dict[str, Any], folder: OutputFo
             except KeyboardInterrupt:
                 interrupted = True
                 output.note(STOPPING)
-                client.post(path_of("batches", batch_id, "cancel"), {"reason": "stopped by Ctrl-C"})
+                client.post(path_of("batches", batch_id, "cancel"), {"reason": "stopped by Ctrl-C"}, retry_s=STOP_S)
                 watch.follow(progress, until=time.monotonic() + STOPS_WITHIN_S)
         return read_outcome(client, watch.rollout, successes=False)
 
@@ -351,7 +351,9 @@ class _RunFollower:
             output.note(cancel_message)
             state.approval = "refused"
         if state.batch_id:
-            self._client.post(path_of("batches", state.batch_id, "cancel"), {"reason": "stopped by Ctrl-C"})
+            self._client.post(
+                path_of("batches", state.batch_id, "cancel"), {"reason": "stopped by Ctrl-C"}, retry_s=STOP_S
+            )
 
     def _on_silence(self) -> None:
         """After a quiet period, skip nodes that have not started. After a longer one, list those still running."""

@@ -48,11 +48,13 @@ class HttpServer:
         protocol: type[asyncio.Protocol] | None = None,
         connections_max: int | None = None,
         websocket_bytes_max: int | None = None,
+        idle_s: int = 5,
     ) -> None:
         """Serve the ASGI application `app` at once.
 
         `protocol` is the class for connections. The default is uvicorn's own. `websocket_bytes_max` is the largest
-        message of a WebSocket. None: the application has no WebSockets.
+        message of a WebSocket. None: the application has no WebSockets. `idle_s` is how long a connection stays open
+        between two requests.
         """
         self._listener = listener
         self._scheme = "http" if tls is None else "https"
@@ -63,6 +65,7 @@ class HttpServer:
             lifespan="off",
             server_header=False,
             timeout_graceful_shutdown=GRACEFUL_STOP_S,
+            timeout_keep_alive=idle_s,
             h11_max_incomplete_event_size=64 << 10,
             limit_concurrency=connections_max,
             ssl_context_factory=None if tls is None else lambda *_: tls,

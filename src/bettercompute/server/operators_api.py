@@ -53,6 +53,10 @@ from bettercompute.store.signing import Signing
 from bettercompute.system import environment
 from bettercompute.world import World
 
+# A request that crosses our close of an idle connection is lost, so the other side must close first. Common clients and
+# proxies do that after one to ten minutes.
+_IDLE_S = 620
+
 
 def start_api(
     stack: contextlib.AsyncExitStack,
@@ -124,6 +128,7 @@ def start_api(
         listener=listen(section.host, section.port, purpose="api"),
         tls=tls,
         websocket_bytes_max=MESSAGE_BYTES_MAX,
+        idle_s=_IDLE_S,
     )
     finished.start()
     stack.push_async_callback(finished.stop)

@@ -31,7 +31,7 @@ class Api:
     def patch(self, path, body):
         return self._answer("PATCH", path, body)
 
-    def post(self, path, body, *, idempotency_key):
+    def post(self, path, body, *, idempotency_key=None):
         return self._answer("POST", path, body, idempotency_key)
 
     def pages(self, path, **query):

@@ -14,7 +14,7 @@ from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.customers import ledger
 from bettercompute.cli.durations import parse_duration_ms
 from bettercompute.cli.instances import options
-from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.changes import remove_each
 from bettercompute.cli.instances.options import NoWait, Wait, given, split
 from bettercompute.cli.options import Api, Csv, Json, Why, Wide
 from bettercompute.cli.tables import Column
@@ -67,7 +67,7 @@ def add(
       better-compute customers add acme --plans small,large --quota instances=10,memory=64GiB,disk=1TiB
     """
     request = _request(plans, quota, ahead=book_ahead, length=book_length)
-    customer = post(ApiClient.from_environment(api), "/v1/customers", request | {"name": name})
+    customer = ApiClient.from_environment(api).post("/v1/customers", request | {"name": name})
     _show(customer, json=json)
     output.print_warnings(customer)
     if not json:
@@ -206,7 +206,7 @@ def link(
     """Print a single-use link that signs a customer in to the portal."""
     client = ApiClient.from_environment(api)
     request = {"role": role, "self_service": self_service, "ttl_ms": parse_duration_ms(ttl, option="--ttl")}
-    made = post(client, path_of("customers", name, "links"), request | ({"person": person} if person else {}))
+    made = client.post(path_of("customers", name, "links"), request | ({"person": person} if person else {}))
     made["url"] = client.address.rstrip("/") + made["path"]
     if json:
         output.print_json(made)
@@ -258,7 +258,7 @@ def _limit(text: str) -> tuple[str, int | None]:
 
 
 def _switch(client: ApiClient, name: str, verb: str, *, why: str | None, wait_ms: int | None, json: bool) -> Any:
-    customer = post(client, path_of("customers", name, verb), given({"why": why}))
+    customer = client.post(path_of("customers", name, verb), given({"why": why}))
 
     def is_done() -> bool:
         nonlocal customer

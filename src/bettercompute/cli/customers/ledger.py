@@ -10,7 +10,6 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.instances.changes import post
 from bettercompute.cli.instances.options import NoWait, given
 from bettercompute.cli.instances.usage import day_of
 from bettercompute.cli.options import Api, Csv, Json, Wide
@@ -113,7 +112,7 @@ def credit(
       better-compute ledger credit acme 2.50 --why 'outage on 3 January'
     """
     request = {"owner": customer, "amount": amount, "why": why, "charge": charge}
-    line = post(ApiClient.from_environment(api), "/v1/ledger/credits", request)
+    line = ApiClient.from_environment(api).post("/v1/ledger/credits", request)
     if json:
         output.print_json(line)
     else:
@@ -146,7 +145,7 @@ def accept(
     ids, decided = ids or [one["resource_id"] for one in client.pages("/v1/ledger/adopted")], []
     for start in range(0, len(ids), _ACCEPTED_AT_ONCE):
         request = {"resource_ids": ids[start : start + _ACCEPTED_AT_ONCE], "waive": waive} | given({"since": since})
-        decided += post(client, "/v1/ledger/accept", request)["items"]
+        decided += client.post("/v1/ledger/accept", request)["items"]
     _print_adopted(decided, json=json, wide=False)
 
 
@@ -164,7 +163,7 @@ def end(
     Example:
       better-compute ledger end backup-812 --at 2027-01-03T14:20Z
     """
-    ended = post(ApiClient.from_environment(api), "/v1/ledger/end", {"id": cost_id, "at": at})
+    ended = ApiClient.from_environment(api).post("/v1/ledger/end", {"id": cost_id, "at": at})
     if json:
         output.print_json(ended)
     else:

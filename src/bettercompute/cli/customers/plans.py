@@ -8,10 +8,10 @@ from typing import Annotated, Any, Final
 import typer
 
 from bettercompute.capacity.settings import SETTINGS
-from bettercompute.cli import output
+from bettercompute.cli import output, selector_hints
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances import options
-from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.changes import remove_each
 from bettercompute.cli.instances.options import NoWait, given, split
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.text.quantities import format_bit_rate, format_size, format_traffic
@@ -105,7 +105,7 @@ def add(
     """
 
     request = _request(locals())
-    _show(post(ApiClient.from_environment(api), "/v1/plans", request | {"name": name}), json=json)
+    _show(selector_hints.post(ApiClient.from_environment(api), "/v1/plans", request | {"name": name}), json=json)
 
 
 @app.command("set")

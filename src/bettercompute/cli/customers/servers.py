@@ -14,7 +14,6 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.batch_run import retry_unavailable
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.instances.changes import post
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import relative
@@ -62,7 +61,7 @@ def power(
       better-compute servers power db-1 cycle
     """
     client = ApiClient.from_environment(api)
-    request = post(client, path_of("servers", name, "power"), {"action": action.lower()})
+    request = client.post(path_of("servers", name, "power"), {"action": action.lower()})
     path = path_of("servers", name, "requests", request["request_id"])
     request = watch(lambda: client.get(path), lambda one: one["state"] not in _UNDER_WAY, until_s=deadline(_WAIT_MS))
     if request["state"] in _UNDER_WAY:
@@ -88,7 +87,7 @@ def restart(name: _Name, api: Api = None, json: Json = False) -> None:
 def console(name: _Name, api: Api = None, json: Json = False) -> None:
     """Show a server's serial console, for 10 minutes or until Ctrl-C. It takes no input."""
     client, decoder = ApiClient.from_environment(api), codecs.getincrementaldecoder("utf-8")("replace")
-    request = post(client, path_of("servers", name, "console"), {})
+    request = client.post(path_of("servers", name, "console"), {})
     path = path_of("servers", name, "requests", request["request_id"])
     output.note(f"the serial console of {name}; Ctrl-C leaves it")
     while request["state"] in _UNDER_WAY or request["output"]:

@@ -10,7 +10,6 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.durations import parse_duration_ms
-from bettercompute.cli.instances.changes import post
 from bettercompute.cli.instances.options import Wait, given
 from bettercompute.cli.instances.views import block_of
 from bettercompute.cli.options import Api, Json, Wide
@@ -44,7 +43,7 @@ def block(
       better-compute addresses block 2001:db8:100:1::25 --why "Spam, ticket 4711"
     """
     client = ApiClient.from_environment(api)
-    sent = post(client, "/v1/address-blocks", given({"address": address, "reason": reason, "duration_ms": duration_ms}))
+    sent = client.post("/v1/address-blocks", given({"address": address, "reason": reason, "duration_ms": duration_ms}))
     found = _awaited(client, sent, wait_ms=wait, json=json)
     if found["state"] == "failed" or (wait is not None and found["state"] != "blocked"):
         output.fail(_why_not(found, "null-routed", waited_ms=wait or 0))
@@ -61,7 +60,7 @@ def unblock(
 ) -> None:
     """Lift the block of an address, if it has one."""
     client = ApiClient.from_environment(api)
-    sent = post(client, "/v1/address-blocks/lift", {"address": address, "only_own": only_own})
+    sent = client.post("/v1/address-blocks/lift", {"address": address, "only_own": only_own})
     if sent["blocked_by"]:
         _print(sent, json=json)
         output.note(f"the block stays, because {output.one_line(sent['blocked_by'])} has set it")

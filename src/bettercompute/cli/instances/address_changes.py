@@ -11,7 +11,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.instances.changes import SETTLED, change, post
+from bettercompute.cli.instances.changes import SETTLED, change
 from bettercompute.cli.instances.options import Addresses, Instance, OverQuota, Wait, given, split
 from bettercompute.cli.options import Api, Json, Why
 
@@ -52,7 +52,7 @@ def change_address(
 
     def send(name: str) -> Any:
         before = client.get(path_of("instances", name))
-        changed = post(client, path_of("instances", name, "change-address") + query, request)
+        changed = client.post(path_of("instances", name, "change-address") + query, request)
         if not json:
             _print_guests_part(changed, former=before["addresses"])
         return changed

@@ -14,7 +14,7 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import address_blocks
-from bettercompute.cli.instances.changes import post, send_each
+from bettercompute.cli.instances.changes import send_each
 from bettercompute.cli.instances.options import NoWait, OverQuota, Wait, given
 from bettercompute.cli.instances.views import block_of
 from bettercompute.cli.options import Api, Json, Wide
@@ -58,7 +58,7 @@ def add(
     """
     request: dict[str, Any] = {"name": name, "network": network, "owner": owner, "address": address}
     request |= {"version": 6 if ipv6 else None, "over_quota": over_quota or None}
-    added = post(ApiClient.from_environment(api), "/v1/addresses", given(request))
+    added = ApiClient.from_environment(api).post("/v1/addresses", given(request))
     _print(added, json=json)
     if not json:
         output.note(f"next: better-compute addresses assign {added['name']} INSTANCE --wait 1m")
@@ -84,7 +84,7 @@ def assign(
       better-compute addresses assign shop-ip standby --now --wait 1m
     """
     client = ApiClient.from_environment(api)
-    sent = post(client, _target(name, owner, "assign"), {"instance": instance, "force": force})
+    sent = client.post(_target(name, owner, "assign"), {"instance": instance, "force": force})
     found = _awaited(client, sent, wait_ms=wait)
     _print(found, json=json)
     if wait is not None and (found["state"], found["instance_id"]) != ("assigned", sent["instance_id"]):
@@ -97,7 +97,7 @@ def assign(
 def unassign(name: _Name, owner: _Owner = None, wait: Wait = None, api: Api = None, json: Json = False) -> None:
     """Unassign a floating IP address. The customer keeps it, and is still billed for it."""
     client = ApiClient.from_environment(api)
-    found = _awaited(client, post(client, _target(name, owner, "unassign"), {}), wait_ms=wait)
+    found = _awaited(client, client.post(_target(name, owner, "unassign"), {}), wait_ms=wait)
     _print(found, json=json)
     if wait is not None and found["state"] != "unassigned":
         output.fail(_why_not(found, waited_ms=wait))
@@ -245,7 +245,7 @@ def ports(
     client, path = ApiClient.from_environment(api), path_of("capacity", node, "ports")
     if is_off:
         client.delete(path)
-    found = client.get(path) if address is None else post(client, path, {"address": address, "range": within})
+    found = client.get(path) if address is None else client.post(path, {"address": address, "range": within})
     if json:
         output.print_json(found)
     elif found["address"] is None:

@@ -9,7 +9,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.changes import remove_each
 from bettercompute.cli.instances.options import NoWait, bit_rate, given
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.text.quantities import format_bit_rate, format_duration, parse_duration_ms
@@ -78,7 +78,7 @@ def add(
       better-compute backup-plans add nightly --store offsite --keep-daily 7 --keep-weekly 4 --verify-every 30d
     """
     request = _request(store, at, spread, (keep_daily, keep_weekly, keep_monthly), verify_every, bandwidth)
-    plan = post(ApiClient.from_environment(api), "/v1/backup-plans", request | {"name": name})
+    plan = ApiClient.from_environment(api).post("/v1/backup-plans", request | {"name": name})
     _show(plan, json=json)
     if not json:
         output.note(f"next: better-compute instances set NAME --backup-plan {name}")

@@ -9,7 +9,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances import labels
-from bettercompute.cli.instances.changes import post, send_each
+from bettercompute.cli.instances.changes import send_each
 from bettercompute.cli.instances.options import Instances, OverQuota, Wait, expand, given
 from bettercompute.cli.options import Api, Json
 from bettercompute.cli.waiting import deadline, watch
@@ -60,7 +60,7 @@ def backup(
         raise typer.BadParameter("--name names one backup: give one instance, or leave --name out")
     client = ApiClient.from_environment(api)
     action = ("backup", "cancel") if cancel else ("backup",)
-    sent, exit_code = send_each(names, lambda one: (one, post(client, path_of("instances", one, *action), request)))
+    sent, exit_code = send_each(names, lambda one: (one, client.post(path_of("instances", one, *action), request)))
     until_s = deadline(wait)
     for one, answer in sent:
         workflow = answer if wait is None else _wait(client, answer, until_s=until_s)

@@ -9,12 +9,11 @@ from typing import Annotated, Any
 
 import typer
 
-from bettercompute.cli import output
+from bettercompute.cli import output, selector_hints
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import booking_options as booked
 from bettercompute.cli.instances import clusters
-from bettercompute.cli.instances.changes import post
 from bettercompute.cli.instances.options import NoWait, OverQuota, Wait, expand, given
 from bettercompute.cli.instances.usage import day_of
 from bettercompute.cli.options import Api, Csv, Json, Selector, Wide
@@ -83,7 +82,7 @@ def create(
         }
     )
     client = ApiClient.from_environment(api)
-    booking = _conclude(client, post(client, "/v1/bookings", request), wait_ms=wait, json=json)
+    booking = _conclude(client, selector_hints.post(client, "/v1/bookings", request), wait_ms=wait, json=json)
     if not json:
         output.note(f"next: better-compute bookings show {booking['booking_id']}")
 
@@ -264,7 +263,7 @@ def extend(
     client = ApiClient.from_environment(api)
     found = client.get(path_of("bookings", booking))
     ends_at = parse_future(until, after=datetime.fromisoformat(found["ends_at"]), option="--until").isoformat()
-    extended = post(client, path_of("bookings", found["booking_id"], "extend"), {"ends_at": ends_at})
+    extended = client.post(path_of("bookings", found["booking_id"], "extend"), {"ends_at": ends_at})
     _conclude(client, extended, wait_ms=None, json=json)
 
 
@@ -282,7 +281,7 @@ def end(booking: _Id, yes: Yes = False, wait: Wait = None, api: Api = None, json
     if should_prompt(yes=yes):
         found = client.get(path_of("bookings", booking))
         confirm(f"This ends the booking and kills its processes:\n  {_summary(found)}")
-    ended = post(client, path_of("bookings", booking, "end"), {})
+    ended = client.post(path_of("bookings", booking, "end"), {})
     _conclude(client, ended, wanted="ended", passing=("ending",), wait_ms=wait, json=json)
 
 
@@ -317,7 +316,7 @@ def repair(
         # An older control plane knows only `node_id`.
         request |= {"node_id": named[0]} if len(named) == 1 else {"node_ids": named}
     if dry_run or should_prompt(yes=yes):
-        plan = post(client, path, request | {"dry_run": True})
+        plan = client.post(path, request | {"dry_run": True})
         output.print_warnings(plan)
         if dry_run and json:
             output.print_json(plan)
@@ -329,7 +328,7 @@ def repair(
             return
         # Only what was shown, also if another node fails while the question waits.
         request["replace"] = [move["from_node_id"] for move in plan["moves"]]
-    done = post(client, path, request)
+    done = client.post(path, request)
     if not json:
         output.console.print(_plan(done, "has moved"))
     _conclude(client, done["booking"], wait_ms=wait, json=json)

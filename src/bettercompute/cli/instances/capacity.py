@@ -7,11 +7,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from bettercompute.cli import node_names, output
+from bettercompute.cli import node_names, output, selector_hints
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import addresses, booking_options, moves, options, pools
-from bettercompute.cli.instances.changes import post
 from bettercompute.cli.instances.options import NoWait, expand, given
 from bettercompute.cli.options import Api, Json, Node, Selector, Wide
 from bettercompute.cli.tables import Column
@@ -79,7 +78,7 @@ def enable(
     if gpu:
         _enable_gpus(client, _only_node(request), gpu, wait_ms=wait or _CLEARED_WITHIN_MS, json=json)
         return
-    answer = post(client, "/v1/capacity/enable", request)
+    answer = selector_hints.post(client, "/v1/capacity/enable", request)
     hosts, batch_id = answer["items"], answer["approval_batch_id"]
     if batch_id:
         output.note(
@@ -110,7 +109,7 @@ def enable(
 
 def _enable_gpus(client: ApiClient, node: str, names: Sequence[str], *, wait_ms: int, json: bool) -> None:
     """Wait until the node has cleared the faults of these GPUs, or has found them again."""
-    host = post(client, path_of("capacity", node, "gpus", "enable"), {"gpus": names})
+    host = client.post(path_of("capacity", node, "gpus", "enable"), {"gpus": names})
     named = set(host["changed_device_ids"])
     stated = {
         one["device_id"]: one["fault_since"] for one in host["gpus"] if one["fault"] and one["device_id"] in named
@@ -195,7 +194,9 @@ def check(
     targets = _targets(nodes, selector)
     request = given({"nodes": targets.get("node_ids"), "selector": selector})
     client = ApiClient.from_environment(api)
-    made = post(client, "/v1/commands", request | {"kind": "capacity.check", "not_after_ms": _CHECK_BEGINS_WITHIN_MS})
+    made = selector_hints.post(
+        client, "/v1/commands", request | {"kind": "capacity.check", "not_after_ms": _CHECK_BEGINS_WITHIN_MS}
+    )
     results = [_checked(command) for command in wait_for_batch(client, made, quiet=True)]
     if json:
         output.print_json_lines(results)
@@ -261,9 +262,9 @@ def disable(
         raise typer.BadParameter("--gpu and --why go together: name the GPU, and say what is wrong with it")
     if gpu:
         path = path_of("capacity", _only_node(request), "gpus", "disable")
-        _print_gpus(post(client, path, {"gpus": gpu, "why": why}), json=json)
+        _print_gpus(client.post(path, {"gpus": gpu, "why": why}), json=json)
     else:
-        _print(post(client, "/v1/capacity/disable", request)["items"], json=json)
+        _print(selector_hints.post(client, "/v1/capacity/disable", request)["items"], json=json)
 
 
 app.command()(moves.drain)
@@ -292,7 +293,7 @@ def cpu_model(
     if bool(node) == (selector is not None):
         raise typer.BadParameter("name the hosts by --node or by --selector; `better-compute capacity list` shows them")
     request = _targets(node, selector) | given({"model": "" if model and model.lower() == "host" else model})
-    answer = post(ApiClient.from_environment(api), "/v1/capacity/cpu-model", request)
+    answer = selector_hints.post(ApiClient.from_environment(api), "/v1/capacity/cpu-model", request)
     if json:
         output.print_json(answer)
         return
@@ -327,7 +328,7 @@ def lost(
         confirm(
             f"This gives up {node} and its {count}. Be sure that it is off: their addresses may go to other guests."
         )
-    host = post(client, path_of("capacity", node, "lost"), {"why": why})
+    host = client.post(path_of("capacity", node, "lost"), {"why": why})
     if json:
         output.print_json(host)
         return
@@ -462,7 +463,7 @@ def preview(
         raise typer.BadParameter("an instance has one host: give --node once, or choose several with --selector")
     elif node:
         request["node_id"] = node[0]
-    answer = post(ApiClient.from_environment(api), "/v1/capacity/preview", given(request))
+    answer = selector_hints.post(ApiClient.from_environment(api), "/v1/capacity/preview", given(request))
     if json:
         output.print_json(answer)
     else:

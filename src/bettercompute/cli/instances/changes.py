@@ -7,16 +7,15 @@ from typing import Any, Final, TypeVar
 
 import typer
 
-from bettercompute.api_access.patience import LACKS_ISO, UNDER_WAY, is_under_way, pauses
-from bettercompute.cli import output, selector_hints
+from bettercompute.api_access.patience import LACKS_ISO, UNDER_WAY, is_under_way
+from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import confirm, should_prompt
 from bettercompute.cli.instances import views
 from bettercompute.cli.times import relative
-from bettercompute.cli.waiting import deadline, retry, watch
+from bettercompute.cli.waiting import deadline, watch
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol.statuses import Status
-from bettercompute.system import system_world
 from bettercompute.text.quantities import format_duration
 
 __all__: list[str] = []
@@ -24,18 +23,8 @@ __all__: list[str] = []
 SETTLED: Final = ("running", "stopped", "off")
 """The successful outcomes of a change after which the instance may be running or not."""
 
-# Short, so that a person at the terminal soon learns that the API is down.
-_RETRY_MS: Final = 1_200
-
 Instance = dict[str, Any]
 _Answer = TypeVar("_Answer")
-
-
-def post(client: ApiClient, path: str, body: dict[str, Any]) -> Any:
-    """Send a POST, and repeat it if no answer comes. Its `Idempotency-Key` makes the change happen once."""
-    key = system_world().ids.uuid7()
-    schedule = pauses(until_s=deadline(_RETRY_MS))
-    return retry(lambda: selector_hints.post(client, path, body, idempotency_key=key), schedule, quiet=True)
 
 
 def remove_each(client: ApiClient, noun: str, names: Sequence[str], *, json: bool, **query: Any) -> None:

@@ -11,7 +11,7 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import options, views
-from bettercompute.cli.instances.changes import post, wait_for_each
+from bettercompute.cli.instances.changes import wait_for_each
 from bettercompute.cli.instances.guest_files import read_ssh_keys, read_user_data
 from bettercompute.cli.instances.options import Wait, given, split
 from bettercompute.cli.options import Api, Json, Why
@@ -80,7 +80,7 @@ def create(
         }
     )
     client = ApiClient.from_environment(api)
-    cluster = post(client, _path(booking), request)
+    cluster = client.post(_path(booking), request)
     if wait is not None:
         path = _path(cluster["booking_id"])
         cluster = watch(lambda: client.get(path), lambda one: one["state"] != "creating", until_s=deadline(wait))

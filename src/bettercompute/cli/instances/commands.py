@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from bettercompute.capacity.settings import LIMITS, SETTINGS
-from bettercompute.cli import output
+from bettercompute.cli import output, selector_hints
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes
 from bettercompute.cli.instances import (
@@ -27,7 +27,7 @@ from bettercompute.cli.instances import (
     views,
 )
 from bettercompute.cli.instances.activity import activity
-from bettercompute.cli.instances.changes import SETTLED, change, confirmed, post
+from bettercompute.cli.instances.changes import SETTLED, change, confirmed
 from bettercompute.cli.instances.guest_files import read_password, read_ssh_keys, read_user_data
 from bettercompute.cli.instances.importing.command import import_vms
 from bettercompute.cli.instances.options import Instance, Instances, Wait, expand, given, split
@@ -189,7 +189,7 @@ def create(
     made = change(
         client,
         expand(name) if name else [""],
-        lambda one: post(client, "/v1/instances", request | {"name": one}),
+        lambda one: selector_hints.post(client, "/v1/instances", request | {"name": one}),
         wanted=["running", "stopped"] if booking else ["running"],
         wait_ms=wait,
         json=json,
@@ -384,7 +384,7 @@ def rebuild(
     change(
         client,
         names,
-        lambda name: post(client, path_of("instances", name, "rebuild"), request),
+        lambda name: client.post(path_of("instances", name, "rebuild"), request),
         wanted=SETTLED,
         wait_ms=wait,
         json=json,
@@ -398,7 +398,7 @@ def _cancel_rebuilds(client: ApiClient, names: Sequence[str], *, wait_ms: int | 
     pending: dict[str, int] = {}
 
     def send(name: str) -> dict[str, Any]:
-        asked: dict[str, Any] = post(client, path_of("instances", name, "rebuild", "cancel"), {})
+        asked: dict[str, Any] = client.post(path_of("instances", name, "rebuild", "cancel"), {})
         if asked.get("rebuilding"):
             pending[asked["instance_id"]] = asked["rebuilds"]
         return asked
@@ -558,7 +558,7 @@ def set_instance(
 
     def send(name: str) -> Any:
         if request.keys() <= {"isos", "restart"} and not why:  # a customer without self-service may do that too
-            return post(client, path_of("instances", name, "media"), request)
+            return client.post(path_of("instances", name, "media"), request)
         port_changes = open_ports.preview(client, name, request)
         changed = client.patch(path_of("instances", name), request, **given({"why": why}))
         open_ports.warn(port_changes)
@@ -686,7 +686,7 @@ def _act(
     json: bool,
 ) -> None:
     def send(name: str) -> Any:
-        return post(client, path_of("instances", name, action), request)
+        return client.post(path_of("instances", name, action), request)
 
     advise = partial(system_notes.of_instances, client) if "boot_iso" in request else None
     change(client, names, send, wanted=wanted, wait_ms=wait_ms, json=json, advise=advise)

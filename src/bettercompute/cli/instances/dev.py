@@ -15,7 +15,6 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances import views
 from bettercompute.cli.instances.capacity import is_ready, until_ready, why_not_ready
-from bettercompute.cli.instances.changes import post
 from bettercompute.cli.waiting import watch
 from bettercompute.errors import Unavailable
 from bettercompute.text.quoting import shown
@@ -81,10 +80,10 @@ def prepare(
 ) -> None:
     """Enable new nodes, and return when they have reported. A node that an operator has disabled stays so."""
     if runtime == PRETENDED and all(image["name"] != "demo" for image in client.pages("/v1/images")):
-        post(client, "/v1/images", _DEMO_IMAGE)
+        client.post("/v1/images", _DEMO_IMAGE)
     hosts = [host for host in client.get("/v1/capacity")["items"] if host["node_id"] in node_ids]
     if new := sorted(set(node_ids) - {host["node_id"] for host in hosts}):
-        answer = post(client, "/v1/capacity/enable", {"node_ids": new, **(_LAPTOP_TERMS if runtime == REAL else {})})
+        answer = client.post("/v1/capacity/enable", {"node_ids": new, **(_LAPTOP_TERMS if runtime == REAL else {})})
         hosts += answer["items"]
     # Approval needs a running stack.
     awaits_approval = {one["node_id"] for one in client.pages("/v1/commands", kind="spec.allow", state="pending")}
@@ -106,7 +105,7 @@ def prepare(
         raise Unavailable(f"not ready within {_READY_S:.0f} s: {why_not_ready(waiting)}")
     if instances and not any(client.pages("/v1/instances", all=True)):
         for number in range(1, instances + 1):
-            post(client, "/v1/instances", {"name": f"demo-{number}", "image": "demo"})
+            client.post("/v1/instances", {"name": f"demo-{number}", "image": "demo"})
         watch(lambda: stopped() or not any(client.pages("/v1/instances", state="starting")), bool, until_s=until_s)
 
 

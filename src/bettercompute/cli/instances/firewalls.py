@@ -11,7 +11,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances import open_ports
-from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.changes import remove_each
 from bettercompute.cli.instances.options import given
 from bettercompute.cli.options import Api, Json, Why, Wide
 from bettercompute.cli.times import dated
@@ -46,7 +46,7 @@ def add(
       better-compute firewalls add admin --allow 'tcp/22@198.51.100.0/24=the office' --owner acme
     """
     request = given({"name": name, "title": title, "rules": _rules(allow), "description": description, "owner": owner})
-    firewall = post(ApiClient.from_environment(api), path_of(_PATH), request)
+    firewall = ApiClient.from_environment(api).post(path_of(_PATH), request)
     _print(firewall, json=json)
     if not json:
         output.note(f"next: better-compute instances set NAME --firewall {firewall['name']}")
@@ -155,7 +155,7 @@ def recover(
 ) -> None:
     """After a database restore, add a firewall again with its id and the newest rules that hosts report."""
     path = path_of(_PATH, firewall_id, "recover") + ("" if owner is None else "?" + urlencode({"owner": owner}))
-    _print_changed(post(ApiClient.from_environment(api), path, given({"name": name})), json=json)
+    _print_changed(ApiClient.from_environment(api).post(path, given({"name": name})), json=json)
 
 
 def _rules(typed: Sequence[str] | None) -> list[dict[str, str]] | None:

@@ -16,7 +16,6 @@ from bettercompute.capacity.images import check_file_name, check_url, without_qu
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances import image_file, image_upload
-from bettercompute.cli.instances.changes import post
 from bettercompute.cli.instances.checksum_files import Checksum
 from bettercompute.cli.instances.image_download import is_url, published_checksum
 from bettercompute.cli.instances.image_file import Expected, ImageFile
@@ -110,7 +109,7 @@ def refresh(client: ApiClient, image: Image) -> tuple[Literal["refreshed", "curr
         check_url(one)  # a stored path would name a file of this computer
     checksum = published_checksum(checksums_url, image=url)
     if checksum.hex in (source["published_hash"], source["rejected_hash"]):
-        checked = post(client, path_of("images", image["name"], "checked"), {"published_hash": checksum.hex})
+        checked = client.post(path_of("images", image["name"], "checked"), {"published_hash": checksum.hex})
         return "current" if checksum.hex == source["published_hash"] else "skipped", checked
     output.note(f"{image['name']}: downloading a new build from {urlsplit(url).netloc}")
     build = Build(
@@ -174,7 +173,7 @@ def _register(client: ApiClient, build: Build, file: ImageFile, terms: Mapping[s
     # These are no defaults when they are empty: they remove what the replaced image has.
     removable = ("title", "default_user", "os", "licences")
     stated = {name: value for name, value in request.items() if value or name in removable}
-    image: Image = post(client, "/v1/images", stated)
+    image: Image = client.post("/v1/images", stated)
     if image.get("was_rolled_back"):
         undo = f"refresh --back {build.name}" if image["previous_sha256"] else f"remove {build.name}"
         output.note(

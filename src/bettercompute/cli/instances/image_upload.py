@@ -14,7 +14,6 @@ from bettercompute.api_access.http_client import HttpError
 from bettercompute.api_access.patience import pauses
 from bettercompute.capacity.store_faults import BODY_BYTES_MAX, fault_of
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.instances.changes import post
 from bettercompute.cli.instances.image_download import failure_of, server_of
 from bettercompute.cli.instances.image_progress import progress
 from bettercompute.cli.waiting import retry
@@ -45,7 +44,7 @@ def check_storage(client: ApiClient, *, is_local_file: bool) -> None:
 def upload(client: ApiClient, file: IO[bytes], *, name: str, sha256: str, again: bool) -> str:
     """Store a file unless the storage has it, and return its URL for an image. `again` stores it in any case."""
     size_bytes = file.seek(0, os.SEEK_END)
-    begun = post(client, "/v1/image-uploads", {"sha256": sha256, "size_bytes": size_bytes, "again": again})
+    begun = client.post("/v1/image-uploads", {"sha256": sha256, "size_bytes": size_bytes, "again": again})
     if not begun["complete"]:
         path, sent = path_of("image-uploads", begun["upload_id"]), hashlib.sha256()
         file.seek(0)
@@ -56,18 +55,19 @@ def upload(client: ApiClient, file: IO[bytes], *, name: str, sha256: str, again:
                 advance(len(part))
         if sent.hexdigest() != sha256:
             raise refuse(Reason.BAD_REQUEST, "the file has changed during its upload: stop what writes to it")
-        _with_retries(lambda: client.post(f"{path}/complete", {}))
+        _with_retries(lambda: client.post(f"{path}/complete", {}, retry_s=0))
     url: str = begun["url"]
     return url
 
 
 def _with_retries(request: Callable[[], _Answer]) -> _Answer:
+    """Repeat a step that needs the storage. Its request to the API has no repeats of its own, which would multiply."""
     return retry(request, islice(pauses(until_s=math.inf, first_s=0.5, longest_s=15), _RETRIES_MAX), quiet=True)
 
 
 def _put(client: ApiClient, path: str, part: bytes) -> None:
     """Each attempt gets a new URL, because they expire."""
-    signed: dict[str, Any] = client.post(path, {"md5": hashlib.md5(part, usedforsecurity=False).hexdigest()})
+    signed: dict[str, Any] = client.post(path, {"md5": hashlib.md5(part, usedforsecurity=False).hexdigest()}, retry_s=0)
     server, target = server_of(signed["url"])
     try:
         with server.stream("PUT", target, file=part, headers=signed["headers"]) as answer:

@@ -17,7 +17,7 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import image_builds, labels, views
-from bettercompute.cli.instances.changes import post, remove_each, send_each
+from bettercompute.cli.instances.changes import remove_each, send_each
 from bettercompute.cli.instances.image_builds import Build, Image, every_image, has_copy
 from bettercompute.cli.instances.image_download import is_url
 from bettercompute.cli.instances.image_options import AddOptions
@@ -266,7 +266,7 @@ def publish(
     client = ApiClient.from_environment(api)
     described = {"name": name, "owner": owner, "title": title, "default_user": default_user, "cloud_init": cloud_init}
     terms = {"licences": _licences(licence), "from_customer": from_customer, "replace": replace}
-    image = post(client, path_of("images", backup, "publish"), given(described | terms))
+    image = client.post(path_of("images", backup, "publish"), given(described | terms))
     if json:
         output.print_json(image)
     else:
@@ -301,7 +301,7 @@ def refresh(
     client = ApiClient.from_environment(api)
     if back:
         images, exit_code = send_each(
-            list(dict.fromkeys(name or ())), lambda one: post(client, path_of("images", one, "rollback"), {})
+            list(dict.fromkeys(name or ())), lambda one: client.post(path_of("images", one, "rollback"), {})
         )
         for image in images:
             _print_build(image, "rolled-back", json=json)
@@ -478,7 +478,7 @@ def verify(
       better-compute images verify before-upgrade --wait 1h
     """
     client, request = ApiClient.from_environment(api), given({"node_id": node})
-    begun, exit_code = send_each(name, lambda one: post(client, path_of("images", one, "verify"), request))
+    begun, exit_code = send_each(name, lambda one: client.post(path_of("images", one, "verify"), request))
     until_s = deadline(wait)
     for before in begun:
         image = before

@@ -8,12 +8,12 @@ from typing import Annotated, Any
 
 import typer
 
-from bettercompute.cli import output
+from bettercompute.cli import output, selector_hints
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.drain_plans import print_forecast
 from bettercompute.cli.instances import options, views
-from bettercompute.cli.instances.changes import SETTLED, change, post, send_each
+from bettercompute.cli.instances.changes import SETTLED, change, send_each
 from bettercompute.cli.instances.options import Instances, Wait, expand, given
 from bettercompute.cli.options import Api, Json, Selector
 from bettercompute.cli.waiting import deadline, watch
@@ -89,7 +89,7 @@ def move(
     request = {"host_is_off": host_is_off} if cancel else wishes
     query = _query(skip_store_check and not cancel)
     sent, exit_code = send_each(
-        expand(instance), lambda one: post(client, path_of("instances", one, *action) + query, request)
+        expand(instance), lambda one: selector_hints.post(client, path_of("instances", one, *action) + query, request)
     )
     until_s = deadline(wait)
     for answer in () if json or cancel else sent:
@@ -126,7 +126,7 @@ def _manner(live: bool, no_live: bool) -> bool | None:
 
 def _preview_moves(client: ApiClient, names: Sequence[str], wishes: _Answer, *, json: bool) -> None:
     plans, exit_code = send_each(
-        names, lambda name: post(client, path_of("instances", name, "move", "preview"), wishes)
+        names, lambda name: selector_hints.post(client, path_of("instances", name, "move", "preview"), wishes)
     )
     for one in plans:
         if json:
@@ -233,7 +233,7 @@ def repair(
     request = given({"host_is_off": host_is_off, "node_id": node, "selector": selector, "image": image})
 
     def send(name: str, *, dry_run: bool) -> Any:
-        return post(client, path_of("instances", name, "repair"), request | {"dry_run": dry_run})
+        return selector_hints.post(client, path_of("instances", name, "repair"), request | {"dry_run": dry_run})
 
     if dry_run or should_prompt(yes=yes):
         plans, exit_code = send_each(names, lambda name: send(name, dry_run=True))
@@ -308,12 +308,12 @@ def drain(
     path = "/v1/capacity/drain" + _query(skip_store_check)
     asks = not dry_run and should_prompt(yes=yes)
     if asks:
-        forecast = post(client, path, request | {"dry_run": True})
+        forecast = selector_hints.post(client, path, request | {"dry_run": True})
         print_forecast(forecast)
         if forecast["instances"]:
             does = "shuts its guests down" if no_live else "moves its guests away"
             confirm(f"This disables {forecast['node_id']}, and {does} one after another.")
-    answer = post(client, path, request | {"dry_run": dry_run})
+    answer = selector_hints.post(client, path, request | {"dry_run": dry_run})
     node = answer["node_id"]
     if not (json or asks):
         print_forecast(answer)

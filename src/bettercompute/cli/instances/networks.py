@@ -9,10 +9,10 @@ from typing import Annotated, Any
 
 import typer
 
-from bettercompute.cli import output
+from bettercompute.cli import output, selector_hints
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances import labels, private_networks
-from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.changes import remove_each
 from bettercompute.cli.instances.options import NoWait, OverQuota, given, split
 from bettercompute.cli.instances.private_networks import Mtu, Owner, Private
 from bettercompute.cli.options import Api, Json, Wide
@@ -121,7 +121,7 @@ def add(
         "reserve": split(reserve),
     }
     with _or_private():
-        network = post(ApiClient.from_environment(api), "/v1/networks", given(request))
+        network = selector_hints.post(ApiClient.from_environment(api), "/v1/networks", given(request))
     if json:
         output.print_json(network)
         return

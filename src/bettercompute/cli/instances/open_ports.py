@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.instances.changes import post
 from bettercompute.errors import Refused
 
 __all__: list[str] = []
@@ -24,7 +23,7 @@ def preview(client: ApiClient, instance: str, request: Mapping[str, Any]) -> lis
         return []
     settings = {name: request[name] for name in (*_RULE_FIELDS, "ssh_host_only") if name in request}
     try:
-        change = post(client, "/v1/firewall-previews", {"instance": instance, **settings})
+        change = client.post("/v1/firewall-previews", {"instance": instance, **settings})
     except Refused:  # the request itself gets the same refusal, unless the server is older than this route
         return []
     # --ssh-host-only is meant to close port 22.

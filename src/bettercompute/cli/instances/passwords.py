@@ -9,7 +9,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances import options, system_notes
-from bettercompute.cli.instances.changes import change, post
+from bettercompute.cli.instances.changes import change
 from bettercompute.cli.instances.guest_files import read_password
 from bettercompute.cli.instances.options import Instance, Wait, given
 from bettercompute.cli.options import Api, Json
@@ -48,7 +48,7 @@ def with_password(
     client: ApiClient, instance: str, action: str, request: dict[str, Any], *, wait_ms: int | None, json: bool
 ) -> None:
     """Send a request whose answer has a password, and print that unless the caller has chosen it."""
-    answer = post(client, path_of("instances", instance, action), request)
+    answer = client.post(path_of("instances", instance, action), request)
     if "image" in request:
         system_notes.of_instances(client, [answer])
     is_chosen, user = "password" in request, answer.get("user") or "root"

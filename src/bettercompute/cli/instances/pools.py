@@ -11,7 +11,7 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.exit_codes import EXIT_FAILED
 from bettercompute.cli.instances import options
-from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.changes import remove_each
 from bettercompute.cli.instances.options import NoWait, given, split
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
@@ -50,7 +50,7 @@ def add(
     """
     client = ApiClient.from_environment(api)
     request = {"name": name, "agents": split(agent), "ceph_pool": ceph_pool, "size_bytes": size, "failover": failover}
-    name = post(client, "/v1/pools", request)["name"]
+    name = client.post("/v1/pools", request)["name"]
     found, added = _awaited_check(client, name), client.get(path_of("pools", name))
     _show(added if json else added | {"findings": []}, json=json)  # they follow, with those of the hosts
     for finding in found["findings"]:
@@ -110,7 +110,7 @@ def scan(name: _Name, api: Api = None, json: Json = False) -> None:
     """After a restore of the database, adopt what the storage agents have recorded. Repeat it if it fails."""
     client, path = ApiClient.from_environment(api), path_of("pools", name, "scan")
     found = watch(
-        lambda: post(client, path, {}), lambda one: one["scanned"] or one["message"], until_s=deadline(_CHECK_MS)
+        lambda: client.post(path, {}), lambda one: one["scanned"] or one["message"], until_s=deadline(_CHECK_MS)
     )
     if not found["scanned"]:
         why = output.one_line(found["message"]) or "it has many disks"
@@ -122,7 +122,7 @@ def scan(name: _Name, api: Api = None, json: Json = False) -> None:
 def check(name: _Name, api: Api = None, json: Json = False, wide: Wide = False) -> None:
     """Try a pool from each agent with throwaway keys, and check its hosts. Exits with 1 if something fails."""
     client = ApiClient.from_environment(api)
-    post(client, path_of("pools", name, "check"), {})
+    client.post(path_of("pools", name, "check"), {})
     found = _awaited_check(client, name)
     if json:
         output.print_json(found)
@@ -169,7 +169,7 @@ def pool(
         client.delete(path_of("capacity", node, "pools", name))
         output.print_done("node_id", node, f"no longer uses the pool {name}", json=json)
         return
-    host = post(client, path_of("capacity", node, "pools"), {"pool": name, "address": address})
+    host = client.post(path_of("capacity", node, "pools"), {"pool": name, "address": address})
     if json:
         output.print_json(host)
     else:

@@ -10,7 +10,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.instances.changes import post, send_each
+from bettercompute.cli.instances.changes import send_each
 from bettercompute.cli.instances.options import given
 from bettercompute.cli.instances.views import labels_of
 from bettercompute.cli.options import Api, Json
@@ -43,7 +43,7 @@ def add(
         raise typer.BadParameter("a private network has one range: give --range once, as in --range 10.0.0.0/24")
     within = next(iter(ranges), None)
     request = given({"name": name, "range": within, "owner": owner, "over_quota": over_quota or None, "mtu": mtu})
-    _print_changed(post(client, path_of(_PATH), {**request, **(labelled or {})}), owner=owner, json=json)
+    _print_changed(client.post(path_of(_PATH), {**request, **(labelled or {})}), owner=owner, json=json)
 
 
 def set_range(client: ApiClient, name: str, within: str, *, owner: str | None, json: bool) -> None:
@@ -59,7 +59,7 @@ def recover(
     json: Json = False,
 ) -> None:
     """After a database restore, bring a private network back with its id and the members that hosts report."""
-    network = post(ApiClient.from_environment(api), path_of(_PATH, network_id, "recover") + _query(owner), {})
+    network = ApiClient.from_environment(api).post(path_of(_PATH, network_id, "recover") + _query(owner), {})
     if json:
         output.print_json(network)
     else:

@@ -9,7 +9,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes
-from bettercompute.cli.instances.changes import SETTLED, change, confirmed, post
+from bettercompute.cli.instances.changes import SETTLED, change, confirmed
 from bettercompute.cli.instances.options import Instance, Instances, OverQuota, Wait, expand, given
 from bettercompute.cli.options import Api, Json
 
@@ -41,8 +41,8 @@ def snapshot(
     def send(one: str) -> Any:
         if remove is not None:
             return client.delete(path_of("instances", one, "snapshots", remove))
-        return post(
-            client, path_of("instances", one, "snapshots"), given({"name": name, "over_quota": over_quota or None})
+        return client.post(
+            path_of("instances", one, "snapshots"), given({"name": name, "over_quota": over_quota or None})
         )
 
     for found in change(client, expand(instance), send, wanted=SETTLED, wait_ms=wait, json=json):
@@ -73,12 +73,12 @@ def revert(
     client = ApiClient.from_environment(api)
     if cancel:
         path = path_of("instances", instance, "revert", "cancel")
-        change(client, [instance], lambda _: post(client, path, {}), wanted=SETTLED, wait_ms=wait, json=json)
+        change(client, [instance], lambda _: client.post(path, {}), wanted=SETTLED, wait_ms=wait, json=json)
         return
     change(
         client,
         confirmed(client, [instance], f"This erases what was written since snapshot {snapshot} in", yes=yes),
-        lambda one: post(client, path_of("instances", one, "revert"), {"snapshot": snapshot}),
+        lambda one: client.post(path_of("instances", one, "revert"), {"snapshot": snapshot}),
         wanted=SETTLED,
         wait_ms=wait,
         json=json,

@@ -8,7 +8,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.changes import remove_each
 from bettercompute.cli.instances.guest_files import read_ssh_keys
 from bettercompute.cli.instances.options import given
 from bettercompute.cli.options import Api, Json, Wide
@@ -38,7 +38,7 @@ def add(
       better-compute ssh-keys add ~/.ssh/id_ed25519.pub --name laptop --owner acme
     """
     request = {"public_key": "\n".join(read_ssh_keys([key], option="KEY") or ()), "name": name, "owner": owner}
-    saved = post(ApiClient.from_environment(api), path_of(_PATH), given(request))
+    saved = ApiClient.from_environment(api).post(path_of(_PATH), given(request))
     if json:
         output.print_json(saved)
     else:

@@ -13,7 +13,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.host_choices import read_option_file
-from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.changes import remove_each
 from bettercompute.cli.instances.options import NoWait, given
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.text.quantities import format_size
@@ -74,7 +74,7 @@ def add(
         "allow_overwrites": allow_overwrites,
         "default": default,
     }
-    store = post(ApiClient.from_environment(api), "/v1/stores", given(request))
+    store = ApiClient.from_environment(api).post("/v1/stores", given(request))
     _show(store, json=json)
     if store["url"].startswith("http:"):
         output.note("warning: a host uses http only with `allow_http = true` under [logs] of its configuration")
@@ -154,7 +154,7 @@ def scan(
     found: dict[str, Any] = {"adopted": [], "damaged": [], "skipped": {}, "locked": [], "image_copies": []}
     request: dict[str, Any] = {"after": "", "keys": {}}
     while request["after"] is not None:
-        page = post(client, path, request)
+        page = client.post(path, request)
         found["adopted"] += page["adopted"]
         found["damaged"] += page["damaged"]
         found["image_copies"] += page.get("image_copies", ())

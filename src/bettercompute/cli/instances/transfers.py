@@ -10,7 +10,7 @@ import typer
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes
-from bettercompute.cli.instances.changes import SETTLED, change, confirmed, post
+from bettercompute.cli.instances.changes import SETTLED, change, confirmed
 from bettercompute.cli.instances.options import Instances, OverQuota, Wait, expand, given
 from bettercompute.cli.options import Api, Json, Why
 from bettercompute.errors import Refused, Unavailable
@@ -48,7 +48,7 @@ def transfer(
     query = f"?{urlencode({'why': why})}" if why else ""
 
     def send(name: str) -> Any:
-        done = post(client, path_of("instances", name, "transfer") + query, request)
+        done = client.post(path_of("instances", name, "transfer") + query, request)
         if not json:
             output.note(_summary(done))
             if done["former_owner"] != done["instance"]["owner"]:

@@ -12,7 +12,7 @@ from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.instances import labels
-from bettercompute.cli.instances.changes import post, send_each
+from bettercompute.cli.instances.changes import send_each
 from bettercompute.cli.instances.options import NoWait, OverQuota, Wait, given, size
 from bettercompute.cli.instances.views import labels_of
 from bettercompute.cli.options import Api, Json, Wide
@@ -206,7 +206,7 @@ def undelete(
 
 def _send(path: str, request: dict[str, Any], *, wait_ms: int | None, api: str | None, json: bool) -> None:
     client = ApiClient.from_environment(api)
-    found = sent = post(client, path, request)
+    found = sent = client.post(path, request)
     if wait_ms is not None:
         target = _target(sent["volume_id"], sent["owner"])
         found = watch(lambda: client.get(target), lambda one: one["state"] in _LASTING, until_s=deadline(wait_ms))

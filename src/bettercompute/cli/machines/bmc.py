@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from bettercompute.cli import confirmation, node_names, output
-from bettercompute.cli.batch_run import Run, retry_unavailable
+from bettercompute.cli.batch_run import STOP_S, Run, retry_unavailable
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.machines.adding import read_password
 from bettercompute.cli.machines.workflows import which_machines
@@ -193,7 +193,9 @@ def console(machine: _Machine, api: Api = None, json: Json = False) -> None:
     except BaseException:
         # A BMC has one console, and the next viewer needs it.
         with contextlib.suppress(BetterComputeError):
-            client.post(path_of("commands", sent["command_id"], "cancel"), {"reason": "the console was left"})
+            client.post(
+                path_of("commands", sent["command_id"], "cancel"), {"reason": "the console was left"}, retry_s=STOP_S
+            )
         raise
     if failure := _conclude(name, command, json=json):
         output.fail(failure)

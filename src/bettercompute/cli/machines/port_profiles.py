@@ -9,7 +9,7 @@ import typer
 
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.instances.changes import post, remove_each
+from bettercompute.cli.instances.changes import remove_each
 from bettercompute.cli.json_arguments import read_object
 from bettercompute.cli.options import Api, Json, Wide
 
@@ -44,7 +44,7 @@ def add(
       better-compute machines port-profiles add leaf --to-boot boot.json --to-tenant tenant.json
     """
     request = {"name": name, "to_boot": _read(to_boot, "--to-boot"), "to_tenant": _read(to_tenant, "--to-tenant")}
-    profile = post(ApiClient.from_environment(api), "/v1/port-profiles", request | {"replace": replace})
+    profile = ApiClient.from_environment(api).post("/v1/port-profiles", request | {"replace": replace})
     _show(profile, json=json)
     if not json:
         values = "".join(f" --var {key}=VALUE" for key in profile["variables"] if key not in {"name", "mac", "tenant"})

@@ -9,13 +9,11 @@ from typing import Annotated, Any, Final
 import typer
 
 from bettercompute.cli import confirmation, node_names, output, rollouts
-from bettercompute.cli.batch_run import retry_unavailable
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.instances import guest_files
 from bettercompute.cli.instances.options import SshKeys, UserData, given
 from bettercompute.cli.options import Api, Json, Why
 from bettercompute.cli.rollout_watch import follow_own_rollout
-from bettercompute.system import system_world
 from bettercompute.text.quantities import format_size
 
 __all__ = ["deploy", "inspect", "which_machines", "wipe"]
@@ -318,8 +316,7 @@ def _begin(client: ApiClient, request: dict[str, Any], chosen: Sequence[dict[str
     names = {machine["name"]: [disk["id"] or "unnamed" for disk in machine["disks"]] for machine in chosen}
     if disks := {name: ids for name, ids in names.items() if ids}:
         shown["disks_by_machine"] = disks
-    key = system_world().ids.uuid7()
-    answer = retry_unavailable(lambda: client.post(_PATH, shown, idempotency_key=key))
+    answer = client.post(_PATH, shown)
     rollout: dict[str, Any] = answer["rollout"]
     return rollout
 

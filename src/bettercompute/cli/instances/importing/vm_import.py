@@ -19,7 +19,7 @@ from bettercompute.cli.disk_copy import copy_disk, copy_uefi_variables
 from bettercompute.cli.disk_sources import SourceDisk
 from bettercompute.cli.exit_codes import exit_code_of
 from bettercompute.cli.instances import transfers, views
-from bettercompute.cli.instances.changes import SETTLED, post, wait_for_each
+from bettercompute.cli.instances.changes import SETTLED, wait_for_each
 from bettercompute.cli.instances.importing import cutover, records
 from bettercompute.cli.instances.importing.choices import Choices, source_named
 from bettercompute.cli.instances.importing.outcomes import Outcome, Progress
@@ -144,7 +144,7 @@ class VmImport:
         """Ask the API for the instance. If anything is refused, nothing is reserved."""
 
         def ask(*, dry_run: bool) -> Instance:
-            instance: Instance = post(self._client, "/v1/imports", {**request, "dry_run": dry_run})
+            instance: Instance = self._client.post("/v1/imports", {**request, "dry_run": dry_run})
             return instance
 
         if record.was_switched and not self._settings.again and not ask(dry_run=True)["existed"]:
@@ -253,10 +253,10 @@ class VmImport:
 
     def _finish(self, instance_id: str, *, is_off: Callable[[], bool]) -> Instance:
         def request() -> Instance:
-            # The API may have been down for minutes.
+            # The API may have been down for minutes, so the client must not repeat the request without this check.
             if not is_off():
                 raise conflict(Code.CHANGED_MEANWHILE, "it was started again", "shut it down")
-            finished: Instance = self._client.post(path_of("imports", instance_id, "finish"), {})
+            finished: Instance = self._client.post(path_of("imports", instance_id, "finish"), {}, retry_s=0)
             return finished
 
         return retry(request, pauses(until_s=deadline(_FINISH_MS)))
