@@ -51,9 +51,11 @@ def await_daemons(stack, version):
 
 def as_released(holdings, sold):
     """Leave out what volumes and allocations have gained since: fields, and an option in the line for Docker."""
-    for holder in (*holdings["instances"], *holdings["images"]):
-        for volume in holder.get("volumes", ()):
-            assert volume.pop("standalone") is False
+    for area in ("instances", "images"):
+        for holder, before in zip(holdings[area], sold[area], strict=True):
+            for volume, released in zip(holder["volumes"], before["volumes"], strict=True):
+                if "standalone" not in released:
+                    assert volume.pop("standalone") is False
     for booking, before in zip(holdings["bookings"], sold["bookings"], strict=True):
         for allocation, released in zip(booking["allocations"], before["allocations"], strict=True):
             for name in allocation.keys() - released.keys():

@@ -1,65 +1,47 @@
 """The samples of what releases store open whole. No test needs the git history, a valid certificate or the date."""
 
-import asyncio
 import json
 import re
-import shutil
 import subprocess
 import tarfile
-from dataclasses import replace
 from datetime import timedelta
 from decimal import Decimal
 
 import pytest
 
 from bettercompute.billing import charges
-from bettercompute.capacity import backup_chains, backup_manifests
+from bettercompute.capacity import backup_manifests
 from bettercompute.controllers.ledger import LedgerController
 from bettercompute.daemon.devices import records as device_records
 from bettercompute.daemon.devices import rules
-from bettercompute.daemon.instance_settings import InstancesSettings
-from bettercompute.daemon.instances.disks import FileDisks
 from bettercompute.daemon.instances.files import pretended_ports
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.daemon.instances.records import FileRecords
-from bettercompute.daemon.log_sources import LogsSettings
 from bettercompute.pki.keyfiles import KeyFolder
-from bettercompute.protocol import messages
-from bettercompute.protocol.references import BACKUP_PREFIX
-from bettercompute.server import backup_file
 from bettercompute.server.dev_store import dev_store
 from bettercompute.services.instances import metering
-from bettercompute.services.secrets.backups import BackupSecrets
 from bettercompute.services.secrets.sealing import SecretKeyFile
 from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.services.store_addresses import Signer
 from bettercompute.store import (
     backups,
     bookings,
     customers,
-    dumps,
-    images,
     instances,
     intervals,
     ledger,
     machines,
-    migrations,
-    stores,
 )
-from bettercompute.store.database import Database
 from bettercompute.testing.postgres import freeze_clock
-from tests import nginx_store
 from tests.archives import extract
 from tests.e2e.in_process import WORLD
-from tests.hosts.backed_up import hash_of
 from tests.hosts.machine import need
 from tests.released import chain_samples, history, samples
+from tests.released.opening import LOOPBACK, clone_of, hash_of_qcow2, real_clones, upgrade_whole
 from tests.unit.api.conftest import clients, context
-from tests.unit.server.restoring import ask, configured, restore
+from tests.unit.server.restoring import configured, restore
 
 __all__ = ["clients", "context"]
 
-LOOPBACK = LogsSettings(allow_http=True, allow_networks=("127.0.0.1/32",))
 RECOVERY_PAGE = history.HERE.parents[1] / "docs/vms/backup-recovery.md"
 BEFORE_THE_LEDGER = "86837233"
 
@@ -92,28 +74,8 @@ def dsn(restored):
 
 
 def test_migrations_keep_every_value(sample, empty_dsn):
-    with backup_file.open_backup(sample / "fleet.backup") as backup, backup.stream(backup_file.DATABASE) as dump:
-        facts = asyncio.run(dumps.inspect(empty_dsn))
-        dumps.load(empty_dsn, dump, dumped_by=backup.manifest["postgresql"], into=facts)
-    tables = ask(
-        empty_dsn,
-        "SELECT table_name, string_agg(quote_ident(column_name), ',') FROM information_schema.columns"
-        " WHERE table_schema = 'public' GROUP BY 1",
-    )
-
-    def values():
-        return {
-            (name, *row)
-            for name, columns in tables
-            for row in ask(empty_dsn, f"SELECT ROW({columns})::text FROM {name}")
-        }
-
-    before = values()
     filled = {"backups", "ledger_lines", "ledger_totals"} if (sample / "ledger.json").exists() else {"store_files"}
-    assert {table for table, _ in before} >= {*samples.LASTING, "secrets", "usage", "workflows", *filled}
-    asyncio.run(migrations.migrate(empty_dsn))
-    assert asyncio.run(migrations.status(empty_dsn)).pending == ()
-    assert not before - values()
+    assert upgrade_whole(sample, empty_dsn) >= {*samples.LASTING, "secrets", "usage", "workflows", *filled}
 
 
 async def test_a_machine_has_its_tenant_and_the_password_of_its_bmc(sample, restored, database):
@@ -158,28 +120,6 @@ async def test_the_ledger_counts_what_was_sold_from_the_upgrade_on(sample, sold,
     assert held.gpus == len(sold["bookings"]["allocations"][0]["device_ids"])
 
 
-async def clone_of(name, disks, *, store, restored, database):
-    """Make the disks of a backup as a host does, with the keys and addresses that the control plane gives it."""
-    keys = SecretStore(SecretKeyFile(KeyFolder(restored.pki_path)))
-
-    async def signer_of(_name):
-        login = store.authorization and await keys.value(database, name=store.authorization.removeprefix("secret://"))
-        return store, Signer(store, login or b"", now_ms=WORLD.clock.now_ms())
-
-    async def secret(ref):
-        if not ref.startswith(BACKUP_PREFIX):
-            return b""
-        answers = BackupSecrets(database, keys=keys, signer_of=signer_of)
-        return (await answers.for_reader(ref, [backup_chains.id_in(image.url)])).SerializeToString()
-
-    image = (await images.get(database, name)).in_store(store)
-    clone = messages.InstanceSpec(
-        allocation_id=name, image=image.message, root_disk_bytes=image.disk_bytes, volumes=image.volumes
-    )
-    await disks.fetch(clone, secret)
-    return [disk.path for disk in await disks.prepare(clone, Seed())][:2]
-
-
 async def test_a_clone_is_made_from_the_backup(sample, restored, database):
     ports = pretended_ports(sample / "other-host", clock=WORLD.clock, boot_id="later", downloads=lambda: LOOPBACK)
     async with dev_store(sample) as section:
@@ -210,31 +150,13 @@ async def test_closed_days_keep_their_lines_and_the_month_ends_at_its_cap(sample
     assert sum(Decimal(line["amount"]) for line in month if line["item"] == "small") == Decimal(samples.MONTHLY_CAP)
 
 
-def hash_of_qcow2(disk):
-    subprocess.run(["qemu-img", "convert", "-f", "qcow2", "-O", "raw", disk, raw := f"{disk}.raw"], check=True)
-    return hash_of(raw)
+# bcd runs on asyncio's loop, and this folder's tests on uvloop
 
 
 @with_chain
 def test_each_backup_of_a_chain_restores(sample, restored):
-    need("age", "zstd", "qemu-img", "nbdcopy")
     hashes = json.loads((sample / "hashes.json").read_bytes())
-    settings = InstancesSettings(folder=sample / "host")
-    disks = FileDisks(settings, downloads=lambda: LOOPBACK, keeps_trash=bool, clock=WORLD.clock)
-
-    async def restore_each(url):
-        database = await Database.open(restored.database.dsn, dice=WORLD.dice, application_name="tests")
-        try:
-            store = replace(await stores.named(database, chain_samples.STORE, configured=None), url=url)
-            return {
-                one: await clone_of(one, disks, store=store, restored=restored, database=database) for one in hashes
-            }
-        finally:
-            await database.close()
-
-    with nginx_store.of_the_manual(sample / "nginx", signed=True) as nginx:
-        shutil.copytree(sample / "backups", nginx.path(nginx.url), dirs_exist_ok=True)
-        made = asyncio.run(restore_each(nginx.url))  # bcd runs on asyncio's loop, and this folder's tests on uvloop
+    made = real_clones(sample, restored, {name: {} for name in hashes})
     assert {name: list(map(hash_of_qcow2, paths)) for name, paths in made.items()} == hashes
 
 

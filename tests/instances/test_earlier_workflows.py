@@ -1,4 +1,4 @@
-"""Work that 0.3.0 has begun finishes after an upgrade, from the rows that it has stored at each step."""
+"""Work that a release has begun finishes after an upgrade, from the rows that it has stored at each step."""
 
 from dataclasses import replace
 
@@ -28,8 +28,9 @@ QUICK = ("backup copying-begun", "cold arriving", "live copying", "assign waitin
 
 
 @pytest.mark.parametrize("is_quick", [True, pytest.param(False, marks=pytest.mark.long)])
-async def test_work_of_0_3_0_finishes_from_each_step(shop, site, is_quick):
-    recorded = workflow_samples.read("f3b44135")
+@pytest.mark.parametrize("release", workflow_samples.RELEASES)
+async def test_work_of_a_release_finishes_from_each_step(shop, site, release, is_quick):
+    recorded = workflow_samples.read(release)
     assert {name.split()[0] for name in recorded["samples"]} == OUTCOMES.keys()
     await shop.turn_to(recorded["now_ms"])
     for name in QUICK if is_quick else sorted(recorded["samples"].keys() - QUICK):

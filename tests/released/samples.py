@@ -11,6 +11,7 @@ import json
 import sys
 import tarfile
 import tempfile
+import time
 from functools import partial
 from pathlib import Path
 
@@ -122,6 +123,8 @@ def pack(path, files, *, folders):
 
 
 def write_sample(release, folder):
+    if time.gmtime().tm_mday <= 3:
+        sys.exit("error: the three closed days must count towards this month's cap: run this on the 4th or later")
     earlier = Earlier(history.unpack(release, folder / "source"), folder / "dev")
     with earlier_stack(earlier, *STACK) as stack:
         run = partial(earlier.run, stack)

@@ -13,8 +13,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from bettercompute.controllers import instance_workflows
 from bettercompute.controllers.backup_checks import BackupChecksController
-from bettercompute.controllers.instance_workflows import InstanceWorkflowsController
 from bettercompute.daemon.instances.handover import KEPT, RELEASED
 from tests.instances.address_site import served, site
 from tests.instances.shop import api_context, context, folder, shop, store
@@ -22,6 +22,7 @@ from tests.instances.shop import api_context, context, folder, shop, store
 __all__ = ["api_context", "context", "folder", "served", "shop", "site", "store"]
 
 FOLDER = Path(__file__).parent / "workflows"
+RELEASES = sorted(path.name.removesuffix(".json.xz") for path in FOLDER.glob("*.json.xz"))
 # These hold or need keys, of which each test has its own.
 LEFT_OUT = ("api_tokens", "node_certs", "secrets", "trust_bundles", "trust_keys", "schema_migrations")
 LIVE, COLD = ("POST", "instances/web/move", {"live": True}), ("POST", "instances/web/move", {"live": False})
@@ -109,8 +110,10 @@ async def record(shop, served, monkeypatch):
         await keep()
         return more
 
-    samples, step, before = {}, InstanceWorkflowsController._step, await dump(shop.database)
-    monkeypatch.setattr(InstanceWorkflowsController, "_step", step_and_keep)
+    # In 0.3.0 the controller itself takes the steps.
+    loop = getattr(instance_workflows, "WorkflowLoop", instance_workflows.InstanceWorkflowsController)
+    samples, step, before = {}, loop._step, await dump(shop.database)
+    monkeypatch.setattr(loop, "_step", step_and_keep)
     for name, requests in REQUESTS.items():  # noqa: B007 - `keep` reads it
         await load(shop.database, before)
         for request in requests:
