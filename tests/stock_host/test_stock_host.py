@@ -115,7 +115,10 @@ def test_upgrade_under_running_guests(bare_lab):
     assert re.fullmatch(r"[0-9a-f-]{36}", uuid)
     guest.run("ping -i 0.5 192.0.2.1 >/pings 2>&1 </dev/null &")
 
+    daemon = lab.ssh(main_process := "systemctl show --property MainPID --value bcd")
     lab.install_package(builds.packages())
+    # Just after a release, both packages have the same version.
+    until(lambda: lab.ssh(main_process) != daemon, what="the end of the old bcd")
     until(lambda: (lab.node()["session"] or {}).get("daemon_version") == __version__, what="the new bcd")
     # Once a change has been applied, the new daemon has been through its guests and has loaded its rules.
     lab.run("instances", "set", guest.name, "--allow", "tcp/80", *WAIT)
