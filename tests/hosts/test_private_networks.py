@@ -373,6 +373,8 @@ async def test_unknown_unicast_is_limited_like_a_broadcast_and_known_unicast_is_
         while counted(web.tap, "rx") < taken + frames:
             assert time.monotonic() < began + PATIENCE_S
         sent = counted("bcvx000007", "tx") - before
+        # Each kind has a burst of 400, of which the guests' own ARP and IPv6 may have used a few.
+        assert sent >= 380, f"frames to {mac_address} are dropped below the limit"
         return sent < frames * 0.99 and sent <= 420 + 200 * (time.monotonic() - began)
 
     assert not is_limited("52550a000003")

@@ -392,7 +392,8 @@ def test_messages_of_one_turn_share_a_frame():
     data = wire.server.output(1 << 16)
     # One HEADERS, one DATA.
     assert len(data) < 50 * 10 + 9 + 9 + 120
-    wire.answers += wire.client.receive_data(data)
+    frames = [event.data for event in wire.client.receive_data(data) if isinstance(event, DataReceived)]
+    assert frames == [b"\x00\x00\x00\x00\x05small" * 50]
 
 
 def test_an_orderly_goaway_lets_calls_finish_at_the_client():
