@@ -123,7 +123,7 @@ def template(*, with_keys: bool = False, root: HostRoot | None = None) -> bytes:
             is_ours = any(target["architecture"] == "x86_64" for target in found["targets"])
             features = {"secure-boot", "enrolled-keys"} & set(found["features"])
             is_wanted = is_ours and "uefi" in found["interface-types"] and len(features) == (2 if with_keys else 0)
-            file = top / found["mapping"]["nvram-template"]["filename"].lstrip("/")
+            file: Path = top / found["mapping"]["nvram-template"]["filename"].lstrip("/")
             # Not one in a qcow2 file, which libvirt does not choose for a domain that names a raw one.
             if is_wanted and _is_store(store := file.read_bytes()):
                 return store
