@@ -86,7 +86,7 @@ release: terminal  ## a new dist/: that wheel, the archive of bcd, .deb and .rpm
 	$(BIN)/python packaging/build-shop-modules
 	cd dist && sha256sum -- * > SHA256SUMS
 
-release-check: $(VENV)/.dev build/packaged/.dev  ## all that a release must pass; it goes on where it stopped. ONLY= some steps; LIST=1 shows them; needs root
+release-check: $(VENV)/.dev  ## all that a release must pass; it goes on where it stopped. ONLY= some steps; LIST=1 shows all; SINCE= an earlier commit that counts; needs root
 	@PATH="$$PATH:$(CURDIR)/build/programs/bin" $(BIN)/python -m tests.release_check $(if $(LIST),--list) $(addprefix --only ,$(ONLY)) $(addprefix --since ,$(SINCE)) $(addprefix --records ,$(RECORDS))
 
 test: $(VENV)/.dev $(VENV)/.terminal  ## the tests that run in process, and a smoke test of each capability: 5 minutes on 2 cores

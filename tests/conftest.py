@@ -27,7 +27,7 @@ from tests.failures import (  # noqa: F401 - pytest finds them here
     pytest_sessionstart,
     pytest_timeout_set_timer,
 )
-from tests.home import pytest_configure  # noqa: F401
+from tests.home import no_installation, pytest_configure  # noqa: F401
 from tests.schedule import pytest_collection_modifyitems  # noqa: F401
 from tests.sim import totals
 from tests.suites import left_out, pytest_addoption, pytest_ignore_collect  # noqa: F401

@@ -8,6 +8,12 @@ from pathlib import Path
 
 import pytest
 
+# Where the programs look when no configuration is named.
+INSTALLED = {
+    "/etc/better-compute/config.toml": ("cli.config_file.INSTALLED", "api_access.profile._INSTALLED"),
+    "/etc/bcd/config.toml": ("cli.bcd.DEFAULT_CONFIG", "daemon.launcher.DEFAULT_CONFIG", "daemon.config.DEFAULT_PATH"),
+}
+
 
 def pytest_configure(config: pytest.Config) -> None:
     home = Path.home()
@@ -28,3 +34,13 @@ def pytest_configure(config: pytest.Config) -> None:
     own = tempfile.TemporaryDirectory(prefix="bc-home-", ignore_cleanup_errors=True)
     config.add_cleanup(own.cleanup)
     os.environ["HOME"] = own.name
+
+
+@pytest.fixture(autouse=True, scope="session")
+def no_installation():
+    """Keep commands that run in this process away from a server or a node that is installed on this machine."""
+    with pytest.MonkeyPatch.context() as patch:
+        for file, names in INSTALLED.items():
+            for name in names if Path(file).parent.exists() else ():
+                patch.setattr(f"bettercompute.{name}", Path(f"{Path.home()}{file}"))
+        yield

@@ -56,7 +56,8 @@ class Check:
         self.commit = git("rev-parse", "HEAD")
         commits = [self.commit]
         if since:
-            if (first := git("rev-parse", "--verify", f"{since}^{{commit}}")) != git("merge-base", since, "HEAD"):
+            first = git("rev-parse", "--revs-only", f"{since}^{{commit}}")
+            if first not in git("rev-list", "HEAD").split():
                 sys.exit(f"error: SINCE={since} is not in the history of this commit: name an earlier commit")
             commits = [*git("rev-list", f"{first}..HEAD").split(), first]
         self.folders = [records.resolve() / commit for commit in commits]
@@ -83,7 +84,7 @@ class Check:
         before = resuming.read(own_tests)
         say(f"--- {step.name}: {step.command}")
         try:
-            code = subprocess.run(command, env=_environment(), stdin=subprocess.DEVNULL, check=False).returncode
+            code = _run_to_its_end(command)
         finally:
             if not self._is_unchanged():
                 if own_tests.exists():
@@ -114,11 +115,21 @@ class Check:
         return "open"
 
 
+def _run_to_its_end(command):
+    """Ctrl-C reaches the step too. It needs time to stop its servers, or the next run would meet them."""
+    with subprocess.Popen(command, env=_environment(), stdin=subprocess.DEVNULL) as process:
+        try:
+            return process.wait()
+        finally:
+            process.wait()
+
+
 def _environment():
     """No setting of the caller may narrow a step, which would then count as passed."""
-    of_make = ("MAKEFLAGS", "MAKELEVEL", "MFLAGS", "ONLY", "SLICE", "TARGET", "QUICK", "REPEATS", "PACKAGED")
+    of_make = ("MAKEFLAGS", "MAKELEVEL", "MFLAGS", "ONLY", "SLICE", "TARGET", "QUICK", "REPEATS")
     narrowing = {*of_make, "AS", "SUITE", "PYTEST_ARGS", "PYTEST_ADDOPTS", "BC_TEST_ROUND"}
-    return {name: value for name, value in os.environ.items() if name not in narrowing} | {"BC_TEST_STRICT": "1"}
+    demanded = {"BC_TEST_STRICT": "1", "PACKAGED": "build/packaged"}
+    return {name: value for name, value in os.environ.items() if name not in narrowing} | demanded
 
 
 def git(*arguments):

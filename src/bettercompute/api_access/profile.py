@@ -34,6 +34,7 @@ _MISNAMED_KEYS: Final[Mapping[str, str]] = {
     "ca_cert": "ca_file",
     "ssl_cert_file": "ca_file",
 }
+_INSTALLED = Path("/etc/better-compute/config.toml")
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +88,7 @@ def _local_server(variables: Mapping[str, str]) -> Access | None:
     """Return the access to the service that is installed on this machine, or by this user."""
     from bettercompute.api_access import local_server
 
-    for config in (Path("/etc/better-compute/config.toml"), file_path(variables).with_name("config.toml")):
+    for config in (_INSTALLED, file_path(variables).with_name("config.toml")):
         if found := local_server.find(config):
             return Access(*found)
     return None

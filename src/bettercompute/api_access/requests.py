@@ -58,7 +58,7 @@ def path_of(*parts: str) -> str:
         # have one: its routes take the rest of the path.
         has_stray_slash = "/" in part and parts[:position] != ("customers",)
         if not part or has_stray_slash or {".", ".."} & set(part.split("/")) or not part.isprintable():
-            raise _refuse(f"{part!a} is not an id")
+            raise _refuse(f"{part!a} is not an id or a name: give one that has no slash, and more than dots")
     return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 
 

@@ -92,7 +92,7 @@ async def test_the_command_line_repeats_a_limited_request_until_its_timeout(monk
     try:
         with contextlib.closing(client.ApiClient(address=server.url, token="greedy")) as command_line:
             with pytest.raises(Unavailable, match="the limit for one caller"):
-                await asyncio.to_thread(command_line.post, "/v1/commands", {})
+                await asyncio.to_thread(command_line.post, "/v1/commands", {}, retry_s=0)
             assert await asyncio.to_thread(command_line.post, "/v1/commands", {}) == {}
     finally:
         await server.stop()

@@ -86,6 +86,8 @@ def test_an_earlier_commit_counts_only_on_request_and_hides_no_failure(check, ca
     assert check("--since", first, fault="fail b") == (1, "b")
     commit()
     assert check("--since", first) == (0, "b")
+    with pytest.raises(SystemExit, match="SINCE=nope is not in the history"):
+        check("--since", "nope")
 
 
 def test_what_ran_on_a_changed_checkout_does_not_count(check):
