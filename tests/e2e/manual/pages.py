@@ -137,7 +137,10 @@ EXCEPTIONS = {
     ("integrations.md", "ansible-playbook"): "needs an SSH server; test_integrations.py has one",
     ("integrations.md", "--follow"): "does not end; test_integrations.py runs it",
     ("joining.md", "bcd join # on the machine"): "needs Debian 13; `make test-tpm` joins with a TPM",
-    ("releasing.md", "release"): "runs the tests themselves; test_release_check.py tries it on a small project",
+    **{
+        ("releasing.md", words): "runs the tests themselves; test_release_check.py tries it on a small project"
+        for words in (".ci/run", "# go on", "LIST=1", "ONLY=tpm", "ONLY=quick", "SINCE=")
+    },
     ("scripts.md", "apt-get"): "changes the host",
     ("switches.md", "site.httpProxy"): "needs a switch",
     ("testing.md", "SEED=1..200"): "tests/sim/test_seeds.py runs as many seeds",
