@@ -8,6 +8,8 @@ may run the same controller at the same time.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -25,6 +27,8 @@ LAST_BACKOFF_MS = 30_000
 PAUSE_BETWEEN_BATCHES_MS = 10
 # A run consists of a few short statements. A longer run is blocked by a lock or by a dead connection.
 RUN_TIMEOUT_MS = 60_000
+# The least time between the starts of two runs. It is short because each wave of a rollout may wait for it.
+POKE_GAP_MS = 10
 
 
 class Controller(Protocol):
@@ -55,18 +59,23 @@ class ControllerLoop:
         self.last_error: str | None = None
         self._world = world
         self._poked = asyncio.Event()
+        self._gap_ms = math.inf
+        """The shortest gap of the pokes since the last run began."""
         self._backoff_ms = 0
 
-    def poke(self) -> None:
-        """Request a run as soon as the current one has ended."""
-        self._poked.set()
+    def poke(self, *, gap_ms: int = POKE_GAP_MS) -> None:
+        """Request a run, no sooner than `gap_ms` after the last one began. All requests until then share that run."""
+        if gap_ms < self._gap_ms:
+            self._gap_ms = gap_ms
+            self._poked.set()
 
     async def run(self) -> None:
         """Run for ever. After an error, log it and wait before the next run."""
         while True:
-            self._poked.clear()
+            self._gap_ms = math.inf
+            began_s = asyncio.get_running_loop().time()
             more = await self.once()
-            await self._pause(more=more)
+            await self._pause(more=more, began_s=began_s)
 
     async def once(self) -> bool:
         """Run the controller once. Return whether to run again at once."""
@@ -91,17 +100,18 @@ class ControllerLoop:
         self._backoff_ms = min(LAST_BACKOFF_MS, max(FIRST_BACKOFF_MS, self._backoff_ms * 2))
         log.warning("controller run failed", controller=self.controller.name, error=error, backoff_ms=self._backoff_ms)
 
-    async def _pause(self, *, more: bool) -> None:
+    async def _pause(self, *, more: bool, began_s: float) -> None:
         if self._backoff_ms:
             # Jitter keeps the workers of a cluster from retrying at the same time. A poke does not shorten this delay.
             await asyncio.sleep(self._world.dice.uniform(self._backoff_ms / 2, self._backoff_ms) / 1000)
             return
         pause_ms = PAUSE_BETWEEN_BATCHES_MS if more else self.controller.interval_ms
-        try:
-            async with asyncio.timeout(pause_ms / 1000):
-                await self._poked.wait()
-        except TimeoutError:
-            return
+        due_s = asyncio.get_running_loop().time() + pause_ms / 1000
+        with contextlib.suppress(TimeoutError):
+            while True:  # each poke may bring the run forward
+                self._poked.clear()
+                async with asyncio.timeout_at(min(due_s, began_s + self._gap_ms / 1000)):
+                    await self._poked.wait()
 
 
 class ControllerSet:
@@ -122,8 +132,8 @@ class ControllerSet:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks = []
 
-    def poke(self, name: str) -> None:
+    def poke(self, name: str, *, gap_ms: int = POKE_GAP_MS) -> None:
         """Request a run of one controller. An unknown name is ignored."""
         loop = self.loops.get(name)
         if loop is not None:
-            loop.poke()
+            loop.poke(gap_ms=gap_ms)

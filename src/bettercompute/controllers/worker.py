@@ -8,6 +8,7 @@ from cryptography import x509
 from prometheus_client import CollectorRegistry
 
 import bettercompute
+from bettercompute import telemetry
 from bettercompute.controllers import (
     attestation,
     bmcs,
@@ -30,7 +31,7 @@ from bettercompute.controllers.instances import InstancesController
 from bettercompute.controllers.inventory_labels import InventoryLabelsController
 from bettercompute.controllers.ledger import LedgerController, SuspensionsController, TrafficController
 from bettercompute.controllers.liveness import LivenessController
-from bettercompute.controllers.loop import Controller, ControllerSet
+from bettercompute.controllers.loop import POKE_GAP_MS, Controller, ControllerSet
 from bettercompute.controllers.node_spec import NodeSpecController
 from bettercompute.controllers.outbox import OutboxController
 from bettercompute.controllers.pools import PoolsController
@@ -44,6 +45,22 @@ from bettercompute.store.database import Database
 from bettercompute.store.notifications import NotificationListener
 from bettercompute.store.signing import Signing
 from bettercompute.world import World
+
+# The controllers that wait for events. An event without a row in `_CONCERNED` wakes them all.
+_WAITING = (rollouts.NAME, instance_workflows.NAME, bmcs.NAME, pools.NAME, attestation.NAME)
+# The controllers that an event concerns, by its type or else by the type's first word.
+_CONCERNED: Mapping[str, tuple[str, ...]] = {
+    "command": _WAITING,
+    telemetry.EVENT_NODE_JOINED: (rollouts.NAME,),
+    telemetry.EVENT_NODE_CONNECTED: (rollouts.NAME,),
+    **dict.fromkeys(("node", "instance", "volume"), (rollouts.NAME, instance_workflows.NAME, pools.NAME)),
+    **dict.fromkeys(("rollout", "machine"), (rollouts.NAME, instance_workflows.NAME, bmcs.NAME)),
+    **dict.fromkeys(("address", "approval", "booking", "cluster"), (rollouts.NAME, instance_workflows.NAME)),
+    **dict.fromkeys(("backup", "customer", "ledger", "plan", "prices", "reverse-dns", "traffic"), ()),
+}
+# A whole fleet may come or go at once, and then the gateways need the database more than the controllers do.
+_HERD_EVENTS = (telemetry.EVENT_NODE_JOINED, telemetry.EVENT_NODE_CONNECTED, telemetry.EVENT_NODE_DISCONNECTED)
+_HERD_GAP_MS = 500
 
 
 class Worker:
@@ -116,8 +133,8 @@ class Worker:
             database,
             application_name=f"{holder} controllers {bettercompute.__version__}",  # `doctor` lists processes by it
             channels={
-                channels.OUTBOX: lambda _: self._poke_for_events(),
-                channels.NODES: lambda _: self._poke_specs(),
+                channels.OUTBOX: self._poke_for_events,
+                channels.NODES: lambda _: self.controllers.poke(node_spec.NAME, gap_ms=_HERD_GAP_MS),
                 channels.HOST_REPORTS: lambda _: self.controllers.poke(attestation.NAME),
                 channels.CAPACITY: lambda _: self.controllers.poke(instances.NAME),
                 channels.POOLS: lambda _: self.controllers.poke(pools.NAME),
@@ -139,18 +156,13 @@ class Worker:
             await self._fleet_metrics.resign()
 
     def _poke_all(self) -> None:
-        self._poke_for_events()
-        self._poke_specs()
+        self._poke_for_events(channels.ANY)
+        self.controllers.poke(node_spec.NAME)
         self.controllers.poke(instances.NAME)
 
-    def _poke_specs(self) -> None:
-        self.controllers.poke(node_spec.NAME)
-
-    def _poke_for_events(self) -> None:
-        """Wake the outbox controller for new events, and the controllers that wait for commands to finish."""
-        self.controllers.poke(outbox.NAME)
-        self.controllers.poke(rollouts.NAME)
-        self.controllers.poke(instance_workflows.NAME)
-        self.controllers.poke(bmcs.NAME)
-        self.controllers.poke(pools.NAME)
-        self.controllers.poke(attestation.NAME)
+    def _poke_for_events(self, payload: str) -> None:
+        """Wake the outbox controller, and the controllers that these types of events concern."""
+        for event_type in sorted(channels.names(payload) or [channels.ANY]):
+            concerned = _CONCERNED.get(event_type, _CONCERNED.get(event_type.partition(".")[0], _WAITING))
+            for name in (outbox.NAME, *concerned):
+                self.controllers.poke(name, gap_ms=_HERD_GAP_MS if event_type in _HERD_EVENTS else POKE_GAP_MS)

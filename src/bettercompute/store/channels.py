@@ -12,7 +12,7 @@ DISPATCH = "bc_dispatch"
 SPECS = "bc_specs"
 # A certificate was revoked, or a node was locked, unlocked or revoked. Payload: node ids, or `*`.
 REVOCATIONS = "bc_revocations"
-# Outbox rows were committed and need a position. No payload.
+# Outbox rows were committed and need a position. Payload: the types of their events. An empty one stands for any type.
 OUTBOX = "bc_outbox"
 # Positions were assigned, so readers can continue. Payload: the last position.
 STREAM = "bc_stream"

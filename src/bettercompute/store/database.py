@@ -20,7 +20,7 @@ from bettercompute.store.clock import SteadyTime
 from bettercompute.store.connect import CLIENT_GRACE_MS, CheckedConnection, connect_to_primary
 from bettercompute.store.errors import Conflict, translate_errors
 from bettercompute.store.limits import NO_LIMITS, RoleLimits
-from bettercompute.store.statements import statements
+from bettercompute.store.statements import Statement, statements
 from bettercompute.world import Clock, RandomSource
 
 ACQUIRE_TIMEOUT_MS = 5_000
@@ -60,6 +60,13 @@ class _RollBack(Exception):
     """Ends a transaction that has succeeded without a commit."""
 
 
+def _statement(name: str) -> Statement:
+    statement = statements().get(name)
+    if statement is None:
+        raise Bug(f"there is no statement {name} in store/queries")
+    return statement
+
+
 class Queries:
     """Runs named statements. Subclasses provide the connection."""
 
@@ -68,9 +75,7 @@ class Queries:
 
     async def fetch(self, name: str, /, **arguments: Any) -> list[Row]:
         """Run the named statement and return its rows. Raises Bug if the arguments do not match the statement's."""
-        statement = statements().get(name)
-        if statement is None:
-            raise Bug(f"there is no statement {name} in store/queries")
+        statement = _statement(name)
         return await self._run(statement.sql, statement.bind(arguments))
 
     async def fetch_one(self, name: str, /, **arguments: Any) -> Row | None:
@@ -79,6 +84,10 @@ class Queries:
         if len(rows) > 1:
             raise Bug(f"statement {name} returned {len(rows)} rows where one was expected")
         return rows[0] if rows else None
+
+    async def fetch_each(self, name: str, arguments: Sequence[Mapping[str, Any]], /) -> list[Row]:
+        """Run the named statement once for each set of arguments, and return all rows in that order."""
+        return [row for values in arguments for row in await self.fetch(name, **values)]
 
     async def execute(self, name: str, /, **arguments: Any) -> None:
         """Run the named statement for its effect."""
@@ -100,6 +109,15 @@ class Transaction(Queries):
     async def _run(self, sql: str, arguments: Sequence[Any]) -> list[Row]:
         with translate_errors():
             return cast("list[Row]", await self._connection.fetch(sql, *arguments))
+
+    async def fetch_each(self, name: str, arguments: Sequence[Mapping[str, Any]], /) -> list[Row]:
+        """Like `Queries.fetch_each`, but pipelined: all runs take one round trip."""
+        if len(arguments) <= 1:
+            return await super().fetch_each(name, arguments)
+        statement = _statement(name)
+        bound = [statement.bind(values) for values in arguments]
+        with translate_errors():
+            return cast("list[Row]", await self._connection.fetchmany(statement.sql, bound))
 
     def after_commit(self, name: str, /, **arguments: Any) -> None:
         """Run the named statement on the same connection after the commit. It may get lost, for example in a crash."""

@@ -41,7 +41,12 @@ ROLE_NAMES: Mapping[int, str] = {1: "node", 2: "site", 3: "ramdisk"}
 ROLE_NUMBERS: Mapping[str, int] = {name: number for number, name in ROLE_NAMES.items()}
 
 
-HELLO_STATEMENTS = ("sessions.lock_for_hello", "sessions.hello_facts", "sessions.apply_hello", "sessions.newer_specs")
+HELLO_STATEMENTS = (
+    "sessions.try_lock_for_hellos",
+    "sessions.hello_facts",
+    "sessions.apply_hello",
+    "sessions.newer_specs",
+)
 """The statements that open a session. With all arguments NULL they write nothing, so they can warm up a connection."""
 
 
@@ -70,6 +75,28 @@ class Disconnect(NamedTuple):
     """The id of its event."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HelloLookup:
+    """What to read for one Hello."""
+
+    certificate: CertificateFacts
+    """The parsed client certificate."""
+    gateway: GatewayFacts
+    reported_ids: Sequence[str]
+    """The commands whose results the Hello brings. They are locked together with those in flight."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HelloWrites:
+    """What to write for one accepted Hello."""
+
+    plan: HelloPlan
+    events: Sequence[HelloEvent]
+    """The plan's own events, and one for each command that it ends."""
+    finished: Sequence[str]
+    """The ids of the commands that this Hello ends."""
+
+
 def lease_lost() -> Unavailable:
     """Return the error for a write that was rejected because the gateway has lost its lease."""
     return Unavailable("the gateway's lease is not held any more: nothing was written", reason=Reason.FENCED)
@@ -85,6 +112,15 @@ async def lock_for_hello(transaction: Queries, *, lease: FencingToken, node_id: 
     return row is not None
 
 
+async def try_lock_for_hellos(transaction: Queries, *, node_ids: Sequence[str], lock_timeout_ms: int) -> frozenset[str]:
+    """Lock sessions, nodes and commands in flight without waiting. Return the nodes that got all their locks.
+
+    The rest of the transaction waits `lock_timeout_ms` for any other lock, and then raises `LockNotAvailable`.
+    """
+    [row] = await transaction.fetch("sessions.try_lock_for_hellos", node_ids=node_ids, lock_timeout_ms=lock_timeout_ms)
+    return frozenset(row["node_ids"])
+
+
 async def read_hello(
     transaction: Queries,
     *,
@@ -93,26 +129,39 @@ async def read_hello(
     gateway: GatewayFacts,
     reported_ids: Sequence[str],
 ) -> HelloFacts:
-    """Read everything that decides a Hello, under the lock of `lock_for_hello`.
+    """Like `read_hellos`, for one Hello."""
+    lookup = HelloLookup(certificate=certificate, gateway=gateway, reported_ids=reported_ids)
+    [facts] = await read_hellos(transaction, [lookup], lease=lease)
+    return facts
 
-    `certificate` holds the parsed client certificate. `reported_ids` are the commands whose results the Hello brings:
-    they are locked together with those in flight.
+
+async def read_hellos(transaction: Queries, lookups: Sequence[HelloLookup], *, lease: FencingToken) -> list[HelloFacts]:
+    """Read everything that decides each Hello. The caller has locked the session rows.
+
+    Raises Unavailable when the lease is not held.
     """
-    row = await transaction.fetch_one(
-        "sessions.hello_facts",
-        node_id=certificate.node_id,
-        cert_serial=certificate.serial,
-        reported_ids=reported_ids,
-        gateway_id=lease.gateway_id,
-        lease_token=lease.token,
-    )
-    if row is None or not row["lease_held"]:
+    arguments = [
+        {
+            "node_id": lookup.certificate.node_id,
+            "cert_serial": lookup.certificate.serial,
+            "reported_ids": lookup.reported_ids,
+            "gateway_id": lease.gateway_id,
+            "lease_token": lease.token,
+        }
+        for lookup in lookups
+    ]
+    rows = await transaction.fetch_each("sessions.hello_facts", arguments)
+    if not all(row["lease_held"] for row in rows):
         raise lease_lost()
+    return [_hello_facts(row, lookup) for row, lookup in zip(rows, lookups, strict=True)]
+
+
+def _hello_facts(row: Row, lookup: HelloLookup) -> HelloFacts:
     allowed_kinds = row["allowed_kinds"]
     return HelloFacts(
         now_ms=row["now_ms"],
         certificate=replace(
-            certificate,
+            lookup.certificate,
             recorded=row["certificate_recorded"],
             revocation_reason=row["revocation_reason"],
             generation=row["certificate_generation"] or 0,
@@ -120,7 +169,7 @@ async def read_hello(
             used=row["certificate_used"],
             allowed_kinds=None if allowed_kinds is None else frozenset(allowed_kinds),
         ),
-        gateway=gateway,
+        gateway=lookup.gateway,
         row=_session_row(row) if row["joined"] else None,
         node=NodeFacts(
             identity_generation=row["identity_generation"] or 0,
@@ -194,12 +243,28 @@ async def apply_hello(
     finished: Sequence[str],
     draw_id: Callable[[], str],
 ) -> None:
-    """Write a plan in one statement, except for its results, which `delivery.store_command_facts` writes.
+    """Like `apply_hellos`, for one Hello."""
+    writes = HelloWrites(plan=plan, events=events, finished=finished)
+    await apply_hellos(transaction, [writes], lease=lease, draw_id=draw_id)
 
-    `events` holds the plan's own events and one for each command that it ends. `finished` holds the ids of the commands
-    that this Hello ends. Raises Unavailable when the lease is not held any more: the transaction must be rolled back.
+
+async def apply_hellos(
+    transaction: Queries, hellos: Sequence[HelloWrites], *, lease: FencingToken, draw_id: Callable[[], str]
+) -> None:
+    """Write plans in one round trip, except for their results, which `delivery.store_command_facts` writes.
+
+    Raises Unavailable when the lease is not held any more: the transaction must be rolled back.
     """
-    notices = [(channels.FINISHED, payload) for payload in channels.payloads(finished)]
+    arguments = [_plan_arguments(writes, lease=lease, draw_id=draw_id) for writes in hellos]
+    if len(await transaction.fetch_each("sessions.apply_hello", arguments)) < len(hellos):
+        raise lease_lost()
+
+
+def _plan_arguments(writes: HelloWrites, *, lease: FencingToken, draw_id: Callable[[], str]) -> dict[str, Any]:
+    plan = writes.plan
+    notices = [(channels.FINISHED, payload) for payload in channels.payloads(writes.finished)]
+    if writes.finished:
+        notices.append((channels.OUTBOX, telemetry.EVENT_COMMAND_FINISHED))
     if plan.wake_nodes:
         notices.append((channels.NODES, plan.node_id))
     attempts = {command.command_id: command.attempt for command in plan.replay.resent}
@@ -210,13 +275,12 @@ async def apply_hello(
         (command_id, attempts.get(command_id), None, None, None, command_id in held)
         for command_id in plan.replay.in_flight
     ]
-    row = await transaction.fetch_one(
-        "sessions.apply_hello",
+    return dict(
         node_id=plan.node_id,
         lease_token=lease.token,
         **_row_arguments(plan.row),
         **columns(commands, "command_ids", "attempts", "end_states", "end_reasons", "end_messages", "held_back"),
-        **_announcements(plan.conditions, events, notices, draw_id=draw_id),
+        **_announcements(plan.conditions, writes.events, notices, draw_id=draw_id),
         observed_generation=plan.observed_generation,
         applied_generation=plan.applied_generation,
         first_use=plan.first_use,
@@ -225,8 +289,6 @@ async def apply_hello(
         gap_first_seq=None if plan.event_gap is None else plan.event_gap.first_seq,
         gap_last_seq=None if plan.event_gap is None else plan.event_gap.last_seq,
     )
-    if row is None:
-        raise lease_lost()
 
 
 def _row_arguments(values: RowValues) -> dict[str, Any]:
@@ -251,6 +313,7 @@ def _announcements(
     draw_id: Callable[[], str],
 ) -> dict[str, Any]:
     """Return the arguments for conditions of the node, outbox events and notifications."""
+    published = [(channels.OUTBOX, event.name) for event in events]
     return {
         **columns(
             [
@@ -268,7 +331,7 @@ def _announcements(
             "outbox_types",
             "outbox_payloads",
         ),
-        **columns([(channels.OUTBOX, ""), *notices] if events else notices, "notify_channels", "notify_payloads"),
+        **columns([*published, *notices], "notify_channels", "notify_payloads"),
     }
 
 

@@ -11,7 +11,7 @@ from bettercompute.errors import Unavailable
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Status
 from bettercompute.session.revocation_notices import notice_text
-from bettercompute.store import sessions
+from bettercompute.store import channels, sessions
 from bettercompute.store.database import Transaction
 from bettercompute.store.errors import Conflict
 from tests.contract.gateway import seed
@@ -35,7 +35,18 @@ def statements(monkeypatch):
 async def test_a_plain_hello_takes_three_round_trips(rig, statements):
     node = await rig.add_node("node-a")
     await rig.connect(node)
-    assert statements == ["sessions.lock_for_hello", "sessions.hello_facts", "sessions.apply_hello"]
+    assert statements == ["sessions.try_lock_for_hellos", "sessions.hello_facts", "sessions.apply_hello"]
+
+
+async def test_notifications_name_their_events_so_that_few_controllers_wake(rig):
+    heard: list[str] = []
+    listener = await rig.database.dedicated(application_name="tests")
+    await listener.listen(channels.OUTBOX, heard.append)
+    daemon = await rig.connect(await rig.add_node("node-a"))
+    daemon.connection.close()
+    await rig.until(lambda: len(heard) >= 2)
+    await listener.close()
+    assert heard == ["node.connected", "node.disconnected"]
 
 
 async def test_a_hello_with_everything_takes_four(rig, statements):
@@ -151,7 +162,7 @@ async def test_a_hello_that_did_not_commit_closes_the_stream(rig, monkeypatch):
 
     node = await rig.add_node("node-a")
     with monkeypatch.context() as patched:
-        patched.setattr(sessions, "apply_hello", away)
+        patched.setattr(sessions, "apply_hellos", away)
         daemon = await rig.dial(node)
         daemon.say_hello()
         status, reason, _ = await daemon.end()
@@ -178,7 +189,7 @@ async def test_a_commit_whose_outcome_is_unknown_leaves_no_row_without_a_stream(
 
 
 async def test_a_conflict_is_run_again(rig, monkeypatch):
-    real = sessions.apply_hello
+    real = sessions.apply_hellos
     attempts: list[int] = []
 
     async def conflicts_once(*args, **kwargs):
@@ -187,7 +198,7 @@ async def test_a_conflict_is_run_again(rig, monkeypatch):
             raise Conflict("deadlock detected")
         await real(*args, **kwargs)
 
-    monkeypatch.setattr(sessions, "apply_hello", conflicts_once)
+    monkeypatch.setattr(sessions, "apply_hellos", conflicts_once)
     daemon = await rig.connect(await rig.add_node("node-a"))
     assert daemon.welcome.epoch == 1
     assert len(attempts) == 2

@@ -29,6 +29,10 @@ async def slow_herd(rig, monkeypatch):
         await go_on.wait()
         await lock(*arguments, **keywords)
 
+    async def none_is_free(*_, **__):
+        return frozenset()
+
+    monkeypatch.setattr(sessions, "try_lock_for_hellos", none_is_free)
     monkeypatch.setattr(sessions, "lock_for_hello", slow_lock)
     nodes = [await rig.add_node(f"node-{number}") for number in range(rig.database.pool_size + 2)]
     herd = [await rig.dial(node) for node in nodes]

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from bettercompute.controllers.loop import LAST_BACKOFF_MS, ControllerLoop, ControllerSet
 from bettercompute.errors import Unavailable
 from bettercompute.system import SystemClock, SystemIds
+from bettercompute.testing.sim.virtual_loop import VirtualLoop
 from bettercompute.world import World
 
 
@@ -62,6 +64,40 @@ async def test_it_runs_at_once_and_again_when_poked():
     controller = Scripted()
     await runs_of(controller, count=3, loop=ControllerLoop(controller, world=WORLD), poke_until=3)
     assert controller.runs == 3
+
+
+def starts_ms(pokes: dict[int, int], *, interval_ms: int = 60_000) -> list[int]:
+    """Return when a controller runs in two virtual seconds. `pokes` has the gap of each poke by its time."""
+    starts: list[int] = []
+
+    async def play() -> None:
+        clock = asyncio.get_running_loop()
+        began_s = clock.time()
+        controller = Scripted(interval_ms=interval_ms)
+        controller.on_run = lambda _: starts.append(round((clock.time() - began_s) * 1000))
+        controllers = ControllerSet([controller], world=WORLD)
+        for at_ms, gap_ms in pokes.items():
+            clock.call_later(at_ms / 1000, partial(controllers.poke, controller.name, gap_ms=gap_ms))
+        controllers.start()
+        await asyncio.sleep(2)
+        await controllers.stop()
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(play())
+    return starts
+
+
+def test_a_flood_of_pokes_starts_one_run_in_each_gap_and_one_after_its_end():
+    assert starts_ms(dict.fromkeys(range(1, 1_100, 2), 500)) == [0, 500, 1_000, 1_500]
+
+
+def test_a_poke_after_a_quiet_time_does_not_wait():
+    assert starts_ms({700: 500}) == [0, 700]
+
+
+def test_a_long_gap_delays_neither_an_urgent_poke_nor_the_interval():
+    assert starts_ms({1: 500, 2: 10, 3: 500}) == [0, 10]
+    assert starts_ms({1: 5_000}, interval_ms=900) == [0, 900, 1_800]
 
 
 async def test_it_runs_again_when_its_interval_has_passed():

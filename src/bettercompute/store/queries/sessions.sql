@@ -9,6 +9,32 @@ FROM node_sessions s
 WHERE s.node_id = :node_id
 FOR NO KEY UPDATE OF s;
 
+-- name: sessions.try_lock_for_hellos
+-- other: sessions.lock_for_hello for a batch; omits each node of which another transaction has locked a row
+WITH sessions_locked AS MATERIALIZED (
+  SELECT s.node_id FROM node_sessions s
+  WHERE s.node_id = ANY (:node_ids::text[])
+  ORDER BY s.node_id
+  FOR NO KEY UPDATE OF s SKIP LOCKED
+), nodes_locked AS MATERIALIZED (
+  SELECT n.node_id FROM nodes n
+  WHERE n.node_id = ANY (ARRAY (SELECT node_id FROM sessions_locked))
+  ORDER BY n.node_id
+  FOR NO KEY UPDATE OF n SKIP LOCKED
+), in_flight AS MATERIALIZED (
+  SELECT c.id, c.node_id FROM commands c
+  WHERE c.node_id = ANY (ARRAY (SELECT node_id FROM nodes_locked)) AND c.state IN (2, 3, 4)
+), commands_locked AS MATERIALIZED (
+  SELECT c.id FROM commands c
+  WHERE c.id = ANY (ARRAY (SELECT id FROM in_flight))
+  ORDER BY c.id
+  FOR NO KEY UPDATE OF c SKIP LOCKED
+)
+SELECT set_config('lock_timeout', :lock_timeout_ms::int::text, true) AS lock_timeout,
+  ARRAY (
+    SELECT node_id FROM nodes_locked
+    EXCEPT SELECT node_id FROM in_flight WHERE id NOT IN (SELECT id FROM commands_locked)) AS node_ids;
+
 -- name: sessions.hello_facts
 -- other: reads under the lock of sessions.lock_for_hello, and locks the commands that the plan will write
 WITH reported AS MATERIALIZED (
@@ -255,7 +281,7 @@ WITH input AS MATERIALIZED (
   SELECT outbox_id, :event_type, node_id, outbox_payload::jsonb FROM locked ORDER BY outbox_id
 )
 SELECT (SELECT holds_lease(:gateway_id, :lease_token)) AS lease_held, ARRAY (SELECT node_id FROM locked) AS node_ids,
-  pg_notify(:outbox_channel, '') AS notified;
+  pg_notify(:outbox_channel, :event_type) AS notified;
 
 -- name: sessions.newer_specs
 -- other: read; specs that this gateway's sessions have not been sent yet

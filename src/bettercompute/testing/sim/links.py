@@ -59,6 +59,10 @@ class SimulatedConnection:
         await self.travel()
         return rows
 
+    async def fetchmany(self, sql: str, arguments: list[list[Any]]) -> list[Row]:
+        """Run a statement of a transaction once for each list of arguments."""
+        return [row for values in arguments for row in await self.fetch(sql, *values)]
+
     async def execute(self, sql: str) -> None:
         """Run a statement without arguments."""
         await self.fetch(sql)
