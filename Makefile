@@ -13,8 +13,8 @@ export UV_SYSTEM_CERTS ?= 1
 unexport PYTHONDONTWRITEBYTECODE
 UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
 # Each prints one line a figure; together they take nearly two hours on 2 quiet cores.
-BENCHES := scale_ratios database_growth events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel placement instances guest_start pools forwarding private_network floating_address network_members bookings booking_room ledger gpu_calendar machine_list machine_rollout console portal openstack caller_limit client_import herd herd_sim overload timings
-# The folder of the commit that `make bench-peers` compares with. A name such as HEAD~1 moves, so the hash is used.
+BENCHES := scale_connect scale_ratios database_growth events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel placement instances guest_start pools forwarding private_network floating_address network_members bookings booking_room ledger gpu_calendar machine_list machine_rollout console portal openstack caller_limit client_import herd herd_sim overload timings
+# The folder of the commit that the benches compare with. A name such as HEAD~1 moves, so the hash is used.
 EARLIER := $(if $(AGAINST),$(PACKAGED)/against/$(or $(shell git rev-parse --verify --quiet --short=12 '$(AGAINST)^{commit}'),$(error AGAINST=$(AGAINST) is no commit of this repository)))
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 # One test process more than cores: tests often wait for other processes. Most long runs only compute.
@@ -171,8 +171,9 @@ mutation: $(VENV)/mutation/.installed  ## change the rules of sessions and comma
 	PYTHONPATH=$(VENV)/mutation $(BIN)/python -m mutmut run --max-children $(JOBS)
 	PYTHONPATH=$(VENV)/mutation $(BIN)/python -m mutmut results
 
-bench: packaged  ## the figures of bench/README.md, as JSON lines; BENCHES= some of them; QUICK=1 only shows that the benches run
-	@for name in $(BENCHES); do $(PACKAGED)/bin/python bench/$$name.py $(if $(QUICK),--quick); done
+OPTIONS_scale_connect = $(addprefix --nodes ,$(NODES)) $(addprefix --repeats ,$(REPEATS)) $(addprefix --against ,$(EARLIER))
+bench: packaged $(if $(AGAINST),$(EARLIER)/.venv/.dev)  ## the figures of bench/README.md, as JSON lines; BENCHES= some of them; QUICK=1 only shows that the benches run; scale_connect takes NODES=, REPEATS= and AGAINST=
+	@$(foreach name,$(BENCHES),$(PACKAGED)/bin/python bench/$(name).py $(if $(QUICK),--quick) $(OPTIONS_$(name));)
 
 bench-peers: packaged $(if $(AGAINST),$(EARLIER)/.venv/.dev,build/peers/.installed)  ## beside OpenSSH, Salt, ClusterShell, Ansible, JetStream, restic and virsh; ONLY= some parts; AGAINST= a commit to compare with
 	@$(PACKAGED)/bin/python -m bench.peers $(if $(QUICK),--quick) $(addprefix --only ,$(ONLY)) $(addprefix --repeats ,$(REPEATS)) $(addprefix --against ,$(EARLIER))

@@ -30,6 +30,7 @@ async def connected_fleet(
     world: World,
     limit_s: float = CONNECT_S,
     inventory: Mapping[str, bytes] | None = None,
+    before_dialling: Callable[[], object] = lambda: None,
 ) -> AsyncIterator[list[FakeDaemon]]:
     """Give one connected FakeDaemon for each node, until the block ends. Each signs its status reports, as bcd does."""
     daemons = [
@@ -38,6 +39,7 @@ async def connected_fleet(
         )
         for node in nodes
     ]
+    before_dialling()
     tasks: list[asyncio.Task[None]] = []
     waiting = iter(daemons)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import random
 from collections.abc import Sequence
 from functools import partial
 from multiprocessing.connection import Connection
@@ -30,7 +31,7 @@ PRINTED = messages.ScriptResult(
 
 
 class FleetProcess:
-    """A process that plays some nodes. It begins to connect them at once."""
+    """A process that plays some nodes. It makes their TLS contexts at once, and dials at `connect`."""
 
     def __init__(self, nodes: Sequence[BenchNode]) -> None:
         spawn = multiprocessing.get_context("spawn")
@@ -38,6 +39,14 @@ class FleetProcess:
         self.process = spawn.Process(target=_play, args=(nodes, theirs), daemon=True)
         self.process.start()
         theirs.close()
+
+    def wait_until_prepared(self) -> None:
+        """Wait until the nodes have only to dial."""
+        self._pipe.recv()
+
+    def connect(self) -> None:
+        """Let the nodes dial, and do not wait for them."""
+        self._pipe.send(None)
 
     def sessions(self) -> tuple[int, int]:
         """Return how many sessions are open, and how many have ended. Waits until every node has connected once."""
@@ -70,9 +79,27 @@ def answer_like_bcd(nodes: Sequence[BenchNode], daemons: Sequence[FakeDaemon]) -
         daemon.levers.rewrite = partial(signed, certificates.chain_from_pem(identity.certificate_chain_pem))
 
 
+def _inventory() -> dict[str, bytes]:
+    """Return sections of about 900 bytes each, from which the worker derives labels."""
+    labelled = {
+        "cpu": messages.CpuInventory(online=64).SerializeToString(),
+        "memory": messages.MemoryInventory(total_bytes=2**38).SerializeToString(),
+        "software": messages.SoftwareInventory(os_id="debian", os_version="13").SerializeToString(),
+    }
+    # Field 2047, which no section has, with a length of 896.
+    padding = b"\xfa\x7f\x80\x07" + random.Random(0).randbytes(896)
+    return {name: labelled.get(name, b"") + padding for name in SECTIONS}
+
+
 def _play(nodes: Sequence[BenchNode], pipe: Connection) -> None:
+    def wait_for_start() -> None:
+        pipe.send(None)
+        pipe.recv()
+
     async def play() -> None:
-        async with connected_fleet(nodes, world=system_world(), limit_s=CONNECT_S) as daemons:
+        async with connected_fleet(
+            nodes, world=system_world(), limit_s=CONNECT_S, inventory=_inventory(), before_dialling=wait_for_start
+        ) as daemons:
             answer_like_bcd(nodes, daemons)
             while True:
                 await asyncio.to_thread(pipe.recv)

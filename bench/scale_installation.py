@@ -22,9 +22,10 @@ import asyncpg
 
 from bench.made_up_fleet import add_fleet, operator_token
 from bench.measure import Meter, TreeMeter, allow_many_files, report
-from bench.scale_fleet import FleetProcess
+from bench.scale_fleet import CONNECT_S, SECTIONS, FleetProcess
 from bench.stack import SERVE, BenchStack, add_nodes, stack
 from bettercompute.server.config import GatewaySection
+from bettercompute.store import attestation, inventory
 from bettercompute.store.database import Database
 
 T = TypeVar("T")
@@ -110,13 +111,33 @@ class Installation:
             join = partial(add_nodes, replace(self.running, port=port), count=share, prefix=f"n{number}")
             joined.append(self.with_database(join))
         self.wait_until_ready()
-        before, began = self.cpu_s(), time.monotonic()
         for nodes in joined:
             for start in range(0, len(nodes), NODES_PER_FLEET_PROCESS):
                 self.fleet.append(FleetProcess(nodes[start : start + NODES_PER_FLEET_PROCESS]))
+        for process in self.fleet:
+            process.wait_until_prepared()
+        before, began = self.cpu_s(), time.monotonic()
+        for process in self.fleet:
+            process.connect()
         self.sessions()
-        spent = {f"{role}_cpu_s": cpu_s - before.get(role, 0) for role, cpu_s in self.cpu_s().items()}
-        report(f"scale_{self.nodes}_connect", [{"wall_s": time.monotonic() - began, **spent}])
+        figures = {"wall_s": time.monotonic() - began}
+        self.with_database(self._until_caught_up)
+        spent = {role: cpu_s - before[role] for role, cpu_s in self.cpu_s().items()}
+        figures["control_plane_cpu_ms"] = (sum(spent.values()) - spent["fakes"]) * 1000 / self.nodes
+        figures |= {f"{role}_cpu_s": cpu_s for role, cpu_s in spent.items()}
+        report(f"scale_{self.nodes}_connect", [figures | {"sessions_lost": self.sessions()[1]}])
+
+    async def _until_caught_up(self, database: Database) -> None:
+        """Wait until all inventory is stored and labelled, and all reports are verified."""
+        is_incomplete = "SELECT FROM inventory_sections HAVING count(*) < $1"
+        async with asyncio.timeout(CONNECT_S):
+            for work_left in (
+                partial(database.query, is_incomplete, self.nodes * len(SECTIONS)),
+                partial(inventory.unlabelled, database, page_size=1),
+                partial(attestation.due_reports, database, page_size=1),
+            ):
+                while await work_left():  # noqa: ASYNC110 - other processes do the work
+                    await asyncio.sleep(0.25)
 
     def processes(self) -> dict[str, tuple[str, int]]:
         """Return the role and the process id of each server and each part of the fleet, by its name."""
