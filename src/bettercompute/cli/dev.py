@@ -69,6 +69,10 @@ def dev(
         str | None,
         typer.Option(metavar="NAME", help="Run a storage agent, and give the nodes this simulated storage pool."),
     ] = None,
+    gateway_process: Annotated[
+        bool,
+        typer.Option("--gateway-process", help="Run the gateway in its own process, with its id in DIR/gateway-1.pid."),
+    ] = False,
 ) -> None:
     """Run database, control plane and nodes on this machine until Ctrl-C."""
     if with_showcase:
@@ -91,6 +95,7 @@ def dev(
         machines=machines,
         showcase=with_showcase,
         pool=pool,
+        gateway_process=gateway_process,
     )
     output.run(lambda: _dev(options, config=config))
 
@@ -108,6 +113,7 @@ class _Options:
     machines: int
     showcase: bool = False
     pool: str | None = None
+    gateway_process: bool = False
 
     @property
     def shows_portal(self) -> bool:
@@ -167,7 +173,14 @@ async def _run(
     )
     async with (
         dev_stack(
-            home, dsn=dsn, nodes=nodes, world=system_world(), say=output.note, given=user_config, hosting=hosting
+            home,
+            dsn=dsn,
+            nodes=nodes,
+            world=system_world(),
+            say=output.note,
+            given=user_config,
+            hosting=hosting,
+            gateway_process=options.gateway_process,
         ) as stack,
         _rack(stack, machines=options.machines) as rack,
     ):

@@ -125,10 +125,12 @@ async def control_plane(
     world: World,
     may_supervise: bool = False,
     log_level: str = "info",
+    pid_folder: Path | None = None,
 ) -> AsyncIterator[RunningServer]:
     """Run `roles` until the block ends.
 
-    With `may_supervise`, `gateway.processes` counts, and further processes log at `log_level`.
+    With `may_supervise`, `gateway.processes` counts, and further processes log at `log_level`. With `pid_folder`,
+    even a single gateway gets a process of its own, whose id is written to a file there.
 
     Raises `Refused` if keys are missing, a port is taken or the schema is not current, and Unavailable if the database
     does not answer.
@@ -178,9 +180,16 @@ async def control_plane(
         if ServerRole.GATEWAY in roles:
             gateway_url = advertised_url(config, KeyFolder(config.pki_path), gateway_is_here=True)
             count = await gateway_process_count(config, dsn=dsn) if may_supervise else 1
-            if count > 1:
+            if count > 1 or pid_folder is not None:
                 processes = await _start_gateway_processes(
-                    stack, config, dsn=dsn, joining=joining, count=count, log_level=log_level, world=world
+                    stack,
+                    config,
+                    dsn=dsn,
+                    joining=joining,
+                    count=count,
+                    log_level=log_level,
+                    pid_folder=pid_folder,
+                    world=world,
                 )
                 registry.of_children, websocket_url = processes.metrics, processes.websocket_url
                 checks.append(functools.partial(_check_gateway_ready, processes))
@@ -434,10 +443,11 @@ async def _start_gateway_processes(
     joining: JoinParts | None,
     count: int,
     log_level: str,
+    pid_folder: Path | None,
     world: World,
 ) -> GatewayProcesses:
     """Start the processes, and listen at `internal_url` for all of them."""
-    processes = GatewayProcesses(f"{config.gateway.name}-{world.ids.random_bytes(4).hex()}")
+    processes = GatewayProcesses(f"{config.gateway.name}-{world.ids.random_bytes(4).hex()}", pid_folder=pid_folder)
     if config.gateway.internal_url:
         database = joining.database if joining is not None else await _open_database(stack, config, dsn, world)
         relay = _relay(config, database, gateway=None, processes=processes, world=world)

@@ -195,11 +195,12 @@ async def dev_stack(
     say: Say = lambda _: None,
     given: ServerConfig | None = None,
     hosting: Hosting | None = None,
+    gateway_process: bool = False,
 ) -> AsyncIterator[DevStack]:
     """Migrate the database, create missing keys, run all roles and join `nodes` nodes, until the block ends.
 
     `say` is called with messages for the user. Only the CONFIGURABLE sections of `given` are used. Without
-    `hosting`, the nodes host no instances.
+    `hosting`, the nodes host no instances. With `gateway_process`, the gateway can be killed without the rest.
     """
     await migrations.migrate(dsn)
     keys = KeyFolder(folder / "pki")
@@ -216,7 +217,10 @@ async def dev_stack(
         config = _config(folder, ports, given, say=say)
         if hosting.runtime != "none" and config.instances.store is None:
             config = config.model_copy(update={"instances": await parts.enter_async_context(dev_store(folder))})
-        running = await parts.enter_async_context(control_plane(config, dsn=dsn, roles=ALL_ROLES, world=world))
+        pid_folder = folder if gateway_process else None
+        running = await parts.enter_async_context(
+            control_plane(config, dsn=dsn, roles=ALL_ROLES, world=world, log_level="warning", pid_folder=pid_folder)
+        )
         joined = [_write_node(folder, f"node-{number}", running, hosting) for number in range(1, nodes + 1)]
         agents = [] if hosting.ceph_folder is None else [_write_storage_agent(folder, running, hosting)]
         await parts.enter_async_context(supervised([*joined, *agents], running, say=say))

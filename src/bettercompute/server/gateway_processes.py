@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 import structlog
@@ -74,7 +76,9 @@ class Report(BaseModel):
 class GatewayProcesses:
     """The processes of this server, numbered from 1."""
 
-    def __init__(self, server: str) -> None:
+    def __init__(self, server: str, *, pid_folder: Path | None = None) -> None:
+        """With `pid_folder`, the file `gateway-NUMBER.pid` there has the id of each number's latest process."""
+        self._pid_folder = pid_folder
         self.server = server
         """The id that the leases of the processes share."""
         self._reports: dict[int, Report] = {}
@@ -188,6 +192,8 @@ class GatewayProcesses:
         assert process.stdout is not None
         name = f"gateway process {assignment.number}"
         try:
+            if self._pid_folder is not None:
+                (self._pid_folder / f"gateway-{assignment.number}.pid").write_text(f"{process.pid}\n")
             process.stdin.write(assignment.model_dump_json().encode() + b"\n")
             limit_s = _START_S
             while line := await _read_line(process.stdout, limit_s=limit_s):
@@ -235,6 +241,7 @@ async def _stop(process: asyncio.subprocess.Process) -> None:
     try:
         with contextlib.suppress(ProcessLookupError, TimeoutError):
             process.terminate()
+            process.send_signal(signal.SIGCONT)  # a user may have frozen it
             async with asyncio.timeout(_STOP_S):
                 await process.wait()
     finally:
