@@ -50,6 +50,15 @@ class Terminal:
     def type(self, line):
         os.write(self._ours, f"{line}\n".encode())
 
+    @contextlib.contextmanager
+    def frozen(self):
+        """Stop the command's own process, but not its children, until the block ends."""
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
+
     def wait(self):
         """Return the exit code."""
         self._reader.join(COMMAND_S)

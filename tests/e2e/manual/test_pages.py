@@ -114,17 +114,38 @@ TUTORIALS = (("sell-a-vm.md", 8, sell_a_vm), ("sell-gpus.md", 7, sell_gpus), ("s
 PLAYED.update((name, commands) for name, commands, _ in TUTORIALS)
 
 
-@plays("README.md", commands=5, long=False)
+@plays("README.md", commands=6, long=False)
 def test_the_readme_and_the_tutorials_work_in_turn_on_one_demo(page):
     printed = page.begin("make demo").expect(r"/portal/#token=(\w+)[\s\S]*export (BETTER_COMPUTE_API=.*)\n")
     customers_token, exported = printed.groups()
     page.environment.update(word.split("=", 1) for word in exported.split())
     with contextlib.closing(ApiClient(address=page.environment["BETTER_COMPUTE_API"], token=customers_token)) as portal:
         assert {one["location"] for one in portal.pages("/v1/instances")} == {"Amsterdam", "Frankfurt"}
+    page.play(before="script --all")
+    assert re.search(r"node-\[1-3\].*: Linux", page.run("script --all"))
     for name, commands, direct in TUTORIALS:
         page.turn_to(name)
         assert len(page.left) == commands
         direct(page)
+
+
+@plays("break-the-demo.md", commands=13, long=False)
+def test_each_result_arrives_once_although_a_node_is_killed_and_the_gateway_stops(page):
+    page.instead[".venv/bin/"] = "exec "
+    demo = page.begin("--gateway-process")
+    exported = demo.expect(r"export (BETTER_COMPUTE_API=.*)\n")[1]
+    page.environment.update(word.split("=", 1) for word in exported.split())
+    page.play(before="cat")
+    page.run("cat", retry=True)
+    page.run("kill -KILL")
+    page.run("events", retry=True)
+    # The demo stands still meanwhile, so that it cannot replace the gateway before a busy machine has shown the status.
+    with demo.frozen():
+        page.play(before="bcd status")
+        page.run("bcd status", retry=True)
+    demo.expect("was killed, because it has stopped reporting")
+    page.run("bcd status", retry=True)
+    page.run("events", retry=True)
 
 
 @plays("try.md", commands=10)
