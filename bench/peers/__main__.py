@@ -15,7 +15,7 @@ from bench.measure import UNTIL_STEADY, allow_many_files, options, takes_turns
 from bench.peers import against, backups, command_rate, imports, live_moves, waits
 from bench.peers.sandbox import Missing, isolate
 
-PARTS = ("cp", "import", "one-node", "fleet", "commands", "backups", "large-backups", "live-moves")
+PARTS = ("cp", "download", "import", "one-node", "fleet", "commands", "backups", "large-backups", "live-moves")
 FLEET_PEERS = ("salt", "clustershell", "ansible")
 # Two commits must take the same number of turns, so neither can stop when its own figures are steady.
 TURNS_AGAINST = 21
@@ -44,6 +44,9 @@ def main() -> None:
 
     parts = {
         "cp": lambda: waits.copy(mib=size(wanted.mib, full=300), repeats=size(wanted.repeats, full=short_turns)),
+        "download": lambda: waits.copy(
+            mib=size(wanted.mib, full=300), repeats=size(wanted.repeats, full=short_turns), download=True
+        ),
         "import": lambda: imports.beside_scp(
             mib=size(wanted.mib, full=1024, quick=16), repeats=size(wanted.repeats, full=3)
         ),

@@ -26,6 +26,7 @@ __all__ = ["FIGURES", "Compared", "compare", "take_turns"]
 
 FIGURES = {
     "cp": ("cp_s",),
+    "download": ("cp_s",),
     "import": ("import_s", "second_s"),
     "one-node": ("exec_s", "script_s"),
     "fleet": ("script_s",),

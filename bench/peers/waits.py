@@ -33,8 +33,8 @@ class Job:
     done: Callable[[str], bool]
 
 
-def copy(*, mib: int, repeats: int) -> None:
-    """Copy a file to a node, against scp."""
+def copy(*, mib: int, repeats: int, download: bool = False) -> None:
+    """Copy a file to a node or from it, against scp."""
     with sandbox() as box:
         scp = tools.openssh(box).client("scp")
         ours = tools.better_compute(box, nodes=1)
@@ -44,11 +44,12 @@ def copy(*, mib: int, repeats: int) -> None:
         target.parent.mkdir()
         target.parent.chmod(0o777)
         arrived = partial(_take_copy, source, target)
+        places = (f"node-1:{source}", target) if download else (source, f"node-1:{target}")
         jobs = {
-            "cp": Job(ours, ("cp", source, f"node-1:{target}"), arrived),
-            "scp": Job(scp, ("-q", source, f"node-1:{target}"), arrived),
+            "cp": Job(ours, ("cp", *places), arrived),
+            "scp": Job(scp, ("-q", *places), arrived),
         }
-        report("peers_cp", _turns(box, jobs, ours=("cp",), repeats=repeats), mib=mib)
+        report("peers_download" if download else "peers_cp", _turns(box, jobs, ours=("cp",), repeats=repeats), mib=mib)
 
 
 def one_node(*, repeats: int) -> None:

@@ -15,6 +15,7 @@ from bench.peers.sandbox import Missing, program
 
 RATIOS = {
     "cp": {"cp_to_scp"},
+    "download": {"cp_to_scp"},
     "import": {"import_to_scp", "second_sent_percent", "command_memory_growth", "servers_memory_growth"},
     "one-node": {"exec_to_ssh", "script_to_ssh"},
     "fleet": {"script_to_salt", "script_to_clustershell", "script_to_ansible"},

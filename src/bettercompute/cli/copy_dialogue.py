@@ -65,6 +65,10 @@ class Dialogue:
     def write(self, data: bytes) -> int:
         """Send bytes, at the latest before the next read."""
         self._written += len(data)
+        if len(data) >= _BUFFERED_FRAMES * DATA_BYTES_MAX:  # the buffer would only cost a copy
+            self.flush()
+            self._wait(self._send(memoryview(data), last=False))
+            return len(data)
         self._unsent += data
         if len(self._unsent) >= _BUFFERED_FRAMES * DATA_BYTES_MAX:
             self.flush()

@@ -2,7 +2,7 @@
 
 Large files come first, each by itself and only as far as it is missing here. The node sends the rest of a directory
 with `tar`, but a single file with `cat`: tar needs the size in advance, while logs grow and /proc files have none. So
-data ends at a random boundary, which an exit code and a SHA-256 follow. A scratch folder next to the target holds the
+data ends at a random boundary, which an exit code and a checksum follow. A scratch folder next to the target holds the
 copy until all checksums match.
 """
 
@@ -21,10 +21,11 @@ from pathlib import Path, PurePosixPath
 from typing import IO, Final, TypeVar
 
 from bettercompute.cli.client import ApiClient
+from bettercompute.cli.copy_checksums import CHECKSUM, CHECKSUM_FUNCTIONS, Checksum, agree
 from bettercompute.cli.copy_dialogue import Dialogue, Messages, converse, escaped
 from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress, copied_name, script_request
 from bettercompute.cli.copy_placing import Stamp, apply_stamps, create_file, place
-from bettercompute.cli.copy_resuming import DIGEST, DIGEST_FUNCTION, LARGE_BYTES, begins_alike, key_of
+from bettercompute.cli.copy_resuming import LARGE_BYTES, begins_alike, key_of
 from bettercompute.cli.copy_scratch import PARTS, scratch_folder
 from bettercompute.cli.light_command import say
 from bettercompute.errors import Refused, Unavailable
@@ -35,7 +36,7 @@ __all__ = ["SCRIPT", "Buffer", "download", "scratch_folder"]
 
 # $1 is the path; $2 is not empty if a directory is allowed. The first line of the input is the boundary.
 SCRIPT: Final = (
-    f"{DIGEST_FUNCTION}large_bytes={LARGE_BYTES}"
+    f"{CHECKSUM_FUNCTIONS}large_bytes={LARGE_BYTES}"
     r"""
 path=$1 recursive=$2
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
@@ -50,7 +51,7 @@ fi
 [ -r "$path" ] || fail "user $(id -un) may not read $path$cure"
 read -r boundary || exit
 exec 3>&1
-send() { { { "$@"; echo "$boundary $?"; } | tee /proc/self/fd/4 >&3; } 4>&1 | digest; }
+send() { { { "$@"; echo "$boundary $?"; } | tee /proc/self/fd/4 >&3; } 4>&1 | $checksum; }
 rest() { if [ "$1" = 0 ]; then cat -- "$2"; else tail -c "+$(($1 + 1))" -- "$2"; fi; }
 # Only GNU tar is sure to leave files out exactly as it is told. It also names what cannot be read.
 has_gnu_tar() { tar --version 2>&1 | grep -q GNU; }
@@ -70,6 +71,7 @@ while read -r verb number name; do
   file=$(printf '%b/' "$name") && file=${file%/}
   file=${file:-$path}
   case $verb in
+    agree) agree ;;
     status) [ -r "$file" ] && stat -L -c '%a %s %Y %b %B' -- "$file" 2>/dev/null || echo ;;
     hash) head -c "$number" -- "$file" | digest ;;
     read) send rest "$number" "$file" ;;
@@ -147,6 +149,7 @@ class _Receiver:
         self._source, self._target, self._progress = source, target, progress
         self._data, self._parts = scratch / "data", scratch / PARTS
         self._boundary = secrets.token_hex(16)
+        self._new_checksum: Callable[[], Checksum] = hashlib.sha256
         self._arrived: list[_RemoteFile] = []
         self.modes: dict[Path, int] = {}
         self.stamps: list[Stamp] = []
@@ -160,6 +163,8 @@ class _Receiver:
             return
         file = self._status(dialogue, "")
         self._progress.total = file.size if file else None
+        if file is not None and file.size >= LARGE_BYTES:
+            self._new_checksum = agree(dialogue)
         if file is None or not self._receive_file(dialogue, file):
             raise CopyFailed(f"{self._source} could not be read completely and was not copied")
         dialogue.flush(last=True)
@@ -169,6 +174,7 @@ class _Receiver:
         section = self._section(dialogue, lambda _: None)
         listing = io.BufferedReader(section).read(_LISTING_BYTES_MAX)
         section.finish()
+        self._new_checksum = agree(dialogue)
         names = [name for name in map(os.fsdecode, listing.split(b"\0")[:-1]) if not _PATTERN.search(name)]
         received = [
             name for name in names if (file := self._status(dialogue, name)) and self._receive_file(dialogue, file)
@@ -271,15 +277,17 @@ class _Receiver:
         return links
 
     def _section(self, dialogue: Dialogue, count: Callable[[int], None]) -> _Section:
-        return _Section(dialogue, self._boundary.encode(), count, source=self._source)
+        return _Section(dialogue, self._boundary.encode(), count, self._new_checksum(), source=self._source)
 
 
 class _Section(io.RawIOBase):
     """The output of one program on the node, up to the boundary."""
 
-    def __init__(self, dialogue: Dialogue, boundary: bytes, count: Callable[[int], None], *, source: str) -> None:
+    def __init__(
+        self, dialogue: Dialogue, boundary: bytes, count: Callable[[int], None], checksum: Checksum, *, source: str
+    ) -> None:
         self._dialogue, self._boundary, self._count, self._source = dialogue, boundary, count, source
-        self._digest = hashlib.sha256()
+        self._checksum = checksum
         self._held, self._unread = b"", memoryview(b"")
         self._has_ended = False
 
@@ -295,7 +303,7 @@ class _Section(io.RawIOBase):
                 # The end may be the beginning of the boundary. It rarely is, and then nothing is copied.
                 held = next(n for n in reversed(range(len(self._boundary))) if piece.endswith(self._boundary[:n]))
                 piece, self._held = piece[: len(piece) - held], self._boundary[:held]
-        self._digest.update(piece)
+        self._checksum.update(piece)
         self._count(len(piece))
         return piece
 
@@ -313,8 +321,8 @@ class _Section(io.RawIOBase):
         while self.next_piece():
             pass
         [exit_code] = self._dialogue.answer(r" (\d+)")
-        self._digest.update(b"%s %s\n" % (self._boundary, exit_code.encode()))
-        if self._dialogue.answer(DIGEST) != (self._digest.hexdigest(),):
+        self._checksum.update(b"%s %s\n" % (self._boundary, exit_code.encode()))
+        if self._dialogue.answer(CHECKSUM) != (self._checksum.hexdigest(),):
             raise CopyFailed(f"{self._source} failed its checksum and was not copied: try again")
         return exit_code == "0"
 

@@ -20,6 +20,7 @@ from typing import IO, Final, cast
 
 from bettercompute.cli import copy_upload_script
 from bettercompute.cli.client import ApiClient
+from bettercompute.cli.copy_checksums import Checksum, agree
 from bettercompute.cli.copy_dialogue import Dialogue, converse, escaped
 from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress, copied_name, script_request
 from bettercompute.cli.copy_resuming import LARGE_BYTES, begins_alike, hint_on_interrupt, key_of
@@ -37,7 +38,7 @@ SCRIPT: Final = copy_upload_script.SCRIPT
 
 # The node notices a full disk at the end of an extent.
 _EXTENT_BYTES_MAX: Final = 64 * MIB
-# Each extent costs the node three processes, so smaller holes are sent as zeros.
+# Each extent costs the node several processes, so smaller holes are sent as zeros.
 _HOLE_BYTES_MIN: Final = 64 * KIB
 # One round trip asks about this many files. Their answers fit into a pipe, so the node never waits for us to read.
 _ASKED_AT_ONCE: Final = 256
@@ -102,6 +103,7 @@ class Delivery:
     def _send(self, dialogue: Dialogue) -> None:
         large = [entry for entry in self._plan.entries if entry.is_large]
         parts: list[_Entry] = []
+        new_checksum: Callable[[], Checksum] = agree(dialogue) if large else hashlib.sha256
         for first in range(0, len(large), _ASKED_AT_ONCE):
             batch = large[first : first + _ASKED_AT_ONCE]
             for entry in batch:
@@ -114,35 +116,35 @@ class Delivery:
                     self._found(entry.size)
                     continue
                 resumes = 0 < int(part_bytes) <= entry.size and alike("part", length=int(part_bytes))
-                self._send_part(dialogue, entry, start=int(part_bytes) if resumes else 0)
+                self._send_part(dialogue, entry, new_checksum(), start=int(part_bytes) if resumes else 0)
                 parts.append(entry)
         dialogue.request("archive")
         self._send_archive(dialogue, parts)
         dialogue.flush(last=True)
         self.is_sent = True
 
-    def _send_part(self, dialogue: Dialogue, entry: _Entry, *, start: int) -> None:
+    def _send_part(self, dialogue: Dialogue, entry: _Entry, checksum: Checksum, *, start: int) -> None:
         self._found(start)
         dialogue.request("write", start, _subject(entry))
-        digest, position = hashlib.sha256(), start
+        position = start
         with entry.path.open("rb", buffering=0) as file:
             for offset, length in _extents(file.fileno(), start, entry.size):
                 self._skipped(offset - position)
                 position = offset + length
                 line = b"%d %d\n" % (offset, length)
-                digest.update(line)
+                checksum.update(line)
                 dialogue.write(line)
                 while offset < position:
-                    piece = os.pread(file.fileno(), min(position - offset, 4 * DATA_BYTES_MAX), offset)
+                    piece = os.pread(file.fileno(), min(position - offset, MIB), offset)
                     if not piece:
                         raise _shrunk(entry)
-                    digest.update(piece)
+                    checksum.update(piece)
                     dialogue.write(piece)
                     self._sent(len(piece))
                     offset += len(piece)  # noqa: PLW2901 - the next extent has its own
             if os.fstat(file.fileno()).st_size < entry.size:
                 raise _shrunk(entry)
-        dialogue.request(digest.hexdigest())
+        dialogue.request(checksum.hexdigest())
 
     def _send_archive(self, dialogue: Dialogue, parts: Sequence[_Entry]) -> None:
         """If anything fails, the last member, `sum`, is missing, so the node discards the copy."""

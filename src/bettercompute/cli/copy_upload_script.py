@@ -11,7 +11,8 @@ from __future__ import annotations
 import shlex
 from typing import Final
 
-from bettercompute.cli.copy_resuming import DIGEST_FUNCTION, KEPT_MINUTES, PARTIAL_PREFIX
+from bettercompute.cli.copy_checksums import CHECKSUM_FUNCTIONS
+from bettercompute.cli.copy_resuming import KEPT_MINUTES, PARTIAL_PREFIX
 
 __all__ = ["EXIT_SOME_FAILED", "EXIT_UNCHANGED", "SCRIPT"]
 
@@ -231,24 +232,34 @@ done
 
 incomplete() { fail "the copy is incomplete; nothing has changed in $folder"; }
 size_of() { [ -f "$1" ] && [ -r "$1" ] && stat -L -c %s -- "$1" || echo 0; }
-# Append to $part the data after each line "OFFSET LENGTH", and print both for the checksum. The gaps become holes.
+# Pass on $1 bytes in blocks of $2. Unlike head, dd reads no more than it is asked for.
+pass() {
+  dd bs=$2 count=$(($1 / $2)) iflag=fullblock && { [ $(($1 % $2)) = 0 ] || dd bs=$(($1 % $2)) count=1 iflag=fullblock; }
+}
+# Append to $part the data after each line "OFFSET LENGTH", and then print that line. The gaps become holes.
 extents() {
-  while read -r offset length && truncate -s "$offset" -- "$part" && echo "$offset $length" && [ "$length" != 0 ]; do
-    # Unlike head, dd reads no more than it is asked for.
-    { dd bs=65536 count=$((length / 65536)) iflag=fullblock
-      [ $((length % 65536)) = 0 ] || dd bs=$((length % 65536)) count=1 iflag=fullblock
-    } 2>/dev/null | tee -a -- "$part" || return
+  while read -r offset length && truncate -s "$offset" -- "$part"; do
+    [ "$length" != 0 ] || { echo "$offset 0"; return; }
+    said=$(pass "$length" 262144 2>&1 >> "$part") || { printf '%s\n' "$said" | grep -v '^[0-9]' >&2; return 1; }
+    echo "$offset $length"
+  done
+}
+# Print each such line with its data, while the next extent arrives. The small writes of tee would cost twice as much.
+read_back() {
+  while read -r offset length && echo "$offset $length" && [ "$length" != 0 ]; do
+    { dd bs=1 skip="$offset" count=0 && pass "$length" 65536; } < "$part" 2>/dev/null
   done
 }
 while read -r verb number part path || incomplete; [ "$verb" != archive ]; do
   part=$scratch/parts/${part##*/} path=$(printf '%b/' "$path")
   target_of "${path%/}"
   case $verb in
+    agree) agree ;;
     sizes) echo "$(size_of "$old") $(size_of "$part")" ;;
     target) head -c "$number" -- "$old" | digest ;;
     part) head -c "$number" -- "$part" | digest ;;
     write)
-      sum=$({ true >> "$part" && truncate -s "$number" -- "$part" && extents; } | digest)
+      sum=$({ true >> "$part" && truncate -s "$number" -- "$part" && extents; } | read_back | $checksum)
       read -r expected || incomplete
       [ "${sum%% *}" = "$expected" ] || {
         # Parts must not keep a disk full.
@@ -272,7 +283,7 @@ trap - EXIT
 
 SCRIPT: Final = f"""\
 prefix={PARTIAL_PREFIX} kept_minutes={KEPT_MINUTES} adopt={shlex.quote(_ADOPT + _EACH_RECORD)}
-stamp={shlex.quote(_TARGET_OF + _STAMP + _EACH_RECORD)}{_SHARED}{DIGEST_FUNCTION}{_TARGET_OF}{_RECEIVE}\
+stamp={shlex.quote(_TARGET_OF + _STAMP + _EACH_RECORD)}{_SHARED}{CHECKSUM_FUNCTIONS}{_TARGET_OF}{_RECEIVE}\
 $(command -v setsid) sh -c {shlex.quote(_SHARED + _PLACE)} "$0" "$scratch" "$folder" "$name" "$stamp"
 exit $?
 """

@@ -1,6 +1,7 @@
 """Large files: what travels when `cp` is repeated, what a cut copy leaves, holes, and growing files."""
 
 import fcntl
+import hashlib
 import os
 import random
 import re
@@ -14,8 +15,8 @@ import pytest
 
 from bettercompute.cli import copy_download, copy_upload
 from bettercompute.cli.client import ApiClient
-from bettercompute.cli.copy_dialogue import escaped
-from bettercompute.cli.copy_exchange import CopyProgress
+from bettercompute.cli.copy_dialogue import Dialogue, escaped
+from bettercompute.cli.copy_exchange import CopyFailed, CopyProgress
 from bettercompute.protocol.limits import KIB, MIB
 from tests.unit.cli.copy_bench import BOUND_S, api, copy, here, served, shim, there, tree, until  # noqa: F401 - fixtures
 from tests.unit.cli.tunnel_api import PROGRAM, TOKEN
@@ -56,11 +57,11 @@ def cut(api, here, there, *, to_node, signalled=False):
     """Leave a copy of `here/app` when about 2 MiB of its large file have passed, and return its part."""
     (here / "app").mkdir()
     (here / "app/large").write_bytes(CONTENT)
-    stall = f'head -c {2 * MIB} | {shutil.which("tee")} "$@"; cat >/dev/null; exec sleep 600'
+    stall = f"head -c {2 * MIB}; cat >/dev/null; exec sleep 600"
     if not to_node:
         stall = f"case $* in *large) head -c {2 * MIB} large; exec sleep 600 ;; esac"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PATH", shim(here, "tee" if to_node else "cat", stall)["PATH"])
+        patch.setenv("PATH", shim(here, "dd" if to_node else "cat", stall)["PATH"])
         command = [*PROGRAM, "cp", "-r", *places(here / "app", there, to_node=to_node)]
         with subprocess.Popen(command, env=api.environment, stderr=subprocess.PIPE, text=True) as process:
             try:
@@ -175,9 +176,36 @@ def test_a_second_copy_of_the_same_files_waits_for_the_first(api, here, there, t
     assert tree(there / "app") == tree(here / "app")
 
 
+@both_ways
+@pytest.mark.parametrize("openssl", ["", '[ "$1" != mac ] || exit 1', '[ "$1" != mac ] || exec echo 00', "exit 127"])
+def test_one_wrong_bit_is_noticed_with_any_openssl(moved, here, there, monkeypatch, to_node, openssl):
+    monkeypatch.setenv("PATH", shim(here, "openssl", openssl)["PATH"])
+    (here / "large").write_bytes(CONTENT)
+    moved(here / "large", there, to_node=to_node)
+    assert (there / "large").read_bytes() == CONTENT
+
+    (here / "large").write_bytes(b"x" * MIB + b"|" + b"x" * MIB)
+    read, write = Dialogue.read, Dialogue.write
+    monkeypatch.setattr(Dialogue, "read", lambda self: read(self).replace(b"|", b"}"))
+    monkeypatch.setattr(Dialogue, "write", lambda self, data: write(self, data.replace(b"|", b"}")))
+    with pytest.raises(CopyFailed, match="nothing was copied" if to_node else "failed its checksum"):
+        moved(here / "large", there, to_node=to_node)
+    assert (there / "large").read_bytes() == CONTENT
+
+
+@both_ways
+def test_a_node_with_openssl_3_does_not_hash_a_new_large_file(moved, here, there, monkeypatch, to_node):
+    if subprocess.run(["sh", "-c", "openssl mac -help"], capture_output=True, check=False).returncode:
+        pytest.skip("OpenSSL 3 is not installed")
+    monkeypatch.setenv("PATH", shim(here, "openssl", f'echo "$1" >> {here}/calls')["PATH"])
+    (here / "large").write_bytes(CONTENT)
+    moved(here / "large", there, to_node=to_node)
+    assert set((here / "calls").read_text().split()) == {"mac"}
+
+
 def test_a_full_disk_keeps_no_part(api, here, there, monkeypatch):
     (here / "large").write_bytes(CONTENT)
-    monkeypatch.setenv("PATH", shim(here, "tee", 'set -- "$@" /dev/full')["PATH"])
+    monkeypatch.setenv("PATH", shim(here, "dd", 'set -- "$@" of=/dev/full')["PATH"])
     ended = copy(api, here, "large", f"web-7:{there}")
     assert (ended.returncode, "No space left" in ended.stderr, names_in(there)) == (1, True, [])
 
@@ -260,5 +288,5 @@ def test_a_download_ends_at_its_boundary_wherever_the_frames_are_cut(size):
     output = content + b"01234 0\n"
     pieces = [output[start : start + size] for start in range(0, len(output), size)]
     dialogue = SimpleNamespace(read=lambda: pieces.pop(0), unread=lambda rest: pieces.insert(0, rest))
-    section = copy_download._Section(dialogue, b"01234", lambda _: None, source="file")
+    section = copy_download._Section(dialogue, b"01234", lambda _: None, hashlib.sha256(), source="file")
     assert (b"".join(iter(section.next_piece, b"")), b"".join(pieces)) == (content, b" 0\n")
