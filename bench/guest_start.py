@@ -3,6 +3,7 @@
 The control plane, `bcd`, libvirt and QEMU are real, on the emulated host of tests/hosts, so it needs root. The disks
 are on XFS and then on ext4, each in a loop file, which takes 25 GB. The image has 2 GiB of data, and the host has made
 a disk from it before. XFS also gets one that is ten times as large. The guest is one boot sector. All ways take turns.
+Our VM has a public IP address, so its time includes the probe for another machine with that address.
 """
 
 from __future__ import annotations
@@ -85,8 +86,8 @@ def ours(provider: Any, size_mib: int) -> Start:
     """Create an instance with the installed command, and delete it."""
 
     def start() -> tuple[str, Path]:
-        sizes = ("--memory", "128MiB", "--disk", f"{size_mib}MiB")
-        with provider.started("instances", "create", "guest", "--image", f"mib-{size_mib}", *sizes) as command:
+        wanted = ("--memory", "128MiB", "--disk", f"{size_mib}MiB", "--network", "public")
+        with provider.started("instances", "create", "guest", "--image", f"mib-{size_mib}", *wanted) as command:
             if command.wait():
                 raise SystemExit(command.stderr.read().decode())
         wait_for(lambda: bool(allocations() - before), "the host has not begun to make the instance")
@@ -146,6 +147,7 @@ def host_on(file_system: str, *, size_mib: int) -> Iterator[tuple[Any, Any]]:
         provider = hosts("provider").Provider(machine, folder)
         stack.callback(provider.end)
         provider.begin()
+        provider.run("networks", "add", "public", "--range", "192.0.2.100-192.0.2.120")
         yield provider, server
 
 

@@ -14,7 +14,7 @@ from ipaddress import ip_network
 import pytest
 
 from bettercompute.daemon.instance_settings import InstancesSettings
-from bettercompute.daemon.instances.network import HostNetwork, neighbours, tap_name
+from bettercompute.daemon.instances.network import HostNetwork, early_probes, neighbours, tap_name
 from bettercompute.protocol import messages
 from tests.hosts.namespaces import FAR, FAR6, HOST, HOST6, ROUTED, ROUTER, ROUTER6, UPLINK
 from tests.hosts.network_bench import (
@@ -170,6 +170,52 @@ async def test_a_router_may_answer_for_an_address_but_another_host_of_the_guest_
         await there.attach(spec)
     refusal, _ = await asyncio.gather(bench.refusal(spec), bench.start(entry(ON_SEGMENT)))
     assert refusal.startswith("address-in-use: the machine")
+
+
+@pytest.fixture
+def probes(monkeypatch):
+    """Records the questions of each probe."""
+    asked, ask = {}, neighbours._Questions.ask
+
+    async def recording(self, addresses, **options):
+        asked.setdefault(self, []).extend(map(str, addresses))
+        return await ask(self, addresses, **options)
+
+    monkeypatch.setattr(neighbours._Questions, "ask", recording)
+    monkeypatch.setattr(early_probes, "_LIFETIME_S", 3600)
+    return asked.values()
+
+
+@pytest.mark.usefixtures("patient_probe")
+async def test_a_start_finishes_the_probe_that_began_with_its_disks(bench, probes):
+    await bench.apply(spec := entry(ON_SEGMENT))
+    bench.network.begin_probe(spec)
+    await bench.network.attach(spec)
+    [questions] = probes
+    assert questions[:3] == [ON_SEGMENT] * 3
+
+
+@pytest.mark.usefixtures("patient_probe")
+@pytest.mark.parametrize("address", [ON_SEGMENT, ON_SEGMENT6])
+async def test_a_machine_that_appears_while_the_disks_are_prepared_is_found(bench, probes, address):
+    bench.network.begin_probe(spec := entry(f"{address}/112" if ":" in address else address))
+    await until(lambda: any(len(questions) > 3 for questions in probes))
+    bench.neighbour(address)
+    [questions] = probes
+    asked = len(questions)
+    await until(lambda: len(questions) > asked)
+    assert (await bench.refusal(spec)).startswith("address-in-use: the machine")
+
+
+@pytest.mark.usefixtures("patient_probe")
+@pytest.mark.parametrize("has_expired", [False, True])
+async def test_an_early_probe_does_not_count_if_expired_or_for_another_address(bench, monkeypatch, has_expired):
+    bench.neighbour(ON_SEGMENT)
+    spec = entry(ON_SEGMENT)
+    if has_expired:
+        monkeypatch.setattr(early_probes, "_LIFETIME_S", 0.1)
+    bench.network.begin_probe(spec if has_expired else entry("192.0.2.60", allocation_id=spec.allocation_id))
+    assert (await bench.refusal(spec)).startswith("address-in-use: the machine")
 
 
 async def test_addresses_of_the_host_its_router_and_its_other_guests_are_never_taken(bench):

@@ -236,6 +236,7 @@ class LocalHosting:
             cd_drives=cd_drives if self._has_libvirt else None,
             pools=pools if self._has_libvirt else None,
             network=network,
+            begin_probe=network.begin_probe,
             segments=HostSegments(self._link, denial=self._denial),
             records=FileRecords(self._folder),
             other_runtimes=self._others,

@@ -351,6 +351,8 @@ class Instance:
         self._around.rules_soon()
 
     async def _prepare(self) -> None:
+        if self._ports.begin_probe is not None and self._record.entry.networks and not self._record.rests:
+            self._ports.begin_probe(self._record.entry)
         await self.cd_changer.release(self._record.entry)
         if self._record.made and not self._record.entry.rebuild_cancelled:
             await self._fetch_isos()  # a rebuild gives no disk up for an installer that cannot be had

@@ -320,3 +320,5 @@ class Ports:
     imports: Imports | None = None
     cd_drives: CdDrives | None = None
     pools: Pools | None = None
+    begin_probe: Callable[[messages.InstanceSpec], None] | None = None
+    """Begins to ask whether a guest's addresses are free, so that `Network.attach` takes less time."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from bettercompute.daemon.instances.network import kernel_settings, neighbours
 from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Address, Card
@@ -21,10 +22,12 @@ class AddressInUse(InstanceFailed):
         self.problem = problem
 
 
-async def check_addresses(card: Card, routing: Routing) -> None:
+async def check_addresses(card: Card, routing: Routing, *, goes_on: Callable[[], bool] = lambda: False) -> None:
     """Raise `InstanceFailed` unless the host can give a guest its addresses without taking them from anybody."""
     probes = check_reachable(card, routing)
-    holders = await asyncio.gather(*(neighbours.holder_of(*probe, routers=routing.routers) for probe in probes))
+    holders = await asyncio.gather(
+        *(neighbours.holder_of(*probe, routers=routing.routers, goes_on=goes_on) for probe in probes)
+    )
     for (address, interface), holder in zip(probes, holders, strict=True):
         if holder:
             source = ", as the source of an import does until it is shut down" if holder == card.mac_address else ""

@@ -35,6 +35,7 @@ from bettercompute.daemon.instances.network.cards import (
     tap_name,
 )
 from bettercompute.daemon.instances.network.counters import Counters, tap_counters
+from bettercompute.daemon.instances.network.early_probes import EarlyProbes
 from bettercompute.daemon.instances.network.exits import wrong_exit
 from bettercompute.daemon.instances.network.extras import Grant
 from bettercompute.daemon.instances.network.firewalls import explain
@@ -114,6 +115,7 @@ class HostNetwork:
         self._lock = _LOCKS.setdefault(settings.folder, asyncio.Lock())
         self._counters = Counters()
         self._null_routes = NullRoutes(self._look)
+        self._early_probes = EarlyProbes(self._look)
         self._announcements = Announcements()
         self._ndp_proxy = NdpProxy()
         self._tracking = Tracking()
@@ -183,6 +185,11 @@ class HostNetwork:
         """Return the prefixes of an entry's blocks whose blackhole routes are in place."""
         return self._null_routes.in_place(allocation_id)
 
+    def begin_probe(self, entry: messages.InstanceSpec) -> None:
+        """Begin to ask whether a guest's public addresses are free. `attach` takes the result, and reports failures."""
+        with contextlib.suppress(InstanceFailed):
+            self._early_probes.begin(card_of(entry))
+
     async def attach(self, entry: messages.InstanceSpec) -> Tap:
         """Give a guest its tap and routes, and answer for its addresses. Unless it runs, they must be free."""
         card = card_of(entry)
@@ -190,7 +197,9 @@ class HostNetwork:
             # What a running guest lacks, the first `apply` and `watch` put back for all guests at once.
             if card.tap not in tap_counters() or not await is_held(card.tap):
                 try:
-                    await claims.check_addresses(card, await self._look())
+                    routing = await self._look()
+                    if not await self._early_probes.finds_free(card, routing):
+                        await claims.check_addresses(card, routing)
                     async with self._lock:
                         await self._connect(card.without_extras)
                         if card.has_extras or card.has_ndp_proxy:
@@ -365,6 +374,7 @@ class HostNetwork:
         kernel_settings.configure_tap(card)
 
     async def _remove(self, name: str, *, even_if_held: bool) -> None:
+        self._early_probes.cancel(name)
         async with self._lock:
             if name not in tap_counters():
                 return

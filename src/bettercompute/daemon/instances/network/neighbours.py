@@ -7,7 +7,8 @@ import contextlib
 import socket
 import struct
 import threading
-from collections.abc import Collection, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
@@ -36,16 +37,19 @@ _OPTION_BYTES: Final = 8
 _IPV6: Final = struct.Struct("!B3xHBB16s16s")
 
 
-async def holder_of(address: Address, interface: Interface, *, routers: Collection[Address]) -> str | None:
+async def holder_of(
+    address: Address, interface: Interface, *, routers: Collection[Address], goes_on: Callable[[], bool] = lambda: False
+) -> str | None:
     """Return the MAC address of a live machine that answers for an address.
 
     Routers do not count: some answer for all. Nor does a switch that answers from its table, as with EVPN.
+    The question is repeated while `goes_on`, and the answers to the last ones count.
     """
     with _Questions(interface, address.version) as questions:
-        answered: set[bytes] = set()
-        for _ in range(_QUESTIONS):
-            answered |= await questions.ask([address])
-        answered -= {interface.mac_address, b""}
+        latest = deque[set[bytes]](maxlen=_QUESTIONS)
+        while len(latest) < _QUESTIONS or goes_on():
+            latest.append(await questions.ask([address]))
+        answered = set[bytes]().union(*latest) - {interface.mac_address, b""}
         if answered and (near := [router for router in routers if router.version == address.version]):
             answered -= await questions.insist(near)
         for mac_address in sorted(answered):
