@@ -49,6 +49,10 @@ class FinishedFeed:
             async with asyncio.timeout(max(0.0, min(timeout_s, POLL_S))):
                 await self._wakeups[channel].wait()
 
+    def next_notification(self, channel: str) -> asyncio.Event:
+        """Return an event that the channel's next notification sets."""
+        return self._wakeups[channel]
+
     def on_finished(self, callback: Callable[[frozenset[str] | None], None]) -> None:
         """Call `callback` with the ids of ended commands (None: unknown), before waiting requests wake."""
         self._callbacks.append(callback)

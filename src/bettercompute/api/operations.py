@@ -10,11 +10,13 @@ import re
 from ipaddress import ip_network
 from typing import Annotated, Final, NamedTuple
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Depends, Path, Query, Request
 
 from bettercompute.api import addresses
 from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
+from bettercompute.api.batches import WAIT_MS_MAX
 from bettercompute.api.context import Context
+from bettercompute.api.held_requests import HeldRequests
 from bettercompute.api.instances import instance_shape, may_see, scope_of, workflow_shape
 from bettercompute.capacity import floating, imports
 from bettercompute.capacity.states import ISO_FAILED, ISO_HASH, ISO_PENDING, State
@@ -53,9 +55,19 @@ async def get_operation(
     operation_id: Annotated[str, Path(pattern="^[!-~]{1,400}$", description="The `operation_id` of an answer.")],
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID, customers=Customers.ALL))],
+    request: Request,
+    wait_ms: Annotated[
+        int, Query(ge=0, le=WAIT_MS_MAX, description="Wait up to this long for its end. A busy API answers at once.")
+    ] = 0,
 ) -> OperationShape:
     """Show the progress of a request. One whose subject the caller may not see is `not-found`."""
-    queries = context.database
+    held: HeldRequests = request.app.state.held_requests
+    return await held.until(
+        lambda: _read(context.database, caller, operation_id), lambda one: one.state != "running", wait_ms=wait_ms
+    )
+
+
+async def _read(queries: Queries, caller: Principal, operation_id: str) -> OperationShape:
     found: _Found | None = None
     with contextlib.suppress(Refused):
         if derived := _DERIVED.fullmatch(operation_id):

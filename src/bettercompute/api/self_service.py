@@ -103,6 +103,7 @@ PARAMETERS: Final = frozenset(
         "newest_first",
         "type",
         "complete",
+        "wait_ms",
         *_OF_QUOTES.split(),
     ]
 )

@@ -6,9 +6,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from bettercompute.api_access.patience import pauses
+from bettercompute.api_access.patience import HELD_PAUSE_S_MIN, pauses
 from bettercompute.cli import output
-from bettercompute.errors import Unavailable
+from bettercompute.cli.client import ApiClient, path_of
+from bettercompute.errors import Refused, Unavailable
 
 __all__: list[str] = []
 
@@ -21,7 +22,12 @@ def deadline(wait_ms: int | None) -> float:
 
 
 def watch(
-    read: Callable[[], _Answer], is_done: Callable[[_Answer], object], *, until_s: float, longest_s: float = 1.5
+    read: Callable[[], _Answer],
+    is_done: Callable[[_Answer], object],
+    *,
+    until_s: float,
+    longest_s: float = 1.5,
+    sleep: Callable[[float], None] | None = None,
 ) -> _Answer:
     """Call `read` at once and then ever less often, until its answer `is_done` or time is up. Return the last answer.
 
@@ -30,12 +36,32 @@ def watch(
     schedule = pauses(until_s=until_s, longest_s=longest_s)
     try:
         while not is_done(answer := retry(read, schedule)) and (pause_s := next(schedule, None)) is not None:
-            time.sleep(pause_s)
+            (sleep or time.sleep)(pause_s)
     except Unavailable as error:
         raise Unavailable(
             f"{error.message}; the request was accepted and the work goes on, but its outcome is unknown"
         ) from None
     return answer
+
+
+def woken_by(client: ApiClient, operation_id: str | None) -> Callable[[float], None]:
+    """Return a `sleep` for `watch` that the end of an operation cuts short. With an older API it only sleeps."""
+
+    def sleep(pause_s: float) -> None:
+        nonlocal operation_id
+        until_s = time.monotonic() + pause_s
+        if operation_id and pause_s >= HELD_PAUSE_S_MIN:
+            try:
+                if client.get(path_of("operations", operation_id), wait_ms=int(pause_s * 1000))["state"] != "running":
+                    operation_id = None  # the caller may wait for more than this operation
+                    return
+            except Refused:
+                operation_id = None
+            except Unavailable:
+                pass  # the caller's next read reports it
+        time.sleep(max(0, until_s - time.monotonic()))
+
+    return sleep
 
 
 def retry(request: Callable[[], _Answer], schedule: Iterator[float], *, quiet: bool = False) -> _Answer:

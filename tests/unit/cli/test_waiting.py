@@ -11,11 +11,13 @@ import typer.main
 from typer.testing import CliRunner
 
 from bettercompute.api_access import patience
-from bettercompute.cli import batch_run
+from bettercompute.cli import batch_run, waiting
 from bettercompute.cli.application import app
 from bettercompute.cli.client import ApiClient
 from bettercompute.cli.instances.importing.vm_import import VmImport
 from bettercompute.errors import Unavailable
+from bettercompute.protocol.statuses import Reason, refuse
+from tests.unit.cli import scripted_client
 
 NOW = "2026-01-01T00:00:00Z"
 # What a command needs besides `x` for each of its required arguments.
@@ -151,3 +153,21 @@ def test_an_outage_that_outlasts_the_wait_leaves_the_outcome_unknown(run, line):
     done = run(Api(failures=10**9), line, "--wait=5ms")
     assert done.exit_code == 3, done.output
     assert "no answer; the request was accepted and the work goes on, but its outcome is unknown" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("answer", "requests", "sleeps"),
+    [
+        ({"state": "succeeded"}, 1, 1),
+        ({"state": "running"}, 2, 2),
+        (Unavailable("no answer"), 2, 2),
+        (refuse(Reason.BAD_REQUEST, "unknown query parameter"), 1, 2),
+    ],
+)
+def test_only_the_end_of_the_operation_cuts_a_pause_short(monkeypatch, answer, requests, sleeps):
+    api, slept = scripted_client.Api(answer), []
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=lambda: 0, sleep=slept.append))
+    sleep = waiting.woken_by(api, "op")
+    sleep(1.5)
+    sleep(1.5)
+    assert (api.asked, slept) == ([("GET", "/v1/operations/op", {"wait_ms": 1500})] * requests, [1.5] * sleeps)

@@ -19,7 +19,7 @@ from bettercompute.cli.instances.options import NoWait, Wait, given, split
 from bettercompute.cli.options import Api, Csv, Json, Why, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated
-from bettercompute.cli.waiting import deadline, watch
+from bettercompute.cli.waiting import deadline, watch, woken_by
 from bettercompute.text.quantities import format_duration
 from bettercompute.text.quoting import shown
 
@@ -266,7 +266,8 @@ def _switch(client: ApiClient, name: str, verb: str, *, why: str | None, wait_ms
         starting = client.get("/v1/instances", owner=name, state="starting", limit=1)["items"]
         return bool(customer["settled"]) and not customer["not_off"] and not starting
 
-    has_followed = wait_ms is None or watch(is_done, bool, until_s=deadline(wait_ms))
+    sleep = woken_by(client, customer.get("operation_id"))
+    has_followed = wait_ms is None or watch(is_done, bool, until_s=deadline(wait_ms), sleep=sleep)
     _show(customer, json=json)
     if not has_followed:
         output.fail(

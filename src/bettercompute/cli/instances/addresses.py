@@ -20,7 +20,7 @@ from bettercompute.cli.instances.views import block_of
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, parse_past
-from bettercompute.cli.waiting import deadline, watch
+from bettercompute.cli.waiting import deadline, watch, woken_by
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Reason
 from bettercompute.text.quantities import format_duration
@@ -269,7 +269,10 @@ def _awaited(client: ApiClient, address: dict[str, Any], *, wait_ms: int | None)
     if wait_ms is None:
         return address
     path = _target(address["name"], address["owner"])
-    return watch(lambda: client.get(path), lambda one: one["state"] not in _UNDER_WAY, until_s=deadline(wait_ms))
+    sleep = woken_by(client, address.get("operation_id"))
+    return watch(
+        lambda: client.get(path), lambda one: one["state"] not in _UNDER_WAY, until_s=deadline(wait_ms), sleep=sleep
+    )
 
 
 def _why_not(address: Mapping[str, Any], *, waited_ms: int) -> str:

@@ -12,7 +12,7 @@ from bettercompute.cli.instances import labels
 from bettercompute.cli.instances.changes import send_each
 from bettercompute.cli.instances.options import Instances, OverQuota, Wait, expand, given
 from bettercompute.cli.options import Api, Json
-from bettercompute.cli.waiting import deadline, watch
+from bettercompute.cli.waiting import deadline, watch, woken_by
 from bettercompute.text.quantities import format_duration
 
 __all__ = ["backup"]
@@ -82,7 +82,8 @@ def backup(
 
 def _wait(client: ApiClient, workflow: _Workflow, *, until_s: float) -> Any:
     path = path_of("instances", workflow["instance_id"], "workflows", workflow["workflow_id"])
-    return watch(lambda: client.get(path), lambda one: one["state"] != "running", until_s=until_s)
+    sleep = woken_by(client, workflow["workflow_id"])
+    return watch(lambda: client.get(path), lambda one: one["state"] != "running", until_s=until_s, sleep=sleep)
 
 
 def _state(workflow: _Workflow) -> str:

@@ -13,7 +13,7 @@ from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import confirm, should_prompt
 from bettercompute.cli.instances import views
 from bettercompute.cli.times import relative
-from bettercompute.cli.waiting import deadline, watch
+from bettercompute.cli.waiting import deadline, watch, woken_by
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol.statuses import Status
 from bettercompute.text.quantities import format_duration
@@ -117,7 +117,8 @@ def wait_for_each(client: ApiClient, found: Sequence[Instance], *, wait_ms: int)
 
 def _wait(client: ApiClient, sent: Instance, *, until_s: float) -> Instance:
     path = path_of("instances", sent["instance_id"])
-    found: Instance = watch(lambda: client.get(path), lambda one: not _is_under_way(one), until_s=until_s)
+    sleep = woken_by(client, sent.get("operation_id"))
+    found: Instance = watch(lambda: client.get(path), lambda one: not _is_under_way(one), until_s=until_s, sleep=sleep)
     return sent | found  # the answer to the change may have more fields, such as a password
 
 

@@ -25,7 +25,7 @@ from bettercompute.cli.instances.options import NoWait, Wait, given
 from bettercompute.cli.options import Api, Json, Wide
 from bettercompute.cli.tables import Column
 from bettercompute.cli.times import dated, relative
-from bettercompute.cli.waiting import deadline, watch
+from bettercompute.cli.waiting import deadline, watch, woken_by
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quantities import format_size
@@ -484,7 +484,8 @@ def verify(
         image = before
         if wait is not None:
             read = partial(client.get, path_of("images", before["name"]))
-            image = watch(read, lambda one: one["backup"]["state"] != "verifying", until_s=until_s)
+            sleep = woken_by(client, before.get("operation_id"))
+            image = watch(read, lambda one: one["backup"]["state"] != "verifying", until_s=until_s, sleep=sleep)
         backup = image["backup"]
         if json:
             output.print_json(image)

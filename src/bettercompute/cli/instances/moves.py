@@ -16,7 +16,7 @@ from bettercompute.cli.instances import options, views
 from bettercompute.cli.instances.changes import SETTLED, change, send_each
 from bettercompute.cli.instances.options import Instances, Wait, expand, given
 from bettercompute.cli.options import Api, Json, Selector
-from bettercompute.cli.waiting import deadline, watch
+from bettercompute.cli.waiting import deadline, watch, woken_by
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.text.quantities import format_duration
 
@@ -190,7 +190,7 @@ def _wait_for_move(client: ApiClient, instance: _Answer, *, until_s: float) -> _
         is_behind = found["state"] == "starting" or not found.get("confirmed", True)
         return found["workflow"]["state"] != "running" and not (is_behind and not found["host_away_since"])
 
-    return watch(read, has_ended, until_s=until_s)
+    return watch(read, has_ended, until_s=until_s, sleep=woken_by(client, workflow_id))
 
 
 def _why_not_moved(instance: Mapping[str, Any], *, waited_ms: int) -> str:

@@ -13,7 +13,7 @@ from bettercompute.cli.instances.changes import change
 from bettercompute.cli.instances.guest_files import read_password
 from bettercompute.cli.instances.options import Instance, Wait, given
 from bettercompute.cli.options import Api, Json
-from bettercompute.cli.waiting import deadline, watch
+from bettercompute.cli.waiting import deadline, watch, woken_by
 
 __all__: list[str] = []
 
@@ -61,7 +61,8 @@ def with_password(
         change(client, [instance], lambda _: answer, wanted=["running"], wait_ms=wait_ms, json=json)
         return
     path, until_s = path_of("operations", answer["operation_id"]), deadline(wait_ms or _AGENT_MS)
-    operation = watch(lambda: client.get(path), lambda one: one["state"] != "running", until_s=until_s)
+    sleep = woken_by(client, answer["operation_id"])
+    operation = watch(lambda: client.get(path), lambda one: one["state"] != "running", until_s=until_s, sleep=sleep)
     # A password that is known not to work is not printed.
     if operation["state"] != "failed" or operation["reason"] == "password-unknown":
         if json:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from bettercompute import telemetry
 from bettercompute.capacity import pool_disks, sections
 from bettercompute.capacity.sections import Held, Learned, Reading
 from bettercompute.capacity.states import State, state_of
@@ -39,10 +40,11 @@ from bettercompute.services.ledger import traffic
 from bettercompute.services.pools import disks, forgotten, left_behind
 from bettercompute.services.pools import snapshots as pool_snapshots
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
-from bettercompute.store import capacity, conditions, instance_samples, instances, pools, recovery
+from bettercompute.store import capacity, channels, conditions, instance_samples, instances, pools, recovery
 from bettercompute.store import specs as stored_specs
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Host, Instance
+from bettercompute.store.notifications import notify_after_commit
 
 __all__ = ["OUT_OF_STEP", "note_reports", "reconcile", "report_failure"]
 
@@ -126,6 +128,9 @@ async def _take_report(
         await instances.lock_adoptions(transaction)
     before = {one.instance_id: one for one in await instances.of_host(transaction, node_id, statuses=statuses)}
     before |= await losses.take_back(transaction, [one for one in before.values() if one.node_id == node_id])
+    if any(one.part_of is not None or one.entry.HasField("move") for one in before.values()):
+        # A migration's stages and its hidden copy publish no event, so wake the workers as such an event would.
+        notify_after_commit(transaction, {channels.OUTBOX: [telemetry.EVENT_INSTANCE_CHANGED]})
     if body is None or not is_usable or not body.room.runtimes:
         # A room without runtimes is a GPU node's, and says nothing about instances.
         if body is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import re
 from collections.abc import Callable
 from typing import Any, Final
@@ -23,6 +24,8 @@ SILENCE_S: Final = 10
 _FIRST_WORD_S: Final = 30
 _REPEAT_S: Final = 1.0
 _REDIAL_S: Final = 0.1
+# A call is lost if the other host has not set up its end yet, and TCP would repeat it only after a second.
+_FIRST_DIALS_S: Final = (0.2, 0.2, 0.4)
 _WORD_BYTES_MAX: Final = 8 << 20
 _REASON: Final = re.compile(r"[a-z-]{1,40}")
 _UNANSWERED: Final = "let UDP pass between their endpoints, and TCP in on the interface bclink, or look at their load"
@@ -101,9 +104,9 @@ class Line:
             await cancel_all(*talks)
 
     async def _dial(self) -> None:
-        while True:
+        for timeout_s in itertools.chain(_FIRST_DIALS_S, itertools.repeat(_REPEAT_S)):
             with contextlib.suppress(OSError):
-                async with asyncio.timeout(_REPEAT_S):
+                async with asyncio.timeout(timeout_s):
                     call = await self._link.dial(self.ends, WORDS_PORT)
                 await self._talk(*call)
             await asyncio.sleep(_REDIAL_S if self._clock() < self._silent_at else _REPEAT_S)
