@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from dataclasses import replace
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Header, Query
 
-from bettercompute.api import label_scopes
+from bettercompute.api import finished, label_scopes
 from bettercompute.api.auth import Customers, LabelScope, Principal, Role, require
 from bettercompute.api.batches import WAIT_MS_MAX
 from bettercompute.api.commands import IdempotencyKey
@@ -157,11 +159,15 @@ async def get_rollout(
 ) -> RolloutShape:
     """Return the status of a rollout. With `since`, wait until it has changed."""
     deadline_ms = context.world.clock.monotonic_ms() + wait_ms
-    while since is not None and not await rollouts.has_changed(context.database, rollout_id=rollout_id, since=since):
+    while since is not None:
+        # Taken first, so that a change during the query is not missed.
+        changed = context.finished.next_notification(channels.ROLLOUTS)
         left_ms = deadline_ms - context.world.clock.monotonic_ms()
-        if left_ms <= 0:
+        if await rollouts.has_changed(context.database, rollout_id=rollout_id, since=since) or left_ms <= 0:
             break
-        await context.finished.wait(timeout_s=left_ms / 1000, channel=channels.ROLLOUTS)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(min(left_ms / 1000, finished.POLL_S)):
+                await changed.wait()
     return await read(context, rollout_id)
 
 
