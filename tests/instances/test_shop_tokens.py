@@ -77,7 +77,7 @@ async def test_a_shop_sells_only_by_plan_and_learns_of_no_host(selling):
         assert "have a plan" in await selling.refused("POST", "instances", ORDER | {"plan": plan}, who="web")
 
     made = await selling.ask("POST", "instances", ORDER | {"vcpus": 1, "allow": []}, who="web")
-    assert (made["node_id"], made["created_by"], made["overrides"], made["operation_id"]) == ("", None, None, None)
+    assert (made["node_id"], made["created_by"], made["overrides"]) == ("", None, None)
     for change in ({"plan": ""}, {"plan": "none"}, {"protected": False}, {"deny_out": []}, {"cpu_percent": 0}):
         assert "a shop's token" in await selling.refused("PATCH", "instances/vps-1", change, who="web")
     assert "may not give node_id" in await selling.refused("GET", "instances", who="web", node_id="h1")

@@ -649,8 +649,7 @@ def instance_shape(
         blocks=list(map(block_shape, blocks.own(entry))),
         ports=[PublishedPortShape.model_validate(one, from_attributes=True) for one in entry.ports],
         left_over=entry.left_over,
-        # A shop may not read operations. A client that waits would try, and the audit log would record each refusal.
-        operation_id=operations.of_spec(entry) if caller.customer_prefix is None else None,
+        operation_id=operations.of_spec(entry),
         mac_address=entry.networks[0].mac_address if entry.networks else "",
         imported=_import_shape(instance) if imports.is_imported(entry) else None,
         password_by_agent=is_by_agent(entry),
