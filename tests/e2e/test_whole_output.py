@@ -102,3 +102,16 @@ def test_output_past_the_limit_is_one_sentence_and_a_failure(node, cli):
     [command] = node.stack.client.get("/v1/commands", node_id=node.node_id, kind="script.run")["items"]
     with pytest.raises(Refused, match="first 32 MiB"):
         node.stack.client.get(f"/v1/commands/{command['id']}/output/stdout")
+
+
+def test_a_range_gets_exactly_its_bytes(node):
+    connected(node)
+    numbers = b"".join(b"%d\n" % number for number in range(1, 200_001))
+    path = f"/v1/commands/{node.ended(node.script('seq', '200000'))['id']}/output/stdout"
+    for asked, status, wanted in (
+        ("bytes=983000-983099", 206, numbers[983_000:983_100]),
+        ("bytes=1200000-", 206, numbers[1_200_000:]),
+        ("bytes=9-1", 200, numbers),
+    ):
+        with node.stack.client.http.stream("GET", path, headers={"range": asked}) as answer:
+            assert (answer.status, answer.read() == wanted) == (status, True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncGenerator
 from typing import Annotated, Final, Literal
 
@@ -13,14 +14,15 @@ from starlette.types import Receive, Scope, Send
 from bettercompute.api.auth import LabelScope, Principal, Role, require
 from bettercompute.api.id_prefixes import CommandId
 from bettercompute.errors import BetterComputeError
-from bettercompute.protocol.limits import MAX_KEPT_OUTPUT_BYTES
+from bettercompute.protocol.limits import MAX_KEPT_OUTPUT_BYTES, MIN_LINK_BYTES_PER_S, OUTPUT_PIECE_BYTES
 from bettercompute.services.script_output import OutputReader
 
 __all__ = ["router"]
 
 MEDIA_TYPE: Final = "application/octet-stream"
 # A client that takes longer for one piece loses its connection, and with it its place among the downloads.
-SEND_WAIT_S: Final = 60.0
+SEND_WAIT_S: Final = 2.0 * OUTPUT_PIECE_BYTES / MIN_LINK_BYTES_PER_S
+_RANGE: Final = re.compile(r"bytes=([0-9]{1,12})-([0-9]{0,12})")
 
 router = APIRouter(prefix="/v1", tags=["commands"])
 
@@ -29,7 +31,7 @@ class _Download(Response):
     """Sends the pieces. After a failure the body is shorter than its Content-Length, which every client notices."""
 
     def __init__(self, first: bytes, rest: AsyncGenerator[bytes], *, headers: dict[str, str]) -> None:
-        super().__init__(headers=headers, media_type=MEDIA_TYPE)
+        super().__init__(status_code=206 if "content-range" in headers else 200, headers=headers, media_type=MEDIA_TYPE)
         self._first, self._rest = first, rest
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002 - ASGI
@@ -37,20 +39,28 @@ class _Download(Response):
             while (await receive())["type"] != "http.disconnect":
                 pass
 
-        client_gone = asyncio.create_task(until_disconnect())
-        piece: bytes | None = self._first
+        # A client that gives up while a piece is on its way must leave that piece to its next request.
+        tasks = [asyncio.create_task(until_disconnect()), asyncio.create_task(self._send_pieces(send))]
         try:
-            await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
-            with contextlib.suppress(BetterComputeError, TimeoutError):  # a request for the rest gets the reason
-                while not client_gone.done():
-                    async with asyncio.timeout(SEND_WAIT_S):
-                        await send({"type": "http.response.body", "body": piece or b"", "more_body": piece is not None})
-                    if piece is None:
-                        return
-                    piece = await anext(self._rest, None)
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
         finally:
-            client_gone.cancel()
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
             await self._rest.aclose()
+
+    async def _send_pieces(self, send: Send) -> None:
+        piece: bytes | None = self._first
+        await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+        with contextlib.suppress(BetterComputeError, TimeoutError):  # a request for the rest gets the reason
+            while True:
+                async with asyncio.timeout(SEND_WAIT_S):
+                    await send({"type": "http.response.body", "body": piece or b"", "more_body": piece is not None})
+                if piece is None:
+                    return
+                piece = await anext(self._rest, None)
 
 
 @router.get(
@@ -66,15 +76,30 @@ async def download_output(
     from_offset: Annotated[int, Query(ge=0, le=MAX_KEPT_OUTPUT_BYTES, description="Resume at this byte.")] = 0,
     partial: Annotated[bool, Query(description="If the output is not whole, return what is kept, not 409.")] = False,
 ) -> Response:
-    """Return the exact bytes that a script wrote to one stream. More than 64 KiB need its node to be connected."""
+    """Return the exact bytes that a script wrote to one stream. More than 64 KiB need its node to be connected.
+
+    A 503 with the reason `output-in-transit` means that the node's link is slow: ask again within a minute. A header
+    such as `Range: bytes=0-999` gets that part, with status 206.
+    """
     reader: OutputReader = request.app.state.output_reader
     opened = await reader.open(command_id, stderr=stream == "stderr", partial=partial, caller=caller)
-    pieces = reader.read(opened, from_offset=from_offset)
+    asked = None if from_offset else _range_of(request.headers.get("range", ""), size_bytes=opened.size_bytes)
+    part = asked or range(from_offset, opened.size_bytes)
+    pieces = reader.read(opened, from_offset=part.start, to_offset=part.stop)
     headers = {
-        "content-length": str(max(0, opened.size_bytes - from_offset)),
+        "content-length": str(len(part)),
         "content-disposition": f'attachment; filename="{opened.command.node_id}.{stream}"',
         "x-content-type-options": "nosniff",
         "cache-control": "no-store",
     }
+    if asked:
+        headers["content-range"] = f"bytes {part.start}-{part.stop - 1}/{opened.size_bytes}"
     # The first piece comes before the status, so that most failures can still be explained.
     return _Download(await anext(pieces, b""), pieces, headers=headers)
+
+
+def _range_of(header: str, *, size_bytes: int) -> range | None:
+    """Return the bytes that a simple `Range` names. HTTP lets a server ignore any other."""
+    if (found := _RANGE.fullmatch(header)) is None:
+        return None
+    return range(int(found[1]), min(size_bytes, int(found[2] or size_bytes) + 1)) or None

@@ -43,6 +43,7 @@ from bettercompute.cli.unsent_input import UnsentInput, unsent_input
 from bettercompute.cli.user_option import USER_HELP, choose_user
 from bettercompute.cli.whole_output import Out, OutputFolder, print_whole
 from bettercompute.errors import BetterComputeError, Refused
+from bettercompute.protocol.limits import MIN_LINK_BYTES_PER_S
 from bettercompute.text import files
 
 # A command is limited to 1 MiB. Leave room for its other fields.
@@ -157,19 +158,19 @@ def script(
         yes=yes,
         json=json,
     )
+    payload = _payload(
+        words,
+        file=file,
+        input_file=given,
+        variables=[*map(_variable, environment or ()), *map(_secret, secret or ())],
+        directory=directory,
+        user=user,
+    )
+    begins_within_s = BEGINS_WITHIN_S + _slowest_transfer_s(payload)
     if run_options.is_rollout and (not_after, not_before, window) == (None,) * 3:
-        run_options = replace(run_options, not_after=f"{BEGINS_WITHIN_S:g}s")
-    body = request_body(run_options) | {
-        "kind": "script.root" if root else "script.user" if user else "script.run",
-        "payload": _payload(
-            words,
-            file=file,
-            input_file=given,
-            variables=[*map(_variable, environment or ()), *map(_secret, secret or ())],
-            directory=directory,
-            user=user,
-        ),
-    }
+        run_options = replace(run_options, not_after=f"{begins_within_s:g}s")
+    kind = "script.root" if root else "script.user" if user else "script.run"
+    body = request_body(run_options) | {"kind": kind, "payload": payload}
     folder = None if out is None else OutputFolder(out, partial(ApiClient.from_environment, api))
     if folder is not None and detach:
         output.fail(
@@ -185,13 +186,18 @@ def script(
             return
         if started.rollout is not None:
             raise typer.Exit(_follow_rollout(started.client, started.rollout, folder, json=json))
-        follower = _RunFollower(started, folder, waits=bool(not_after or not_before))
+        follower = _RunFollower(started, folder, waits=bool(not_after or not_before), begins_within_s=begins_within_s)
         code = follower.print_one(json=json) if one_node else follower.print_all(json=json)
     except typer.Exit as end:
         reserves_exit_codes = one_node and not dry_run and not detach and end.exit_code != EXIT_INTERRUPTED
         raise typer.Exit(EXIT_NOT_RUN if reserves_exit_codes else end.exit_code) from None
     if code:
         raise typer.Exit(code)
+
+
+def _slowest_transfer_s(payload: dict[str, Any]) -> int:
+    """Return how long a script and its input may be on their way to a node, which cannot answer before."""
+    return len(repr(payload).encode()) // MIN_LINK_BYTES_PER_S
 
 
 def _follow_rollout(client: ApiClient, rollout: dict[str, Any], folder: OutputFolder | None, *, json: bool) -> int:
@@ -250,7 +256,10 @@ def _report(
 class _RunFollower:
     """Waits for the programs of a run, and prints how they ended."""
 
-    def __init__(self, started: StartedRun, folder: OutputFolder | None, *, waits: bool) -> None:
+    def __init__(
+        self, started: StartedRun, folder: OutputFolder | None, *, waits: bool, begins_within_s: float
+    ) -> None:
+        self._begins_within_s = begins_within_s
         self._started = started
         self._folder = folder
         self._client = started.client
@@ -360,7 +369,7 @@ class _RunFollower:
         if self._state.paused:  # the silence is not the nodes' fault
             self._last_result_at = time.monotonic()
         silent_s = time.monotonic() - self._last_result_at
-        if silent_s >= BEGINS_WITHIN_S and not self._expects_delay and not self._has_skipped:
+        if silent_s >= self._begins_within_s and not self._expects_delay and not self._has_skipped:
             self._has_skipped = True
             self._skip_unstarted()
         if (

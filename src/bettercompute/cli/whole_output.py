@@ -21,7 +21,7 @@ from bettercompute.cli.batch_run import RESTART_S, RETRY_S_MAX, RETRY_S_MIN, TER
 from bettercompute.cli.client import ApiClient, explain_answer, path_of
 from bettercompute.cli.script_output import STREAMS, has_streams, stream_of, write_bytes
 from bettercompute.errors import BetterComputeError, Refused, Unavailable
-from bettercompute.protocol.statuses import Reason
+from bettercompute.protocol.statuses import OUTPUT_IN_TRANSIT, Reason
 
 __all__ = ["Out", "OutputFolder", "print_whole"]
 
@@ -117,17 +117,25 @@ def _copy(
         write(tail.data)
         return ""
     client, problem, offset, retry_s = connect(), "", 0, RETRY_S_MIN
-    gives_up_at = time.monotonic() + RESTART_S
+    is_slow, has_failed, gives_up_at = False, False, time.monotonic() + RESTART_S
     while True:
         try:
             for data in _download(client, command["id"], name, from_offset=offset, is_partial=bool(problem)):
                 write(data)
                 offset += len(data)
-                retry_s, gives_up_at = RETRY_S_MIN, time.monotonic() + RESTART_S
+                has_failed, retry_s, gives_up_at = False, RETRY_S_MIN, time.monotonic() + RESTART_S
         except BetterComputeError as error:
             if isinstance(error, Refused) and error.reason == Reason.CONFLICT and not problem and not offset:
                 problem = error.message
                 continue
+            if error.reason == OUTPUT_IN_TRANSIT:
+                if not is_slow:
+                    output.note(f"{command['node_id']}: its link is slow: waiting for the rest of {name}")
+                is_slow = True
+                if not has_failed:  # or a node that never sends would be asked for ever
+                    gives_up_at = time.monotonic() + RESTART_S
+                continue
+            has_failed = has_failed or error.reason == "node-away"
             waits = isinstance(error, Unavailable) and bool(waits_for_node or offset or error.reason != "node-away")
             if waits and time.monotonic() < gives_up_at:
                 if retry_s == _NOTE_AT_RETRY_S:

@@ -9,6 +9,7 @@ from bettercompute.client.area import Area, call, listing
 from bettercompute.client.session import Transport, given, parse, path_of
 from bettercompute.client.units import Duration, in_ms
 from bettercompute.models.commands import Batch, BatchSummary, CancelBatchAnswer, CommandShape, RunAnswer
+from bettercompute.protocol.limits import OUTPUT_PIECE_BYTES
 
 __all__ = ["LONG_POLL_MS", "Runs"]
 
@@ -66,7 +67,16 @@ class Runs(Area[Transport]):
     @call
     async def output(self, command_id: str, stream: Literal["stdout", "stderr"] = "stdout") -> bytes:
         """Return all that a script has written to one stream. More than 64 KiB need its node to be connected."""
-        return (await self._session.send("GET", path_of("commands", command_id, "output", stream))).content
+        path, data = path_of("commands", command_id, "output", stream), bytearray()
+        while True:
+            # One piece at a time, because on a slow link the pause between two would end the request.
+            piece = range(len(data), len(data) + OUTPUT_PIECE_BYTES)
+            response = await self._session.send("GET", path, byte_range=piece)
+            if not (part := response.headers.get("content-range")):  # a server or a proxy that ignores ranges
+                return response.content
+            data += response.content
+            if part.endswith(f"/{len(data)}"):
+                return bytes(data)
 
     @call
     async def cancel(self, batch_id: str, *, reason: str = "") -> CancelBatchAnswer:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import threading
 import time
 import uuid
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from datetime import date
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlencode
@@ -16,10 +17,11 @@ from pydantic_core import to_json
 
 from bettercompute.api_access import requests
 from bettercompute.api_access.http_client import HttpResponse
-from bettercompute.api_access.patience import pauses, read_page
+from bettercompute.api_access.patience import HELD_PAUSE_S_MIN, pauses, read_page
 from bettercompute.client.api_error import ApiError
 from bettercompute.client.transports import Asyncio, Blocking
 from bettercompute.errors import BetterComputeError, Refused, Unavailable
+from bettercompute.protocol.statuses import OUTPUT_IN_TRANSIT
 
 __all__ = ["Backoff", "Session", "Transport", "built", "given", "parse", "path_of", "target_of"]
 
@@ -44,11 +46,11 @@ class Backoff:
         """How long it is until the time is up."""
         return max(0, int((self._until_s - time.monotonic()) * 1000))
 
-    async def pause(self, *, at_least_s: int = 0) -> bool:
+    async def pause(self, *, at_least_s: int = 0, sleep: Callable[[float], Awaitable[None]] | None = None) -> bool:
         """Sleep for the next pause. False: no time is left for it."""
         if self._until_s - time.monotonic() <= at_least_s or (pause_s := next(self._pauses, None)) is None:
             return False
-        await self._transport.sleep(max(at_least_s, pause_s))
+        await (sleep or self._transport.sleep)(max(at_least_s, pause_s))
         return True
 
 
@@ -69,12 +71,15 @@ class Session(Generic[Transport]):
         key: str | None = None,
         safe: bool = False,
         retry_ms: int = 0,
+        byte_range: range | None = None,
     ) -> HttpResponse:
         """Return a successful response. The request is repeated if it is `safe`, only reads, or has a key.
 
         It is repeated for `retry_ms` or the client's own limit, whichever is longer.
         """
         headers = {} if key is None else {"idempotency-key": str(key)}  # an order's id may be a UUID
+        if byte_range:
+            headers["range"] = f"bytes={byte_range.start}-{byte_range.stop - 1}"
         if body is not None:
             headers["content-type"] = "application/json"
         safe = safe or key is not None or method in {"GET", "HEAD"}
@@ -91,6 +96,8 @@ class Session(Generic[Transport]):
                 if response.is_success:
                     return response
                 failure, asked = self.refusal(response), response.headers.get("retry-after", "")
+                if failure.reason == OUTPUT_IN_TRANSIT:
+                    continue
                 asked_s = int(asked[:9]) if asked.isdecimal() else 0
                 # A 429 with `retry-after` says that nothing was done.
                 again = asked.isdecimal() if failure.status == 429 else safe and failure.status in _PASSING_STATUSES
@@ -153,11 +160,33 @@ class Session(Generic[Transport]):
         `long_poll` is for a route that waits itself. It makes the query from the last answer and the milliseconds left.
         """
         backoff = Backoff(self.transport, within_ms=within_ms)
-        while while_(found) and (backoff.left_ms > 0 if long_poll else await backoff.pause()):
+        sleep = self._woken_by(getattr(found, "operation_id", None))
+        while while_(found) and (backoff.left_ms > 0 if long_poll else await backoff.pause(sleep=sleep)):
             query = long_poll(found, backoff.left_ms) if long_poll else {}
             response = await self.send("GET", target_of(path, query), retry_ms=backoff.left_ms)
             found = marked(parse(type(found), response), replayed=getattr(found, "replayed", False))
         return found
+
+    def _woken_by(self, operation_id: str | None) -> Callable[[float], Awaitable[None]]:
+        """Return a `sleep` that the end of an operation cuts short. With an older API it only sleeps."""
+        # Imported late: a program loads only the models that it uses.
+        from bettercompute.models.operations import OperationShape
+
+        async def sleep(pause_s: float) -> None:
+            nonlocal operation_id
+            until_s = time.monotonic() + pause_s
+            if operation_id and pause_s >= HELD_PAUSE_S_MIN:
+                target = target_of(path_of("operations", operation_id), {"wait_ms": int(pause_s * 1000)})
+                with contextlib.suppress(BetterComputeError):  # the caller's next read reports it
+                    response = await self.transport.send("GET", target, {}, None)
+                    if response.is_success and parse(OperationShape, response).state != "running":
+                        operation_id = None  # the caller may wait for more than this operation
+                        return
+                    if not response.is_success and response.status_code not in _PASSING_STATUSES:
+                        operation_id = None
+            await self.transport.sleep(max(0, until_s - time.monotonic()))
+
+        return sleep
 
     def refusal(self, response: HttpResponse) -> ApiError:
         """Return the error for a response that is no success."""

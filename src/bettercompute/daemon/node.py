@@ -409,7 +409,7 @@ class NodeRuntime:
                 sign=attestor.update,
                 signing_blocks=lambda: isinstance(self.identity.present.key, TpmKey),
                 report=self.driver.submit,
-                busy=self.driver.is_busy,
+                busy=lambda: self.driver.is_busy() or (self._stream is not None and self._stream.is_congested),
                 secret=self._secret,
                 forkserver=self._forkserver,
             ),

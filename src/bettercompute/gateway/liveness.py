@@ -62,7 +62,7 @@ class LivenessLoop:
     async def check(self) -> None:
         """Hand every session a tick, and flush when it is time."""
         for number, session in enumerate(self._registry, start=1):
-            session.handle(Tick())
+            session.handle(Tick(session.progress.last_step_ms))
             if number % TICKS_PER_TURN == 0:
                 await asyncio.sleep(0)
         now_ms = self._world.clock.monotonic_ms()

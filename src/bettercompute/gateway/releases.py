@@ -13,7 +13,7 @@ from bettercompute.gateway.client_certificate import read_certificate
 from bettercompute.gateway.revocation import RevocationFeed
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import decode_message, encode_message
-from bettercompute.protocol.limits import KIB
+from bettercompute.protocol.limits import KIB, MIB, MIN_LINK_BYTES_PER_S
 from bettercompute.protocol.statuses import Reason, Status, refuse
 from bettercompute.session.gateway.hello_records import CertificateFacts
 from bettercompute.store import releases
@@ -23,8 +23,9 @@ from bettercompute.transport.streams import ServerCall
 # Concurrent downloads. Further nodes wait, so that an upgrade leaves time and bandwidth to the sessions.
 AT_ONCE_MAX: Final = 8
 REQUEST_TIMEOUT_S: Final = 10.0
-# A node that takes longer for one piece loses its download slot.
-PIECE_S: Final = 60.0
+# A node that takes longer for one piece loses its download slot. Over WebSocket, a piece may have to wait until
+# a MiB of buffers has drained.
+PIECE_S: Final = float(MIB // MIN_LINK_BYTES_PER_S)
 
 
 class GatewayReleases:

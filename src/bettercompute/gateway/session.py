@@ -15,12 +15,14 @@ from dataclasses import dataclass, field
 import structlog
 
 from bettercompute.delivery.facts import Fact
+from bettercompute.delivery.lanes import DEFAULT_CREDITS
 from bettercompute.errors import BetterComputeError, Bug, Refused
 from bettercompute.gateway.fence import LeaseFence
 from bettercompute.gateway.server_time import ServerTime
 from bettercompute.gateway.turns import TurnGate
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import ProtocolError, decode_message, encode_message
+from bettercompute.protocol.limits import MAX_COMMAND_BODY_BYTES, MAX_FRAME_BYTES
 from bettercompute.protocol.statuses import PUSHBACK_TRAILER, REASON_TRAILER, SERVER_TIME_TRAILER, format_pushback
 from bettercompute.session.gateway import closing, state_machine
 from bettercompute.session.gateway.effects import (
@@ -44,12 +46,16 @@ from bettercompute.session.gateway.inputs import (
 )
 from bettercompute.session.gateway.state import GatewaySession
 from bettercompute.store.sessions import SessionKey
+from bettercompute.transport.backlog import Backlog
+from bettercompute.transport.progress import Progress
 from bettercompute.transport.streams import CallEnded, ServerCall
 from bettercompute.world import Clock
 
 log = structlog.get_logger("bettercompute.gateway.session")
 
 INPUTS_WAITING_MAX = 10_000  # far more than one loop iteration produces; more means a feedback loop of effects
+# The largest command for each credit, and the largest spec.
+_BACKLOG_BYTES_MAX = sum(DEFAULT_CREDITS.values()) * MAX_COMMAND_BODY_BYTES + MAX_FRAME_BYTES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,11 +92,17 @@ class LiveSession:
         self.nothing_pending = False
         """The last dispatch found fewer commands than credits, so a freed credit needs no new query."""
         self._call = call
+        self._backlog = Backlog(call, bytes_max=_BACKLOG_BYTES_MAX)
         self._host = host
         self._inputs: deque[GatewayInput] = deque()
         self._handling_input = False
         self._receiver: asyncio.Task[None] | None = None
         self._ended = asyncio.Event()
+
+    @property
+    def progress(self) -> Progress:
+        """The transfers on the node's connection."""
+        return self._call.progress
 
     def allow_streams(self, streams_max: int) -> None:
         """Raise the number of calls that the node's connection may have at once."""
@@ -153,17 +165,32 @@ class LiveSession:
             self.handle(LeaseLost())
             return
         try:
-            self._call.send(encode_message(frame))
+            self._queue(frame)
         except ProtocolError:
             # A stored body that is too large for a frame is our bug, so it must not end the node's session.
             log.exception("frame not sent", node_id=self.node_id, frame=frame.WhichOneof("frame"))
         except CallEnded as ended:
             self.handle(StreamEndedByNode(ended.message))
-        except Refused:
-            self.handle(SlowConsumer(self._call.queued_bytes))
+        except Refused as refusal:
+            queued_bytes = self._call.queued_bytes + self._backlog.size_bytes
+            self._backlog.discard()
+            self._call.abort(refusal)
+            self.handle(SlowConsumer(queued_bytes))
+
+    def _queue(self, frame: messages.ServerFrame) -> None:
+        message = encode_message(frame)
+        # A revocation ends the session, which drops the backlog.
+        if not self._backlog.is_holding or frame.HasField("revoked"):
+            self._call.send(message)
+        elif frame.HasField("desired"):
+            is_full = decode_message(messages.DesiredStateBody, frame.desired.body).HasField("full")
+            self._backlog.send(message, topic="spec", is_snapshot=is_full)
+        else:
+            self._backlog.send(message)
 
     def _close(self, effect: Close) -> None:
         self.ending = effect
+        self._backlog.discard()
         trailers = {
             REASON_TRAILER: str(effect.reason),
             SERVER_TIME_TRAILER: str(self._host.server_time.now_ms()),
@@ -187,6 +214,7 @@ class LiveSession:
             if self.ending is None:
                 await self._ended.wait()
         finally:
+            self._backlog.discard()
             receiver.cancel()
             await asyncio.gather(receiver, return_exceptions=True)
 

@@ -5,7 +5,6 @@ See docs/internals/sessions.md, "Admission"; docs/internals/gateway.md, "A call"
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 
 import structlog
@@ -22,6 +21,7 @@ from bettercompute.gateway.session import LiveSession
 from bettercompute.gateway.trust import PublishedTrust
 from bettercompute.protocol import messages, service
 from bettercompute.protocol.frames import decode_message
+from bettercompute.protocol.limits import MAX_HELLO_BYTES, MIN_LINK_BYTES_PER_S
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.protocol.validation import validate_for_store
 from bettercompute.session.gateway import admission as admission_rules
@@ -36,6 +36,8 @@ from bettercompute.world import World
 log = structlog.get_logger("bettercompute.gateway.session_opener")
 
 FIRST_FRAME_S = 10.0
+# The largest Hello on the slowest link, which a tunnel may share.
+_FIRST_FRAME_S_MAX = 2 * MAX_HELLO_BYTES / MIN_LINK_BYTES_PER_S
 
 
 class SessionOpener:
@@ -131,10 +133,13 @@ class SessionOpener:
 
 async def _first_frame(call: ServerCall, certificate: CertificateFacts) -> messages.Hello:
     try:
-        async with asyncio.timeout(FIRST_FRAME_S):
+        async with call.progress.timeout(FIRST_FRAME_S, longest_s=_FIRST_FRAME_S_MAX):
             first = await call.receive()
     except TimeoutError:
-        raise refuse(Reason.NOT_HELLO, f"no first frame within {FIRST_FRAME_S:g} s: it must be hello") from None
+        problem = f"no first frame within {FIRST_FRAME_S:g} s: it must be hello"
+        if call.progress.last_step_ms is not None:
+            problem = "the first frame has stalled, or comes too slowly: the link needs 64 kbit/s"
+        raise refuse(Reason.NOT_HELLO, problem) from None
     if first is None:
         raise refuse(Reason.NOT_HELLO, "the stream was half-closed before its first frame: it must be hello")
     frame = decode_message(messages.AgentFrame, first)

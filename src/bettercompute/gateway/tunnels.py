@@ -12,6 +12,7 @@ that a slow reader slows the writer.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -27,7 +28,7 @@ from bettercompute.protocol.frames import decode_message
 from bettercompute.protocol.statuses import Reason, Status, refuse
 from bettercompute.protocol.tunnel_requests import instance_of
 from bettercompute.session.gateway.inputs import TunnelRequested
-from bettercompute.session.tunnels import OPEN_S, TunnelReason, refuse_tunnel
+from bettercompute.session.tunnels import BUSY_OPEN_S, OPEN_S, TunnelReason, refuse_tunnel
 from bettercompute.store import sessions
 from bettercompute.store.database import Database
 from bettercompute.transport.limits import HOST_LIMITS
@@ -173,7 +174,7 @@ class GatewayTunnels:
         return ticket
 
     async def _request_tunnel(self, session: LiveSession, opening: messages.OpenTunnel) -> NodeTunnel:
-        """Ask the node, and wait for its call for as long as the session lives, at most `OPEN_S`."""
+        """Ask the node, and wait for its call for as long as the session lives, at most `BUSY_OPEN_S`."""
         node_id = session.node_id
         key = (node_id, opening.tunnel_id)
         if key in self._pending:
@@ -184,7 +185,9 @@ class GatewayTunnels:
         session_end = asyncio.create_task(session.wait_ended())
         waits: set[asyncio.Future[Any]] = {answer, session_end}
         try:
-            await asyncio.wait(waits, timeout=OPEN_S, return_when=asyncio.FIRST_COMPLETED)
+            with contextlib.suppress(TimeoutError):
+                async with session.progress.timeout(OPEN_S, longest_s=BUSY_OPEN_S):
+                    await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             if answer.done():
                 answer.result().cancel()
@@ -196,6 +199,8 @@ class GatewayTunnels:
             return answer.result()
         if session.ending is not None:
             why = f"the session of {node_id} ended before the node had opened the tunnel: try again"
+        elif session.progress.stalls_in_ms():
+            why = f"other transfers have filled the link of {node_id} for {BUSY_OPEN_S:g} s: try again after them"
         else:
             why = (
                 f"{node_id} did not open the tunnel within {OPEN_S:g} s; `nodes show {node_id}` counts refused tickets"
@@ -261,7 +266,7 @@ async def relay_tunnel(
 
 async def _first_message(call: ServerCall, *, what: str) -> bytes:
     try:
-        async with asyncio.timeout(OPEN_S):
+        async with call.progress.timeout(OPEN_S, longest_s=BUSY_OPEN_S):
             first = await call.receive()
     except TimeoutError:
         first = None

@@ -141,6 +141,9 @@ MAX_PUSHBACK_MS = 15 * 60_000
 MAX_TIMEOUT_MS = MAX_NOT_AFTER_MS
 
 
+# The slowest link on which sessions hold, in each direction: 64 kbit/s, less the headers of IP, TCP and TLS.
+MIN_LINK_BYTES_PER_S = 7_000
+
 # Queue of frames for one peer. Above either limit, the stream is closed with `slow-consumer`.
 MAX_QUEUED_BYTES = 8 * MIB
 MAX_QUEUED_FRAMES = 1_024

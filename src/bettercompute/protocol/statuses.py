@@ -21,6 +21,9 @@ REASON_TRAILER = "x-bc-reason"
 SERVER_TIME_TRAILER = "x-bc-server-time"
 ATTEMPT_METADATA = "x-bc-attempt"
 
+# The reason of the API's 503 while a script's output is still crossing a slow link. Clients ask again at once.
+OUTPUT_IN_TRANSIT = "output-in-transit"
+
 
 class Status(IntEnum):
     """The gRPC status codes."""

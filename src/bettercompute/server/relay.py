@@ -16,7 +16,7 @@ from bettercompute.gateway.tunnels import NODE_METADATA, RELAY
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import encode_message
 from bettercompute.server.gateway_processes import GatewayProcesses
-from bettercompute.session.tunnels import OPEN_S, TunnelReason, refuse_tunnel
+from bettercompute.session.tunnels import BUSY_OPEN_S, TunnelReason, refuse_tunnel
 from bettercompute.store import leases
 from bettercompute.store.database import Database
 from bettercompute.store.leases import SessionHolder
@@ -25,8 +25,8 @@ from bettercompute.transport.streams import ClientCall, Connection
 from bettercompute.world import World
 
 DIAL_TIMEOUT_S = 5.0
-# Longer than `OPEN_S`, the time that the gateway waits for the node, so that the gateway's error arrives first.
-ANSWER_S = OPEN_S + 5.0
+# Longer than the gateway waits for the node, so that the gateway's error arrives first.
+ANSWER_S = BUSY_OPEN_S + 5.0
 
 
 class GatewayRelay:

@@ -1,8 +1,8 @@
-"""uvicorn's WebSocket protocol, with five changes.
+"""uvicorn's WebSocket protocol, with six changes.
 
 Oversized headers get an error response. A client that sends data before the handshake response is disconnected. A
 client may pause reading. The closing handshake waits for a client that is still reading. Pings and empty frames are
-limited.
+limited. The application can follow the progress of a long message.
 """
 
 from __future__ import annotations
@@ -11,13 +11,14 @@ import asyncio
 import json
 import socket
 from asyncio.transports import BaseTransport
+from collections.abc import Callable
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 from websockets.http11 import MAX_LINE_LENGTH
 
-from bettercompute.transport.websocket import CONNECTION_LOST
+from bettercompute.transport.websocket import CONNECTION_LOST, DATA_LISTENERS
 from bettercompute.transport.websocket_bounds import FrameBudget, slices
 
 if TYPE_CHECKING:
@@ -34,7 +35,8 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
         super().__init__(*arguments, **options)
         self._lost = asyncio.Event()
         self._budget = FrameBudget(now_ms=self._now_ms())
-        self.app_state = {**self.app_state, CONNECTION_LOST: self._lost}
+        self._data_listeners: list[Callable[[int], None]] = []
+        self.app_state = {**self.app_state, CONNECTION_LOST: self._lost, DATA_LISTENERS: self._data_listeners}
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the application, even if it is not currently receiving."""
@@ -48,6 +50,8 @@ class WebSocketProtocol(WebSocketsSansIOProtocol):
             # message from an unauthenticated client.
             self.transport.abort()
             return
+        for listener in self._data_listeners:
+            listener(len(data))
         for piece in slices(data):
             super().data_received(piece)
             if self.transport.is_closing():

@@ -3,19 +3,24 @@
 Each piece is the result of a `script.output` command, so it is signed for, delivered and repeated like any command,
 over every transport. The command is deleted once it is read: the database stores no bulk data. See
 docs/fleet/scripts.md, "The whole output".
+
+On a slow link, a piece takes longer than an HTTP client waits. A download that ends early is therefore *parked*: its
+pieces keep coming, and the client's next request takes them over.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from bettercompute import telemetry
 from bettercompute.delivery.commands import TERMINAL, CommandState
+from bettercompute.delivery.lanes import DEFAULT_CREDITS
 from bettercompute.errors import Unavailable
 from bettercompute.pki.attestation import Attestation
 from bettercompute.protocol import messages
@@ -25,9 +30,10 @@ from bettercompute.protocol.limits import (
     MAX_COMMAND_BODY_BYTES,
     MAX_KEPT_OUTPUT_BYTES,
     MIB,
+    MIN_LINK_BYTES_PER_S,
     OUTPUT_PIECE_BYTES,
 )
-from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.protocol.statuses import OUTPUT_IN_TRANSIT, Reason, refuse
 from bettercompute.services import scripts
 from bettercompute.services.access import Caller
 from bettercompute.services.commands.enqueue import CONNECTED, CommandTemplate, EnqueueRequest
@@ -48,6 +54,9 @@ PIECE_WAIT_MS: Final = 20_000
 VERDICT_WAIT_S: Final = 8.0
 VERDICT_POLL_S: Final = 0.05
 NODE_AWAY: Final = "node-away"
+_PARKED_S: Final = 60.0
+# On the slowest link, a piece may wait behind the largest result of every other command.
+_PIECE_MS_MAX: Final = sum(DEFAULT_CREDITS.values()) * MAX_COMMAND_BODY_BYTES // MIN_LINK_BYTES_PER_S * 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,13 +79,29 @@ class OutputStream:
         return "stderr" if self.stderr else "stdout"
 
 
+@dataclass(slots=True, eq=False)
+class _Download:
+    """The pieces of one stream that have been asked for, and not yet passed on."""
+
+    command_id: str
+    stderr: bool
+    first_number: int
+    pieces: deque[asyncio.Task[bytes]] = field(default_factory=deque)
+    parked: asyncio.TimerHandle | None = None
+    is_abandoned: bool = False
+
+    @property
+    def is_settled(self) -> bool:
+        return all(piece.done() for piece in self.pieces)
+
+
 class OutputReader:
     """The downloads of one process. `wait` returns when some command has ended, or after a short time."""
 
     def __init__(self, context: ServiceContext, *, wait: Callable[[], Coroutine[None, None, None]]) -> None:
         self._context = context
         self._wait = wait
-        self._downloads: set[asyncio.Future[object]] = set()
+        self._downloads: list[_Download] = []
 
     async def open(self, command_id: str, *, stderr: bool, partial: bool, caller: Caller) -> OutputStream:
         """Return a stream of a script. Unless `partial`, refuse one that is not whole."""
@@ -106,31 +131,63 @@ class OutputReader:
             raise refuse(Reason.CONFLICT, _why_incomplete(stream))
         return stream
 
-    async def read(self, stream: OutputStream, *, from_offset: int) -> AsyncGenerator[bytes]:
-        """Yield the bytes from an offset on. Each piece is checked against the script's signed result first."""
+    async def read(
+        self, stream: OutputStream, *, from_offset: int, to_offset: int = MAX_KEPT_OUTPUT_BYTES
+    ) -> AsyncGenerator[bytes]:
+        """Yield the bytes between two offsets. Each piece is checked against the script's signed result first."""
         if not stream.output.kept_bytes:
-            yield stream.output.data[from_offset:]
+            yield stream.output.data[from_offset:to_offset]
             return
+        end_number = min(len(stream.output.piece_sha256), math.ceil(to_offset / OUTPUT_PIECE_BYTES))
+        download = self._begin(stream, from_offset // OUTPUT_PIECE_BYTES)
+        pieces = download.pieces
+        # Only the first piece has a limit, because only before it can the client be told to ask again.
+        wait_s: float | None = PIECE_WAIT_MS / 1000
+        try:
+            while (number := download.first_number) < end_number:
+                for ahead in range(number + len(pieces), min(number + PIECES_AHEAD, end_number)):
+                    pieces.append(asyncio.create_task(self._piece(stream, ahead, download)))
+                    pieces[-1].add_done_callback(_mark_retrieved)
+                await asyncio.wait([pieces[0]], timeout=wait_s)
+                if not pieces[0].done():
+                    message = f"{stream.name} is on its way from the node, whose link is slow: ask again"
+                    raise Unavailable(message, reason=OUTPUT_IN_TRANSIT)
+                data, offset = pieces[0].result(), number * OUTPUT_PIECE_BYTES
+                pieces.popleft()
+                download.first_number, wait_s = number + 1, None
+                yield data[max(0, from_offset - offset) : to_offset - offset]
+        finally:
+            if pieces and not pieces[0].done():
+                download.parked = asyncio.get_running_loop().call_later(_PARKED_S, self._abandon, download)
+            else:
+                self._abandon(download)
+
+    def _begin(self, stream: OutputStream, number: int) -> _Download:
+        """Return the download that is parked at this piece, or a new one."""
+        place = (stream.command.command_id, stream.stderr, number)
+        for download in self._downloads:
+            if download.parked and (download.command_id, download.stderr, download.first_number) == place:
+                download.parked.cancel()
+                download.parked = None
+                return download
+        for download in list(self._downloads):
+            if len(self._downloads) >= DOWNLOADS_MAX and download.parked and download.is_settled:
+                self._abandon(download)
         if len(self._downloads) >= DOWNLOADS_MAX:
             raise Unavailable(f"{DOWNLOADS_MAX} outputs are being read at once, which is the limit: try again")
-        download: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        self._downloads.add(download)
-        first, skipped_bytes = divmod(from_offset, OUTPUT_PIECE_BYTES)
-        numbers = deque(range(first, len(stream.output.piece_sha256)))
-        asked: deque[asyncio.Task[bytes]] = deque()
-        try:
-            while numbers or asked:
-                while numbers and len(asked) < PIECES_AHEAD:
-                    asked.append(asyncio.create_task(self._piece(stream, numbers.popleft())))
-                await asyncio.wait([asked[0]])
-                yield asked.popleft().result()[skipped_bytes:]
-                skipped_bytes = 0
-        finally:
-            # Pieces that were asked for are not cancelled, because each must still delete its command.
-            rest: asyncio.Future[object] = asyncio.ensure_future(_settle(asked))
+        self._downloads.append(_Download(*place))
+        return self._downloads[-1]
+
+    def _abandon(self, download: _Download) -> None:
+        """Free a download's place. Its pieces are not cancelled, because each must still delete its command."""
+        if download.parked:
+            download.parked.cancel()
+        download.parked, download.is_abandoned = None, True
+        if download.is_settled:
             self._downloads.remove(download)
-            self._downloads.add(rest)
-            rest.add_done_callback(self._downloads.remove)
+        else:
+            settled = asyncio.gather(*download.pieces, return_exceptions=True)
+            settled.add_done_callback(lambda _: self._downloads.remove(download))
 
     async def _live_output(self, command_id: str) -> bytes:
         data, offset = b"", 0
@@ -153,15 +210,17 @@ class OutputReader:
             command = await commands.get(self._context.database, command_id=command.command_id) or command
         raise Unavailable("the node's signature of the result is not verified yet: check that a worker runs")
 
-    async def _piece(self, stream: OutputStream, number: int) -> bytes:
+    async def _is_connected(self, node_id: str) -> bool:
+        node = await nodes.get(self._context.database, node_id=node_id)
+        return node is not None and node.state == CONNECTED
+
+    async def _piece(self, stream: OutputStream, number: int, download: _Download) -> bytes:
         what = f"{stream.name} is kept on the node"
-        node = await nodes.get(self._context.database, node_id=stream.command.node_id)
-        if node is None or node.state != CONNECTED:
+        if not await self._is_connected(stream.command.node_id):
             raise Unavailable(f"{what}, which is not connected: ask again when it is", reason=NODE_AWAY)
-        answer = await self._answer(await self._ask(stream, number))
+        answer = await self._answer(await self._ask(stream, number), download)
         if answer is None or answer.state is CommandState.EXPIRED:
-            message = f"{what}, which did not send it within {PIECE_WAIT_MS // 1000} s: ask again"
-            raise Unavailable(message, reason=NODE_AWAY)
+            raise Unavailable(f"{what}, which did not send it: ask again", reason=NODE_AWAY)
         if answer.state is not CommandState.SUCCEEDED:
             raise refuse(Reason.CONFLICT, f"the node does not send {stream.name}: {answer.message or answer.reason}")
         data = decode_message(messages.ScriptOutputResult, answer.result or b"", limit=MAX_COMMAND_BODY_BYTES).data
@@ -198,11 +257,15 @@ class OutputReader:
             await commands.enqueue(transaction, [replace(command, batch_id=None)])
         return command_id
 
-    async def _answer(self, command_id: str) -> Command | None:
-        """Wait for a command's end, and take it out of the database. None: it did not end in time."""
+    async def _answer(self, command_id: str, download: _Download) -> Command | None:
+        """Wait for a command's end, and take it out of the database. None: it did not end in time.
+
+        It gets more time while its node is connected, which a node with a stalled link is not for long.
+        """
         context = self._context
-        deadline_ms = context.world.clock.monotonic_ms() + PIECE_WAIT_MS
-        while context.world.clock.monotonic_ms() < deadline_ms:
+        began_ms = checked_ms = context.world.clock.monotonic_ms()
+        deadline_ms = began_ms + PIECE_WAIT_MS
+        while (now_ms := context.world.clock.monotonic_ms()) < min(deadline_ms, began_ms + _PIECE_MS_MAX):
             # Listen before reading, or an end between the two would be missed.
             news = asyncio.create_task(self._wait())
             try:
@@ -210,6 +273,10 @@ class OutputReader:
                 if command is None or command.state in TERMINAL:
                     await commands.delete_finished(context.database, command_id=command_id)
                     return command
+                if now_ms - checked_ms >= PIECE_WAIT_MS / 4 and not download.is_abandoned:
+                    checked_ms = now_ms
+                    if await self._is_connected(command.node_id):
+                        deadline_ms = now_ms + PIECE_WAIT_MS
                 await news
             finally:
                 news.cancel()
@@ -225,8 +292,10 @@ class OutputReader:
         return None
 
 
-async def _settle(tasks: deque[asyncio.Task[bytes]]) -> object:
-    return await asyncio.gather(*tasks, return_exceptions=True)
+def _mark_retrieved(piece: asyncio.Task[bytes]) -> None:
+    """Keep asyncio from logging the failure of a piece that nobody waits for."""
+    if not piece.cancelled():
+        piece.exception()
 
 
 def _why_incomplete(stream: OutputStream) -> str:

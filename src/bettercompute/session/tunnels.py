@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 OPEN_S: Final = 10.0
 """How long a gateway waits for the node to open a tunnel."""
+BUSY_OPEN_S: Final = 50.0
+"""The same while a transfer fills the node's link. A ticket and its client wait 60 s."""
 TUNNELS_PER_NODE_MAX: Final = 16
 # Tunnels into instances count apart from those, so that customers cannot lock operators out. The share of one owner on
 # a host keeps customers from locking one another out.

@@ -15,6 +15,7 @@ from typing import Protocol
 from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.transport.dialing import DialFailed as DialFailed  # noqa: PLC0414 - part of this interface
 from bettercompute.transport.dialing import DialKind as DialKind  # noqa: PLC0414 - as above
+from bettercompute.transport.progress import Progress
 
 # Begins the status message of a call that was not refused by the gateway itself.
 FROM_PROXY = "a proxy before the gateway answered"
@@ -117,6 +118,11 @@ class ServerCall(Protocol):
     @property
     def last_heard_ms(self) -> int:
         """Monotonic time of the last data on the call's connection."""
+        ...
+
+    @property
+    def progress(self) -> Progress:
+        """The transfers on the call's connection."""
         ...
 
     @property

@@ -70,6 +70,8 @@ class CallRecord:
     # The headers of the answer. Client only.
     http_status: str = ""
     fields: dict[str, str] = field(default_factory=dict)
+    # Sent bytes whose flow-control credit the peer has not returned yet.
+    unconfirmed: int = 0
 
     def advance(self, happened: CallInput) -> CallState:
         """Apply an input to the lifecycle and return the new state."""
@@ -87,6 +89,8 @@ class H2Core:
         self.events: list[Event] = []
         self.ended: ConnectionEnded | None = None
         self.pings_received = 0
+        self.carried_bytes = 0
+        """The bytes of messages that have arrived here, and of those that the peer has confirmed by its window."""
         self._h2 = FastPathH2(client_side=self._client_side, limits=limits, now_ms=now_ms)
         self._calls: dict[int, CallRecord] = {}
         self._sendable: dict[int, CallRecord] = {}
@@ -230,6 +234,7 @@ class H2Core:
             else:
                 call.head_sent += size
         call.queued_bytes -= taken
+        call.unconfirmed += taken
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def _send_response_headers(self, call: CallRecord) -> None:
@@ -251,6 +256,7 @@ class H2Core:
             case h2.events.DataReceived():
                 self._on_data(event)
             case h2.events.WindowUpdated():
+                self._count_confirmed(event)
                 self._on_window(event.stream_id)
             case h2.events.StreamEnded():
                 if (call := self._calls.get(event.stream_id)) is not None:
@@ -279,6 +285,12 @@ class H2Core:
     def _refuse(self, call: CallRecord, refusal: BetterComputeError) -> None:
         raise NotImplementedError
 
+    def _count_confirmed(self, event: h2.events.WindowUpdated) -> None:
+        if (call := self._calls.get(event.stream_id)) is not None:
+            confirmed = min(call.unconfirmed, event.delta or 0)
+            call.unconfirmed -= confirmed
+            self.carried_bytes += confirmed
+
     def _on_window(self, stream_id: int) -> None:
         if stream_id:
             if (call := self._calls.get(stream_id)) is not None and call.outbound:
@@ -295,6 +307,7 @@ class H2Core:
             self._h2.acknowledge_received_data(size - (len(data) if call is not None else 0), event.stream_id)
         if call is None or not data:
             return
+        self.carried_bytes += len(data)
         call.uncredited += len(data)
         if not self._reserve_memory(call, len(data)):
             self._refuse(

@@ -1,6 +1,6 @@
 """One connection in asyncio: moves bytes between the socket and `H2Core`, sends PINGs, and closes.
 
-Client and server share this code. If a peer reads slowly, a server also stops reading from it, so that the peer cannot
+Client and server share this code. If a peer reads slowly, a server soon stops reading from it, so that the peer cannot
 make the server hold more data. A client continues to read, because two ends that both stop would wait for each other
 for ever. After abuse, this end sends a GOAWAY, reads nothing more and cuts the connection.
 """
@@ -22,11 +22,14 @@ from bettercompute.transport.h2_connection import H2Core
 from bettercompute.transport.h2_events import ConnectionEnded, Event, PingAnswered
 from bettercompute.transport.limits import READ_BUFFER_BYTES, STDLIB_TLS_BUFFER_BYTES, WRITE_BYTES_MAX, TransportLimits
 from bettercompute.transport.pacing import BURST_BYTES
+from bettercompute.transport.progress import Progress
 from bettercompute.transport.tls_errors import explain_tls_error
 from bettercompute.world import World
 
 ABUSE_KINDS = frozenset({EndKind.ENHANCE_YOUR_CALM, EndKind.PROTOCOL})
 PING_PAYLOAD = b"\x00bc-ping"
+# What a server still reads while it cannot write. On a slow link that lasts long, and heartbeats must get through.
+_READ_WHILE_PAUSED_BYTES_MAX = 2 * WRITE_BYTES_MAX
 _THREAD = threading.local()
 
 
@@ -70,6 +73,7 @@ class H2Protocol(asyncio.BufferedProtocol):
     ) -> None:
         self.core = core
         self.last_heard_ms = world.clock.monotonic_ms()
+        self.progress = Progress(world.clock)
         self.on_tick: Callable[[], None] | None = None
         self._loop = asyncio.get_running_loop()
         self._world = world
@@ -79,10 +83,12 @@ class H2Protocol(asyncio.BufferedProtocol):
         self._on_event = on_event
         self._transport: asyncio.Transport | None = None
         self._paused = False
+        self._read_while_paused_bytes = 0
         self._flush_handle: asyncio.Handle | None = None
         self._tick_handle: asyncio.TimerHandle | None = None
         self._abort_handle: asyncio.TimerHandle | None = None
         self._pings_unanswered = 0
+        self._step_at_last_tick_ms: int | None = None
         self._drain_waiters: dict[int, list[asyncio.Future[None]]] = {}
         self.closed = asyncio.Event()
 
@@ -106,11 +112,17 @@ class H2Protocol(asyncio.BufferedProtocol):
         if self.core.ended is not None:
             return
         self.last_heard_ms = self._world.clock.monotonic_ms()
+        if self._paused and not self._reads_while_writing_is_paused and self._transport is not None:
+            self._read_while_paused_bytes += nbytes
+            if self._read_while_paused_bytes >= _READ_WHILE_PAUSED_BYTES_MAX:
+                self._transport.pause_reading()
+        carried_before = self.core.carried_bytes
         try:
             events = self.core.receive(self._buffer[:nbytes], now_ms=self.last_heard_ms)
         except Exception as error:  # noqa: BLE001 - an error that h2 does not expect must end only this connection
             self.lose(EndKind.PROTOCOL, f"the peer sent invalid HTTP/2: {error!r}")
             return
+        self.progress.add(self.core.carried_bytes - carried_before)
         self._dispatch(events)
         # A call that the peer has reset leaves no output, but a task may be waiting for its queue to drain.
         if self.core.has_output or self._drain_waiters:
@@ -121,10 +133,8 @@ class H2Protocol(asyncio.BufferedProtocol):
         return False
 
     def pause_writing(self) -> None:
-        """Stop sending. A server also stops reading."""
-        self._paused = True
-        if not self._reads_while_writing_is_paused and self._transport is not None:
-            self._transport.pause_reading()
+        """Stop sending."""
+        self._paused, self._read_while_paused_bytes = True, 0
 
     def resume_writing(self) -> None:
         """Continue to send and read."""
@@ -253,6 +263,9 @@ class H2Protocol(asyncio.BufferedProtocol):
 
     def _tick(self) -> None:
         # Count ticks, not time: otherwise a suspend of this process would look like a silent peer.
+        # During a transfer, PINGs and their answers wait behind its data.
+        if self.progress.last_step_ms != self._step_at_last_tick_ms:
+            self._step_at_last_tick_ms, self._pings_unanswered = self.progress.last_step_ms, 0
         if self._pings_unanswered >= self._limits.pings_unanswered_max:
             self.lose(EndKind.PING_TIMEOUT, f"the peer answered none of {self._pings_unanswered} PINGs")
             return

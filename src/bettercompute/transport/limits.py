@@ -41,6 +41,8 @@ WRITE_BYTES_MAX = 64 * KIB
 # Kernel buffer for each direction of an accepted connection. Linux doubles it. By default it grows to 4 MiB, so 5,000
 # clients that never read could occupy 20 GiB. This size allows 5 MB/s with a round trip of 50 ms.
 SOCKET_BUFFER_BYTES = 128 * KIB
+# How much of that may be data that has not left yet. On a slow link, the answer to a PING waits behind it.
+UNSENT_BYTES_MAX = 32 * KIB
 
 # A ClientHello is one TLS record. These are the size of the record's header and the record's maximum size.
 TLS_RECORD_HEADER_BYTES = 5

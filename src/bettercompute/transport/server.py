@@ -24,7 +24,7 @@ from bettercompute.transport.h2_connection import MemoryBudget
 from bettercompute.transport.h2_protocol import ABUSE_KINDS, bound_stdlib_tls, read_buffer
 from bettercompute.transport.handshake_queue import HandshakeQueue
 from bettercompute.transport.http1 import Get, Http1Clients
-from bettercompute.transport.limits import DEFAULT_LIMITS, SOCKET_BUFFER_BYTES, TransportLimits
+from bettercompute.transport.limits import DEFAULT_LIMITS, SOCKET_BUFFER_BYTES, UNSENT_BYTES_MAX, TransportLimits
 from bettercompute.transport.listeners import bind
 from bettercompute.transport.server_protocol import ServerProtocol, SocketServerCall
 from bettercompute.transport.tls_errors import explain_client_refusal
@@ -34,6 +34,8 @@ log = structlog.get_logger(__name__)
 
 # A client that finds the backlog full tries again only after seconds. The kernel lowers this to net.core.somaxconn.
 BACKLOG = 16_384
+# Of <linux/tcp.h>. The packages' Python is built with older headers, and lacks the name.
+_TCP_NOTSENT_LOWAT = 25
 ACCEPTS_PER_TURN = 64
 # How long to stop accepting when file descriptors run out. Retrying at once would be a busy loop.
 ACCEPT_PAUSE_S = 0.1
@@ -360,6 +362,8 @@ async def serve(
         # Accepted sockets inherit these options.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BUFFER_BYTES)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BUFFER_BYTES)
+        with contextlib.suppress(OSError):  # some sandboxes lack it
+            listener.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
         listener.setblocking(False)
         bind(listener, address, shared=shared)
         listener.listen(BACKLOG)

@@ -163,6 +163,7 @@ class SocketServerCall:
         self.path = path
         self.metadata = metadata
         self.peer = link.peer
+        self.progress = link.progress
         self.inbox = Inbox()
         self._link = link
         self._stream_id = stream_id

@@ -80,7 +80,8 @@ class TlsDial:
         except ValueError as error:
             raise DialFailed(DialKind.BAD_TARGET, f"gateway_server_name {self._name!r}: {error}") from error
         except OSError as error:
-            raise DialFailed(DialKind.CONNECT, f"the connection was lost in the TLS handshake: {error}") from error
+            why = str(error) or "the gateway, or a proxy before it, closed it"
+            raise DialFailed(DialKind.CONNECT, f"the connection was lost in the TLS handshake: {why}") from error
 
 
 class _Probe(asyncio.Protocol):

@@ -22,6 +22,7 @@ from bettercompute.transport.calls import NO_METADATA, CallEnded, EndKind, Handl
 from bettercompute.transport.grpc_call import GRPC_MESSAGE, GRPC_STATUS, MessageReader, metadata_of, prefix, text_of
 from bettercompute.transport.h2_connection import check_outbound
 from bettercompute.transport.limits import DEFAULT_LIMITS, TransportLimits
+from bettercompute.transport.progress import Progress
 from bettercompute.transport.server import refusal_trailers, run_handler
 from bettercompute.world import Clock
 
@@ -34,6 +35,8 @@ CONNECTION_LOST: Final = "connection_lost"
 
 The event signals a lost connection even while the application is not receiving.
 """
+DATA_LISTENERS: Final = "data_listeners"
+"""The key of a list in the ASGI scope's state. Its functions get the size of each read, which ASGI hides."""
 # How long a slow client may take to read the queued messages after the handler has returned.
 END_S: Final = 5.0
 _ORDERLY_ENDS: Final = frozenset({websocket.NORMAL_CLOSURE, websocket.GOING_AWAY})
@@ -61,6 +64,7 @@ class _HttpCall:
         self.path = path
         self.metadata: Mapping[str, str] = metadata_of(text_of(scope["headers"]))
         self.peer = Peer(address, port)
+        self.progress = Progress(clock)
         self._receive = receive
         self._send = send
         self._clock = clock
@@ -183,6 +187,7 @@ class WebSocketCall(_HttpCall):
     ) -> None:
         """`lost` is set when the connection is lost, even while nothing is received."""
         super().__init__(scope, receive, send, path=websocket.STREAM_PATHS.get(scope["path"], ""), clock=clock)
+        scope.get("state", {}).get(DATA_LISTENERS, []).append(self.progress.add)
         self.subprotocols: list[str] = scope["subprotocols"]
         self.accept_headers: Callable[[], Mapping[str, str]] = dict
         """Returns the headers of the answer that accepts the WebSocket."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from bettercompute.cli import whole_output
@@ -41,3 +43,20 @@ def test_the_tail_of_an_old_daemon_never_passes_for_the_whole(tmp_path, monkeypa
 @pytest.mark.parametrize("node_id", ["../n1", "/n1"])
 def test_no_name_leaves_the_folder(tmp_path, node_id):
     assert sorted(saved(tmp_path, ended(node_id, b"a"))[1].values()) == [b"", b"a"]
+
+
+@pytest.mark.parametrize(
+    ("reasons", "is_whole"), [(["output-in-transit"], True), (["output-in-transit", "node-away"], False)]
+)
+def test_a_slow_link_is_waited_for_but_not_a_node_that_never_sends(tmp_path, monkeypatch, reasons, is_whole):
+    answers = reasons * 50
+
+    def download(*_, **__):
+        if answers:
+            raise Unavailable("ask again", reason=answers.pop(0))
+        yield b"abcdef"
+
+    monkeypatch.setattr(whole_output, "_download", download)
+    monkeypatch.setattr(whole_output, "time", SimpleNamespace(monotonic=lambda: -20 * len(answers), sleep=bool))
+    problem, files = saved(tmp_path, ended("n1", b"ef", dropped=4))
+    assert (problem is None, "n1.stdout" in files) == (is_whole, is_whole)

@@ -208,3 +208,16 @@ async def test_a_wait_outlasts_an_outage_that_is_longer_than_retry_for(api, long
     )
     assert (await waiting).state == "done"
     assert [one.target for one in seen] == ["/v1/x?since=running" if long_poll else "/v1/x"] * 4
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+async def test_the_api_holds_a_wait_unless_it_is_older(api, monkeypatch, is_older):
+    def operation(state):
+        fields = {"operation_id": "op", "subject": "instance/i", "state": state, "reason": "", "message": ""}
+        return 200, json.dumps(fields).encode()
+
+    monkeypatch.setattr("bettercompute.client.session.HELD_PAUSE_S_MIN", 0)
+    held = [problem(400, "BAD_REQUEST"), operation("running")] if is_older else [operation("succeeded")]
+    client, seen = api(operation("running"), *held, operation("succeeded"))
+    assert (await done(client.operations.wait("op", 3600))).state == "succeeded"
+    assert [index for index, request in enumerate(seen) if "wait_ms=" in request.target] == [1]

@@ -14,7 +14,7 @@ import h2.connection
 import h2.events
 import pytest
 from hpack import Encoder
-from hyperframe.frame import HeadersFrame, PingFrame, RstStreamFrame, SettingsFrame
+from hyperframe.frame import DataFrame, HeadersFrame, PingFrame, RstStreamFrame, SettingsFrame
 
 from bettercompute.system import system_world
 from bettercompute.transport import tls
@@ -433,7 +433,7 @@ async def test_a_flood_is_told_to_calm_down_while_others_are_served(start: Start
 
 
 async def test_a_client_that_never_reads_is_not_read_either(start: Start, raw: Raw):
-    """Back-pressure: while replies wait for the network nothing more is read, and both go on when the client reads."""
+    """Back-pressure: while replies wait, heartbeats are read but no bulk data. Both go on when the client reads."""
     heard: list[bytes] = []
 
     async def talk(call: ServerCall) -> None:
@@ -464,14 +464,19 @@ async def test_a_client_that_never_reads_is_not_read_either(start: Start, raw: R
         steps = len(resumed)
         await assert_serves_with(server, lambda: not heard)
     assert link.core.queued_bytes(1) > 5_000_000
-    client.h2.send_data(1, b"\x00\x00\x00\x00\x05hello", end_stream=True)
+    client.h2.send_data(1, b"\x00\x00\x00\x00\x05hello")
     client.flush()
-    await assert_serves_with(server, lambda: not heard or len(resumed) > steps)
+    await until(lambda: heard)
+    bulk = (400_000).to_bytes(5) + bytes(400_000)
+    for start_at in range(0, len(bulk), 16_000):  # past h2, which has not read the server's windows
+        client.writer.write(DataFrame(1, bulk[start_at : start_at + 16_000]).serialize())
+    await until(lambda: not link._transport.is_reading() or len(resumed) > steps)
+    await assert_serves_with(server, lambda: len(heard) == 1 or len(resumed) > steps)
     client.reading.resume_reading()
     read = 0
     while read < 7_000_000:
         read += len(await client.reader.read(1 << 16))
-    await until(lambda: heard == [b"hello"])
+    await until(lambda: heard == [b"hello", bulk[5:]])
 
 
 async def test_clients_that_vanish_leave_nothing(start: Start, raw: Raw):

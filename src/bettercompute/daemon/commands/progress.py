@@ -16,8 +16,8 @@ PROGRESS_INTERVAL_S = 0.5
 class ProgressReporter:
     """Collects the progress and output of one command and reports them once per interval.
 
-    Nothing is reported while `busy` says that the session has many inputs to process. The session may be waiting for
-    room in the journal, and reports of up to 64 KiB each would pile up in memory.
+    Nothing is reported while `busy` says that the session is behind. It may be waiting for a slow link or for space
+    in the journal, and reports of up to 64 KiB each would pile up in memory.
     """
 
     def __init__(

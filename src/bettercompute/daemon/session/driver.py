@@ -37,6 +37,7 @@ from bettercompute.session.node.inputs import (
     JournalRenewed,
     JournalRoom,
     ServerFrameReceived,
+    StreamEnded,
 )
 from bettercompute.session.node.state import Advertised, DaemonSession
 from bettercompute.world import World
@@ -177,6 +178,8 @@ class Driver:
             # A frame triggered a bug in the daemon. The frame had no effect, so end only the session.
             log.exception("unexpected error while handling a frame")
             effects = (node_effects.EndSession(Reason.BUG, f"{type(error).__name__}: {error}"),)
+        if isinstance(item, StreamEnded):  # the stream has logged its end, with the gateway's address
+            effects = tuple(effect for effect in effects if not isinstance(effect, node_effects.Warn))
         refused_command_id = await self._run_all(effects)
         self.on_step(item)
         if refused_command_id is not None:

@@ -21,7 +21,7 @@ from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.capabilities import GATEWAY_LIST
 from bettercompute.protocol.frames import ProtocolError, decode_message, encode_message
-from bettercompute.protocol.limits import HELLO_NONCE_BYTES
+from bettercompute.protocol.limits import HELLO_NONCE_BYTES, MIB
 from bettercompute.protocol.statuses import PUSHBACK_TRAILER, REASON_TRAILER, Reason, Status, parse_pushback
 from bettercompute.session.node.authority import CommandAuthority
 from bettercompute.session.node.effects import WaitThenDial
@@ -35,6 +35,7 @@ from bettercompute.session.node.inputs import (
 )
 from bettercompute.session.node.refusals import Relayed
 from bettercompute.session.node.state import Advertised, StreamPhase
+from bettercompute.transport.backlog import Backlog
 from bettercompute.transport.streams import CallEnded, Connection
 from bettercompute.world import World
 
@@ -44,6 +45,8 @@ NEEDS_REJOIN = "NeedsRejoin"
 
 # How long the gateway may take to acknowledge the end of a stream that closes gracefully.
 CLOSE_TIMEOUT_S = 2.0
+# A node may owe 14 MiB of results, 32 MiB of inventory, 32 MiB of events and its status. Real ones are far smaller.
+_BACKLOG_BYTES_MAX = 96 * MIB
 # A session that ends for one of these reasons is no cause for a warning.
 _ROUTINE_ENDS = frozenset({"drained", "drivers-changed", "rejoined", "renewed"})
 
@@ -92,6 +95,8 @@ class SessionStream:
         self._authority = authority
         self._attest = attest
         self._stream: Stream | None = None
+        self._backlog: Backlog
+        """Of the current stream."""
         self._reader: asyncio.Task[None] | None = None
         self._dialing: asyncio.Task[None] | None = None
         self._skip_wait = asyncio.Event()
@@ -108,6 +113,11 @@ class SessionStream:
         """The connection of the current stream."""
         return None if self._stream is None else self._stream.connection
 
+    @property
+    def is_congested(self) -> bool:
+        """Whether frames wait for the link."""
+        return self._stream is not None and self._backlog.size_bytes > 0
+
     # For the session.
 
     def dial(self, effect: WaitThenDial) -> None:
@@ -119,11 +129,14 @@ class SessionStream:
         stream = self._stream
         if stream is None:
             return
-        if frame.WhichOneof("frame") == "status":
+        case = frame.WhichOneof("frame")
+        if case == "status":
             # Sign only now: the signature covers server time, which a restarted daemon learns from Welcome.
             frame.status.attested.CopyFrom(self._attest())
+        # A new trust version is reported only once, so no later status may replace that one.
+        is_snapshot = case == "inventory" or (case == "status" and not frame.status.trust_version)
         try:
-            stream.call.send(encode_message(frame))
+            self._backlog.send(encode_message(frame), topic=(case, frame.inventory.name), is_snapshot=is_snapshot)
         except CallEnded:
             return  # the reader reports the end
         except Refused as refusal:
@@ -171,11 +184,13 @@ class SessionStream:
         if stream is not None:
             try:
                 async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                    await self._backlog.emptied()
                     stream.call.half_close()
                     while await stream.call.receive() is not None:
                         pass
             except (TimeoutError, BetterComputeError):
                 log.debug("the gateway did not acknowledge the end of the stream in time")
+            self._backlog.discard()
         self._link.close()
 
     # Dialing.
@@ -209,7 +224,7 @@ class SessionStream:
         self._begin(stream)
 
     def _begin(self, stream: Stream) -> None:
-        self._stream = stream
+        self._stream, self._backlog = stream, Backlog(stream.call, bytes_max=_BACKLOG_BYTES_MAX)
         leaf = stream.connection.server_certificate
         advertised = self._advertised()
         self._driver.advertise(
@@ -276,6 +291,7 @@ class SessionStream:
         write = log.info if reason in _ROUTINE_ENDS else log.warning
         write("the session ended", why=message, gateway=stream.url, reason=reason)
         self._stream = None
+        self._backlog.discard()
         stream.call.cancel()
         self._report_end(status=status, reason=reason, pushback_ms=pushback_ms, message=message)
 

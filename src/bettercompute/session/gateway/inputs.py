@@ -47,6 +47,9 @@ class StreamEndedByNode:
 class Tick:
     """Time passed. The liveness loop sends this input every 5 s."""
 
+    progress_ms: int | None = None
+    """When a transfer on the node's connection last made a step. Heartbeats wait behind it, so it counts as one."""
+
 
 # Dispatch
 

@@ -166,7 +166,9 @@ def _route(state: GatewaySession, event: inputs.GatewayInput, now_ms: int) -> Ou
             return state, (SendFrame(messages.ServerFrame(secret=response)),)
         case inputs.WorkloadTokenAnswered(response):
             return state, (SendFrame(messages.ServerFrame(workload_token=response)),)
-        case inputs.Tick():
+        case inputs.Tick(progress_ms):
+            if progress_ms is not None and progress_ms > state.last_heard_ms:
+                state = fast_replace(state, last_heard_ms=progress_ms)
             return state, _on_tick(state, now_ms=now_ms)
         case inputs.FrameRefused(message):
             raise refuse(Reason.INVALID_FRAME, message)

@@ -5,17 +5,19 @@ from __future__ import annotations
 from operator import attrgetter
 
 from bettercompute.protocol import messages
-from bettercompute.protocol.limits import MAX_DONE_RESULTS, MAX_HELLO_BYTES
+from bettercompute.protocol.limits import KIB, MAX_DONE_RESULTS, MAX_HELLO_BYTES
 from bettercompute.session.node.state import DaemonSession
 
 UPDATE_OVERHEAD_BYTES = 8
 """Field number and length of one result inside a Hello, rounded up."""
+# Nothing else moves until Hello has arrived, and a refused one is sent again. Further results follow Welcome.
+_RESULTS_BYTES_MAX = 16 * KIB
 
 
 def new_hello(state: DaemonSession) -> tuple[messages.Hello, frozenset[str]]:
     """Return the Hello of a dial, and the ids of the results in it.
 
-    It holds the oldest unacked results, as many as fit into 1 MiB, and the ids of all of them. A command counts as
+    It holds the oldest unacked results, as many as fit into 16 KiB, and the ids of all of them. A command counts as
     running only if this process runs it: after a restart there is none, and the gateway applies its resume rules.
     """
     facts, advertised = state.facts, state.advertised
@@ -54,7 +56,7 @@ def new_hello(state: DaemonSession) -> tuple[messages.Hello, frozenset[str]]:
         approver_set_sha256=state.authority.approvers.sha256,
         process_id=facts.process_id,
     )
-    bytes_left = MAX_HELLO_BYTES - hello.ByteSize()
+    bytes_left = min(_RESULTS_BYTES_MAX, MAX_HELLO_BYTES - hello.ByteSize())
     result_ids: set[str] = set()
     for entry in done:
         bytes_left -= len(entry.update) + UPDATE_OVERHEAD_BYTES

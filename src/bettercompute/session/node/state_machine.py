@@ -12,7 +12,7 @@ from bettercompute.delivery import inventory
 from bettercompute.delivery.commands import CommandState
 from bettercompute.pki.quorum import UnbatchedRuns
 from bettercompute.protocol import messages
-from bettercompute.protocol.limits import MAX_SENTENCE_CHARS
+from bettercompute.protocol.limits import MAX_SENTENCE_CHARS, MIN_LINK_BYTES_PER_S
 from bettercompute.protocol.statuses import Status
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.session import resume
@@ -220,7 +220,8 @@ def _on_dialed(state: DaemonSession, event: inputs.Dialed, *, now_ms: int) -> Ou
         phase=StreamPhase.AWAITING_WELCOME,
         serving_not_before_ms=event.serving_not_before_ms,
         serving_not_after_ms=event.serving_not_after_ms,
-        dialed_at_ms=now_ms,
+        # The wait for Welcome begins when the slowest link has carried Hello.
+        dialed_at_ms=now_ms + hello.ByteSize() // MIN_LINK_BYTES_PER_S * 1000,
         last_heard_ms=now_ms,
         hello_results=result_ids,
         trust_reported=True,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import hashlib
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -35,12 +36,17 @@ from bettercompute.daemon.storage.cluster import StorageBackend
 from bettercompute.errors import BetterComputeError
 from bettercompute.pki import certificates
 from bettercompute.pki.identity import ROLE_STORAGE
+from bettercompute.protocol.limits import (
+    MAX_COMMAND_BODY_BYTES,
+    MAX_INVENTORY_SECTION_BYTES,
+)
 from bettercompute.protocol.statuses import Reason
 from bettercompute.testing.memory_gpus import MemoryGpus
 from bettercompute.testing.memory_host import MemoryHost
 from bettercompute.testing.sim.bcd_parts import STORAGE_HANDLERS, FillableDisk, SimulatedHandler
 from bettercompute.testing.sim.machine import SimulatedClock, make_world
 from bettercompute.testing.sim.node import DURATIONS_S, EVENT_TYPE, SimulatedNodeParts
+from bettercompute.testing.sim.padding import padding
 from bettercompute.testing.sim.process import SimulatedProcess
 from bettercompute.transport.calls import Connection, DialTarget
 from bettercompute.world import Clock
@@ -212,7 +218,8 @@ class BcdNode:
                 rules.began(self.node_id, context.command_id, context.kind, who=process.name)
                 rules.durability.began(self.name, context.command_id)
 
-        handlers: dict[str, Handler] = {kind: SimulatedHandler(kind, began) for kind in DURATIONS_S}
+        filler = padding(MAX_COMMAND_BODY_BYTES) if self.parts.largest_messages else b""
+        handlers: dict[str, Handler] = {kind: SimulatedHandler(kind, began, filler) for kind in DURATIONS_S}
         world = make_world(f"{self.parts.seed} {process.name}", clock=self.clock)
         parts = DaemonParts(
             world=world,
@@ -228,10 +235,11 @@ class BcdNode:
             real_handlers=STORAGE_HANDLERS if self.storage else [instance_snapshot.create_handler],
             storage_backend=self.storage,
         )
+        limits = JournalLimits() if self.parts.largest_messages else LIMITS
         return Agent(
             parts,
             config_path=self.state_dir / "config.toml",
-            open_journal=functools.partial(Journal.open, limits=LIMITS, database=self._open_disk, in_thread=False),
+            open_journal=functools.partial(Journal.open, limits=limits, database=self._open_disk, in_thread=False),
         )
 
     def _open_disk(self, folder: Path, *, limits: JournalLimits) -> FillableDisk:
@@ -395,6 +403,16 @@ class BcdNode:
             server_time_ms=registrar.now_ms(),
         )
         store.install(RequestPurpose.JOIN, request, issued, machine=Machine())
+
+    def inflate_inventory(self) -> None:
+        """Make each section of the inventory as large as it may be."""
+        if self.process is None or self.agent is None or self.agent.node is None:
+            return
+        inventory, inflated = self.agent.node.inventory, {}
+        for name, section in inventory.sections.items():
+            body = section.body + padding(MAX_INVENTORY_SECTION_BYTES)
+            inflated[name] = replace(section, body=body, sha256=hashlib.sha256(body).digest())
+        self.process.spawn(inventory.hold(inflated))
 
     def record_event(self, payload_json: str) -> None:
         """Record an event."""

@@ -59,6 +59,7 @@ class SimulatedHandler:
 
     kind: str
     began: Callable[[HandlerContext], None]
+    padding: bytes = b""
 
     async def run(self, context: HandlerContext) -> bytes:
         """Wait for the end of the command, or for its cancel."""
@@ -67,5 +68,5 @@ class SimulatedHandler:
             async with asyncio.timeout(DURATIONS_S[self.kind]):
                 await context.cancelled.wait()
         except TimeoutError:
-            return KINDS[self.kind].result().SerializeToString()
+            return KINDS[self.kind].result().SerializeToString() + self.padding
         raise HandlerCancelled

@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from bettercompute.daemon.journal.records import AppendEvents, Write
+from bettercompute.delivery.commands import CommandState
+from bettercompute.delivery.facts import is_busy
 from bettercompute.protocol import messages
 from bettercompute.session.node.effects import FinishCommand, StartCommand
 from bettercompute.testing.sim.invariants import TERMINAL_FROM, Violations
@@ -45,6 +47,8 @@ class DurabilityRules:
     def __init__(self, ledger: Ledger, violations: Violations, *, monotonic_ms: Callable[[], int]) -> None:
         self._ends: dict[str, list[End]] = {}
         """The outcomes that nodes have reported, by command."""
+        self._rejected: set[str] = set()
+        """Commands that a node has refused for good. It keeps no record of them."""
         self._ledger = ledger
         self._violations = violations
         self._monotonic_ms = monotonic_ms
@@ -133,6 +137,8 @@ class DurabilityRules:
             if early:
                 text = f"{machine} reported {command_id} as {messages.CommandState.Name(state)}"
                 self._violations.add("nothing is sent before it is durable", text)
+        if state == messages.COMMAND_STATE_REJECTED and not is_busy(update):
+            self._rejected.add(command_id)
         if state not in ENDS:
             return
         reported = self._ends.setdefault(command_id, [])
@@ -165,5 +171,8 @@ class DurabilityRules:
         ends = self._ends.get(command_id, [])
         if any(end.state == state for end in ends):
             return None
+        if command_id in self._rejected and state in (CommandState.REJECTED, CommandState.EXPIRED):
+            # A cancel that crosses the refusal is answered as for any unknown command. The refusal came first.
+            ends = [end for end in ends if end.state != messages.COMMAND_STATE_CANCELLED]
         since_ms = max(since_ms, self._journal_lost_ms.get(node_id, -1))
         return next((end for end in ends if not end.late and end.at_ms > since_ms), None)

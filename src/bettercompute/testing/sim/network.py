@@ -1,4 +1,4 @@
-"""The network of a simulation: latency, partitions, open connections and dials.
+"""The network of a simulation: latency, bandwidth, partitions, open connections and dials.
 
 Connections are those of `testing.transport.memory`. They behave like TCP: messages stay in order, and a loss shows only
 as a delay or as a reset. There is no order between two connections.
@@ -58,6 +58,8 @@ class Network:
     """The number of partitions that block a direction."""
     dials: int = 0
     _open: dict[MemoryConnection, OpenConnection] = field(default_factory=dict)
+    bytes_per_s: float = 0
+    """The bandwidth of each connection, in each direction. 0: it has no limit."""
 
     async def dial(
         self, gateway: str, *, host: str, process: SimulatedProcess, clock: Clock, chain: tuple[bytes, ...]
@@ -78,6 +80,7 @@ class Network:
         connection = listener.server.connect(
             certificate_chain=chain, address=host, latency_s=self.latency_s, clock=clock
         )
+        connection.to_server.bytes_per_s = connection.to_client.bytes_per_s = self.bytes_per_s
         self._open[connection] = OpenConnection(host, gateway, connection, (process, listener.process))
         self._update_lines(connection)
         await asyncio.sleep(self.latency_s())

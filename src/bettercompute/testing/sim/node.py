@@ -41,6 +41,8 @@ class SimulatedNodeParts:
     seed: str
     folder: Path
     """Contains a folder for each node with a disk."""
+    largest_messages: bool = False
+    """Whether results are as large as they may be."""
 
     async def dial(
         self,

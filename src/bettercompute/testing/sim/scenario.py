@@ -50,11 +50,13 @@ class Phases:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Times:
-    """Latencies."""
+    """Latencies and bandwidth."""
 
     network_ms: Range = (1, 40)
     database_ms: Range = (0.2, 4)
     disk_ms: Range = (0.1, 8)
+    link_kbit: float = 0
+    """What the link of each node carries in a second, in each direction. 0: it has no limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,6 +83,8 @@ class Work:
     """GPUs fail, and the usage of bookings is checked in the end. The database must forget nothing."""
     pool_every_s: float = 0
     """It makes each daemon a host of pooled instances, in place of all other work with instances."""
+    largest_messages: bool = False
+    """Scripts, specs and events, and the results and inventories of daemons, are as large as they may be."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

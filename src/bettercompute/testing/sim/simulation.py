@@ -173,7 +173,9 @@ def _make_context(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> S
     ledger.install(server)
     server.state.latency_s = _latency_sampler(rng, scenario.times.database_ms)
     loop.disk_latency_s = _latency_sampler(rng, scenario.times.disk_ms)
-    network = Network(_latency_sampler(rng, scenario.times.network_ms))
+    # Headers take an eighth of a link.
+    bytes_per_s = scenario.times.link_kbit * 1000 / 8 * 7 / 8
+    network = Network(_latency_sampler(rng, scenario.times.network_ms), bytes_per_s=bytes_per_s)
     world = make_world(f"{seed} simulator", clock=SimulatedClock(loop))
     gateways = tuple(f"gw{number}" for number in range(1, scenario.fleet.gateways + 1))
     registrar = Registrar(
@@ -214,6 +216,7 @@ def _make_context(scenario: Scenario, *, seed: int, dsn: str, folder: Path) -> S
             rng=rng,
             new_process=cluster.new_process,
             rules=frames,
+            largest_messages=scenario.work.largest_messages,
             seed=str(seed),
         ),
     )
@@ -301,6 +304,9 @@ async def _phases(context: SimulationContext) -> float | None:
         context.operator_process.spawn(pool_work.change_for_ever(context)),
     ]
     await _wait_unless_violated(context, asyncio.sleep(phases.calm_s))
+    for node in context.nodes:
+        if context.scenario.work.largest_messages and isinstance(node, BcdNode):
+            node.inflate_inventory()
     injectors = [asyncio.create_task(_inject(context, plan)) for plan in context.scenario.faults]
     await _wait_unless_violated(context, asyncio.sleep(phases.faults_s))
     for task in (*injectors, *workloads):

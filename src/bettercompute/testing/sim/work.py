@@ -11,6 +11,11 @@ from typing import Any
 from bettercompute.delivery.spec_values import TUNNELS_MAX
 from bettercompute.errors import BetterComputeError
 from bettercompute.protocol import messages
+from bettercompute.protocol.limits import (
+    MAX_COMMAND_BODY_BYTES,
+    MAX_EVENT_PAYLOAD_BYTES,
+    MAX_SPEC_BODY_BYTES,
+)
 from bettercompute.services import specs
 from bettercompute.services.commands.cancel import abandon, cancel
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue_in
@@ -18,6 +23,7 @@ from bettercompute.services.commands.targets import Targets
 from bettercompute.store.api_tokens import Login
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
 from bettercompute.testing.sim.node import DURATIONS_S
+from bettercompute.testing.sim.padding import MARGIN_BYTES, padding
 
 PAYLOADS: Mapping[str, dict[str, Any]] = {"script.run": {"argv": ["true"]}}
 NOT_AFTER_MS = (60_000, 600_000)
@@ -63,9 +69,12 @@ async def enqueue(
     later_ms: int = 0,
 ) -> str:
     """Enqueue a command and return its id. With `forged` it has no signature."""
+    payload = PAYLOADS.get(kind, {})
+    if kind == "script.run" and context.scenario.work.largest_messages:
+        payload = {"script": "#" * (MAX_COMMAND_BODY_BYTES - MARGIN_BYTES)}
     request = EnqueueRequest(
         kind=kind,
-        payload=PAYLOADS.get(kind, {}),
+        payload=payload,
         targets=Targets(node_ids=[node_id]),
         asked_by=OPERATOR,
         login=Login.USER,
@@ -135,6 +144,8 @@ async def set_spec(context: SimulationContext, *, node_id: str) -> None:
             spec.daemon.status_interval_ms = context.rng.randrange(60_000, 600_000)
         else:
             spec.access.tunnels_max = context.rng.randrange(1, TUNNELS_MAX)
+        if context.scenario.work.largest_messages and spec.ByteSize() < MARGIN_BYTES:
+            spec.daemon.MergeFromString(padding(MAX_SPEC_BODY_BYTES))
         return spec
 
     await specs.set_spec(context.services, node_id=node_id, edit=edit, issued_by=OPERATOR, why="a simulation")
@@ -144,8 +155,9 @@ async def events_for_ever(context: SimulationContext) -> None:
     """Record events on nodes repeatedly."""
     every_s = context.scenario.work.event_every_s
     number = 0
+    filler = {"filler": "." * (MAX_EVENT_PAYLOAD_BYTES - 64)} if context.scenario.work.largest_messages else {}
     while every_s:
         await asyncio.sleep(context.rng.expovariate(1 / every_s))
         for _ in range(context.rng.choice([1, 1, 1, 30])):
             number += 1
-            context.rng.choice(context.nodes).record_event(json.dumps({"number": number}))
+            context.rng.choice(context.nodes).record_event(json.dumps({"number": number, **filler}))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import functools
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -14,7 +15,8 @@ from bettercompute.transport.calls import NO_METADATA, CallEnded, EndKind, Peer
 from bettercompute.transport.grpc_call import PREFIX_BYTES
 from bettercompute.transport.h2_connection import check_outbound
 from bettercompute.transport.inbox import Inbox
-from bettercompute.transport.limits import STREAM_WINDOW_BYTES, TransportLimits
+from bettercompute.transport.limits import FRAME_BYTES_MAX, STREAM_WINDOW_BYTES, TransportLimits
+from bettercompute.transport.progress import Progress
 from bettercompute.world import Clock
 
 # Deliveries run in this empty context, so that they go on when the simulator pauses or kills the sending process.
@@ -26,6 +28,10 @@ class Line:
 
     def __init__(self, *, clock: Clock, latency_s: Callable[[], float] | None, changed: Callable[[], None]) -> None:
         self.held = False
+        self.bytes_per_s = 0.0
+        """The bandwidth. 0: it has no limit."""
+        self.progress = Progress(clock)
+        self._busy_until_s = 0.0
         self._clock = clock
         self._latency_s = latency_s
         self._on_change = changed
@@ -39,11 +45,22 @@ class Line:
         """Schedule a delivery at the other end."""
         if self._closed:
             return
-        arrival_s = self._loop.time() + self._latency_s() if self._latency_s is not None else 0.0
+        arrival_s = self._busy_until_s
+        if self._latency_s is not None:
+            arrival_s = max(arrival_s, self._loop.time()) + self._latency_s()
         if self._in_transit:
             arrival_s = max(arrival_s, self._in_transit[-1][0])
         self._in_transit.append((arrival_s, arrive))
         self._schedule()
+
+    def carry(self, size_bytes: int, arrive: Callable[[], None]) -> None:
+        """Deliver a message after the line has carried all its bytes, frame by frame."""
+        if self.bytes_per_s:
+            for offset in range(0, size_bytes, FRAME_BYTES_MAX):
+                frame_bytes = min(FRAME_BYTES_MAX, size_bytes - offset)
+                self._busy_until_s = max(self._busy_until_s, self._loop.time()) + frame_bytes / self.bytes_per_s
+                self.deliver(functools.partial(self.progress.add, frame_bytes))
+        self.deliver(arrive)
 
     def hold(self) -> None:
         """Stop delivering: a partition in this direction."""
@@ -136,7 +153,11 @@ class _Pipe:
         return self._closed or self._end is not None
 
     def send(self, message: bytes) -> None:
-        check_outbound(message, queued_bytes=self.queued_bytes, queued_messages=len(self._queue), limits=self._limits)
+        # Over HTTP/2, what exceeds the window stays in the queue while a slow link carries the message.
+        queued_bytes = self.queued_bytes
+        if self._line.bytes_per_s:
+            queued_bytes += max(0, self._unread_bytes - STREAM_WINDOW_BYTES)
+        check_outbound(message, queued_bytes=queued_bytes, queued_messages=len(self._queue), limits=self._limits)
         self._queue.append(message)
         self.queued_bytes += PREFIX_BYTES + len(message)
         self._pump_soon()
@@ -174,7 +195,7 @@ class _Pipe:
             message = self._queue.popleft()
             self.queued_bytes -= size
             self._unread_bytes += size
-            self._line.deliver(lambda message=message: self._arrived(message))  # type: ignore[misc] # bound per message
+            self._line.carry(size, functools.partial(self._arrived, message))
         self._on_sent_all()
         if self._end is not None and not self._closed:
             self._closed = True
@@ -238,6 +259,8 @@ class _CallEndpoint:
 
 class MemoryServerCall(_CallEndpoint):
     """A `ServerCall` in memory."""
+
+    progress: Progress
 
     def __init__(
         self,
@@ -350,6 +373,7 @@ class MemoryClientCall(_CallEndpoint):
         )
         self._out, self._in = up, down
         other._out, other._in = down, up  # noqa: SLF001 - the two ends of one call, of one class
+        other.progress = to_server.progress
         self._server_call = other
         self._to_server = to_server
 

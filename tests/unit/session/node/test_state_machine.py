@@ -311,7 +311,7 @@ def test_a_welcome_that_asks_for_a_new_journal_resets_the_doubling_too():
 
 
 def test_results_that_did_not_ride_in_hello_follow_welcome_once():
-    big = messages.CommandUpdate(command_id="x", state=messages.COMMAND_STATE_SUCCEEDED, result=bytes(600_000))
+    big = messages.CommandUpdate(command_id="x", state=messages.COMMAND_STATE_SUCCEEDED, result=bytes(10_000))
     entries = {
         name: replace(done_entry(name), update=big.SerializeToString(), done_mark_ms=number)
         for number, name in enumerate(("a", "b", "c"))
