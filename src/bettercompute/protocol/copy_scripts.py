@@ -13,10 +13,12 @@ __all__ = ["describe_copy"]
 _UPLOADS: Final = (
     "c73dec9cda51c48117c87d9ed494554acf7bf7b01caddc5db6a7d29de5a99870",
     "973b54fc87dd59269c117b36567cb7371da99c014b7f7b228ded0ed514480bd6",
+    "10bc9e8a074de5d6bc3e065603b22456d5d9173c12b87bdb5ba4c75c4b94a1a8",
 )
 _DOWNLOADS: Final = (
     "80b09fd34e37ac32fd99d36d9e2f50b5fbc2c029bcb16a97209af8ad974fa204",
     "d3f6b2118ddf2ab855df35731f24692aaa955d12c136f0a17de39e2ebc30e978",
+    "80dafa40f09abab977dd905da2ce5a032a38d3f7c630378e40aba487dad21529",
 )
 
 
