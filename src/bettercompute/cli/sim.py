@@ -117,7 +117,7 @@ def _facts(outcome: HerdOutcome) -> dict[str, object]:
 def run(
     seed: Annotated[str, typer.Option(help="A seed, or a range of them: 1..200.")] = "1",
     scenario: Annotated[
-        str, typer.Option(help="A .toml file, or a built-in scenario: all, short, outages, days, rollouts, instances.")
+        str, typer.Option(help="A .toml file, or a built-in scenario, such as all, short, instances or slow-links.")
     ] = "all",
     json: Annotated[bool, typer.Option("--json", help="One JSON line for each seed.")] = False,
 ) -> None:

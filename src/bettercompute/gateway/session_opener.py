@@ -30,6 +30,7 @@ from bettercompute.session.gateway.hello_records import CertificateFacts, HelloP
 from bettercompute.session.gateway.inputs import GatewayStopping, LeaseLost, NodeRevoked, StreamEndedByNode
 from bettercompute.store import sessions
 from bettercompute.store.database import Database
+from bettercompute.transport.pacing import transfer_timeout
 from bettercompute.transport.streams import ServerCall
 from bettercompute.world import World
 
@@ -133,7 +134,7 @@ class SessionOpener:
 
 async def _first_frame(call: ServerCall, certificate: CertificateFacts) -> messages.Hello:
     try:
-        async with call.progress.timeout(FIRST_FRAME_S, longest_s=_FIRST_FRAME_S_MAX):
+        async with transfer_timeout(call.progress, FIRST_FRAME_S, longest_s=_FIRST_FRAME_S_MAX):
             first = await call.receive()
     except TimeoutError:
         problem = f"no first frame within {FIRST_FRAME_S:g} s: it must be hello"

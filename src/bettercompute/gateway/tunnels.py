@@ -32,7 +32,7 @@ from bettercompute.session.tunnels import BUSY_OPEN_S, OPEN_S, TunnelReason, ref
 from bettercompute.store import sessions
 from bettercompute.store.database import Database
 from bettercompute.transport.limits import HOST_LIMITS
-from bettercompute.transport.pacing import send_paced
+from bettercompute.transport.pacing import send_paced, transfer_timeout
 from bettercompute.transport.streams import (
     NO_METADATA,
     CallEnded,
@@ -186,7 +186,7 @@ class GatewayTunnels:
         waits: set[asyncio.Future[Any]] = {answer, session_end}
         try:
             with contextlib.suppress(TimeoutError):
-                async with session.progress.timeout(OPEN_S, longest_s=BUSY_OPEN_S):
+                async with transfer_timeout(session.progress, OPEN_S, longest_s=BUSY_OPEN_S):
                     await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             if answer.done():
@@ -266,7 +266,7 @@ async def relay_tunnel(
 
 async def _first_message(call: ServerCall, *, what: str) -> bytes:
     try:
-        async with call.progress.timeout(OPEN_S, longest_s=BUSY_OPEN_S):
+        async with transfer_timeout(call.progress, OPEN_S, longest_s=BUSY_OPEN_S):
             first = await call.receive()
     except TimeoutError:
         first = None

@@ -6,9 +6,6 @@ it makes. A step is large enough that a peer which only drips bytes makes none i
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -40,23 +37,3 @@ class Progress:
     def stalls_in_ms(self) -> int:
         """Return how long the last step still counts. 0: no transfer is under way."""
         return 0 if self.last_step_ms is None else max(0, self.last_step_ms + STALL_MS - self.clock.monotonic_ms())
-
-    @contextlib.asynccontextmanager
-    async def timeout(self, idle_s: float, *, longest_s: float) -> AsyncIterator[None]:
-        """Raise `TimeoutError` after `idle_s`, or later if a transfer is under way, but after `longest_s` at most."""
-        loop = asyncio.get_running_loop()
-        timer: asyncio.TimerHandle
-
-        def check() -> None:
-            nonlocal timer
-            if left_ms := self.stalls_in_ms():
-                timer = loop.call_later(left_ms / 1000, check)
-            elif not bound.expired():
-                bound.reschedule(loop.time())
-
-        async with asyncio.timeout(longest_s) as bound:
-            timer = loop.call_later(idle_s, check)
-            try:
-                yield
-            finally:
-                timer.cancel()

@@ -13,6 +13,7 @@ from bettercompute.testing.sim.machine import SimulatedClock, make_world
 from bettercompute.testing.sim.virtual_loop import VirtualLoop
 from bettercompute.testing.transport.memory import MemoryServer
 from bettercompute.transport.backlog import Backlog
+from bettercompute.transport.pacing import transfer_timeout
 
 
 def on_virtual_time(test):
@@ -58,7 +59,7 @@ async def test_a_transfer_that_stalls_ends_half_a_minute_after_its_last_step():
     began_s = asyncio.get_running_loop().time()
     client.send(bytes(60 * 16 * KIB))
     with pytest.raises(TimeoutError):
-        async with server.progress.timeout(10, longest_s=1_000):
+        async with transfer_timeout(server.progress, 10, longest_s=1_000):
             await asyncio.Event().wait()
     assert round(asyncio.get_running_loop().time() - began_s) == 90
 
