@@ -18,7 +18,7 @@ import pytest
 
 from bettercompute.client import Client
 from bettercompute.protocol.limits import MIN_LINK_BYTES_PER_S
-from tests.e2e.conftest import BETTER_COMPUTE
+from tests.e2e.conftest import BETTER_COMPUTE, until
 from tests.e2e.owned_node import OwnedNode
 
 # Two pieces of output, and nearly the largest input of a script.
@@ -87,12 +87,21 @@ def download(node, file):
     return run(node, "exec", node.node_id, "--", "cat", file) == DATA
 
 
+def script_behind_output(node, file):
+    """Its first answer waits behind a piece of output, although it runs at once."""
+    with ThreadPoolExecutor(1) as thread:
+        whole = thread.submit(output, node, file)
+        asked = {"node_id": node.node_id, "kind": "script.output", "state": "acked,running"}
+        until(lambda: whole.done() or node.stack.client.get("/v1/commands", **asked)["items"], what="a piece")
+        return run(node, "script", node.node_id, "--", "sh", "-c", "sleep 15; echo ok") == b"ok\n" and whole.result()
+
+
 def upload(node, _):
     return run(node, "exec", node.node_id, "--", "sha256sum", given=DATA) == DIGEST
 
 
 TRANSFERS = [
-    *(("gateway", transfer) for transfer in (output, large_command, download, upload)),
+    *(("gateway", transfer) for transfer in (script_behind_output, large_command, download, upload)),
     *(("websocket", transfer) for transfer in (output_by_python, large_command)),
 ]
 

@@ -6,6 +6,8 @@ node the output and exit code are the program's own.
 
 # Annotations are not postponed here: typer would compile and evaluate those of `script` six times at each start.
 import base64
+import contextlib
+import math
 import re
 import sys
 import time
@@ -52,6 +54,9 @@ CONTENT_BYTES_MAX: Final = (1 << 20) - (16 << 10)
 EXIT_NOT_RUN: Final = 255
 # Once no command has finished for this long, cancel the commands that no node has acknowledged.
 BEGINS_WITHIN_S: Final = 10.0
+# The same for a command that was sent to a connected node. It, or its answer, may be waiting on a slow link. A node
+# that is really silent loses its session within 35 s.
+_SENT_BEGINS_WITHIN_S: Final = 300.0
 # After this long without an update, print the nodes that are still running.
 STRAGGLERS_AFTER_S: Final = 30.0
 # After Ctrl-C, nodes have this long to report how their programs ended.
@@ -166,9 +171,8 @@ def script(
         directory=directory,
         user=user,
     )
-    begins_within_s = BEGINS_WITHIN_S + _slowest_transfer_s(payload)
     if run_options.is_rollout and (not_after, not_before, window) == (None,) * 3:
-        run_options = replace(run_options, not_after=f"{begins_within_s:g}s")
+        run_options = replace(run_options, not_after=f"{BEGINS_WITHIN_S + _slowest_transfer_s(payload):g}s")
     kind = "script.root" if root else "script.user" if user else "script.run"
     body = request_body(run_options) | {"kind": kind, "payload": payload}
     folder = None if out is None else OutputFolder(out, partial(ApiClient.from_environment, api))
@@ -186,7 +190,7 @@ def script(
             return
         if started.rollout is not None:
             raise typer.Exit(_follow_rollout(started.client, started.rollout, folder, json=json))
-        follower = _RunFollower(started, folder, waits=bool(not_after or not_before), begins_within_s=begins_within_s)
+        follower = _RunFollower(started, folder, waits=bool(not_after or not_before))
         code = follower.print_one(json=json) if one_node else follower.print_all(json=json)
     except typer.Exit as end:
         reserves_exit_codes = one_node and not dry_run and not detach and end.exit_code != EXIT_INTERRUPTED
@@ -256,10 +260,7 @@ def _report(
 class _RunFollower:
     """Waits for the programs of a run, and prints how they ended."""
 
-    def __init__(
-        self, started: StartedRun, folder: OutputFolder | None, *, waits: bool, begins_within_s: float
-    ) -> None:
-        self._begins_within_s = begins_within_s
+    def __init__(self, started: StartedRun, folder: OutputFolder | None, *, waits: bool) -> None:
         self._started = started
         self._folder = folder
         self._client = started.client
@@ -269,7 +270,9 @@ class _RunFollower:
         self._skip_reasons: dict[str, str] = {}
         self._last_result_at = time.monotonic()
         self._interrupted = False
-        self._has_skipped = self._listed_stragglers = False
+        self._skips_after_s = BEGINS_WITHIN_S
+        """The length of silence at which to look for commands that have not begun."""
+        self._listed_stragglers = False
 
     def print_one(self, *, json: bool) -> int:
         """Follow the program of one node, print its output as it is, and return its exit code."""
@@ -334,7 +337,7 @@ class _RunFollower:
 
                 def progress(node_id: str, state: str) -> None:
                     self._last_result_at = time.monotonic()
-                    self._has_skipped = False
+                    self._skips_after_s = BEGINS_WITHIN_S
                     bar(node_id, state)
 
                 wait_for_results = partial(proceed, live=live, progress=progress, wait_ms=NEWS_WAIT_MS)
@@ -369,9 +372,14 @@ class _RunFollower:
         if self._state.paused:  # the silence is not the nodes' fault
             self._last_result_at = time.monotonic()
         silent_s = time.monotonic() - self._last_result_at
-        if silent_s >= self._begins_within_s and not self._expects_delay and not self._has_skipped:
-            self._has_skipped = True
-            self._skip_unstarted()
+        if silent_s >= self._skips_after_s and not self._expects_delay:
+            if silent_s < _SENT_BEGINS_WITHIN_S and (node_id := self._slow_node()):
+                if self._skips_after_s == BEGINS_WITHIN_S:
+                    output.note(f"{node_id} has not answered yet: waiting while it is connected; Ctrl-C cancels")
+                self._skips_after_s = silent_s + BEGINS_WITHIN_S
+            else:
+                self._skips_after_s = math.inf
+                self._skip_unstarted()
         if (
             silent_s >= STRAGGLERS_AFTER_S
             and not self._listed_stragglers
@@ -379,6 +387,16 @@ class _RunFollower:
         ):
             self._listed_stragglers = True
             output.note(f"still running on {fold(self._state.waiting.values())}; Ctrl-C ends it and prints the rest")
+
+    def _slow_node(self) -> str:
+        """Return a connected node that has not answered the command that it was sent, if there is one."""
+        sent = self._client.pages("/v1/commands", batch_id=self._state.batch_id, state="dispatched")
+        waited_for = (self._state.waiting[command["id"]] for command in sent if command["id"] in self._state.waiting)
+        for node_id in islice(waited_for, EXPLAINED_MAX):
+            with contextlib.suppress(Refused):  # it was forgotten meanwhile
+                if self._client.get(path_of("nodes", node_id))["state"] == "connected":
+                    return node_id
+        return ""
 
     def _skip_unstarted(self) -> None:
         state, batch_id = self._state, self._state.batch_id
@@ -394,12 +412,15 @@ class _RunFollower:
         reasons = {command_id: self._pending_reason(command_id) for command_id in pending[:EXPLAINED_MAX]}
         path = path_of("batches", batch_id, "cancel")
         answer = self._client.post(path, {"reason": "its node did not begin in time", "only_unacked": True})
+        sent = set(answer["requested"])
         for command_id in [*answer["cancelled"], *answer["requested"]]:
             node_id = state.waiting.pop(command_id, None)
             if node_id is not None:
                 is_away = node_id in state.away and unacked.get(command_id) == "pending"
                 default_reason = NOT_CONNECTED if is_away else "its node does not answer"
-                self._skip_reasons[command_id] = reasons.get(command_id, default_reason)
+                # One that was sent may have run, so the report says only what is known of it.
+                if command_id not in sent:
+                    self._skip_reasons[command_id] = reasons.get(command_id, default_reason)
                 state.failed += 1
 
     def _pending_reason(self, command_id: str) -> str:

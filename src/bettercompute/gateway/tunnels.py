@@ -181,6 +181,7 @@ class GatewayTunnels:
             raise refuse(Reason.CONFLICT, f"{node_id} has been asked for this tunnel already")
         answer: asyncio.Future[NodeTunnel] = asyncio.get_running_loop().create_future()
         self._pending[key] = answer
+        was_busy = session.progress.stalls_in_ms() > 0
         session.handle(TunnelRequested(opening.tunnel_id, opening.ticket))
         session_end = asyncio.create_task(session.wait_ended())
         waits: set[asyncio.Future[Any]] = {answer, session_end}
@@ -201,6 +202,8 @@ class GatewayTunnels:
             why = f"the session of {node_id} ended before the node had opened the tunnel: try again"
         elif session.progress.stalls_in_ms():
             why = f"other transfers have filled the link of {node_id} for {BUSY_OPEN_S:g} s: try again after them"
+        elif was_busy:
+            why = f"the link of {node_id} was busy, and the tunnel did not open in time: check the link, and try again"
         else:
             why = (
                 f"{node_id} did not open the tunnel within {OPEN_S:g} s; `nodes show {node_id}` counts refused tickets"
