@@ -42,6 +42,8 @@ class Http1Clients:
             task = asyncio.create_task(self._serve(reader, writer, address))
             self._open[task] = transport
             task.add_done_callback(lambda _: self._open.pop(task).abort())
+            # uvloop does not count an aborted TLS transport as closed, so the writer would warn of a leak.
+            task.add_done_callback(lambda _: writer.close())
 
         protocol = asyncio.StreamReaderProtocol(asyncio.StreamReader(limit=HEAD_BYTES_MAX), start)
         transport.set_protocol(protocol)
