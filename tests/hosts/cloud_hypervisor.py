@@ -12,6 +12,7 @@ The second argument is the process id of the test, with which the stand-in ends.
 import fcntl
 import json
 import os
+import runpy
 import select
 import signal
 import socket
@@ -225,5 +226,5 @@ def main(notes, arguments):
 
 
 if __name__ == "__main__":
-    TEST = os.pidfd_open(int(sys.argv[2]))
+    TEST = runpy.run_path(f"{os.path.dirname(__file__)}/../pidfds.py")["pidfd_open"](int(sys.argv[2]))  # noqa: PTH120
     main(Path(sys.argv[1]), sys.argv[3:])
