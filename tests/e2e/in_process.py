@@ -213,5 +213,5 @@ async def in_process_site(dsn: str, tmp_path: Path) -> AsyncIterator[Site]:
     made = Site(tmp_path, dsn, config, keys)
     await made.start()
     yield made
-    await asyncio.gather(*(node.stop() for node in made.nodes.values()))
-    await made.stack.aclose()
+    async with made.stack:  # also after a daemon has crashed: its error must be reported, and the loop must end
+        await asyncio.gather(*(node.stop() for node in made.nodes.values()))
