@@ -171,7 +171,7 @@ class DurabilityRules:
         ends = self._ends.get(command_id, [])
         if any(end.state == state for end in ends):
             return None
-        if command_id in self._rejected and state in (CommandState.REJECTED, CommandState.EXPIRED):
+        if command_id in self._rejected and state == CommandState.FAILED:
             # A cancel that crosses the refusal is answered as for any unknown command. The refusal came first.
             ends = [end for end in ends if end.state != messages.COMMAND_STATE_CANCELLED]
         since_ms = max(since_ms, self._journal_lost_ms.get(node_id, -1))
