@@ -32,7 +32,8 @@ def about(*kinds: str, every_s: float, for_s: tuple[float, float] = (5, 20), fau
     return Scenario(
         name="about " + ", ".join(kinds),
         fleet=Fleet(nodes=1, daemons=1, gateways=2, workers=1, signing=True),
-        phases=Phases(calm_s=15, faults_s=faults_s, settle_s=300),
+        # Bursts can queue commands on a lane until they expire, which takes up to 12 minutes.
+        phases=Phases(calm_s=15, faults_s=faults_s, settle_s=780),
         work=Work(command_every_s=2, event_every_s=2),
         faults=tuple(FaultPlan(kind=kind, every_s=every_s, for_s=for_s) for kind in kinds),
     )
