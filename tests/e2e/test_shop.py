@@ -114,7 +114,7 @@ def test_a_customer_restarts_a_rented_server_until_it_is_taken_back(tmp_path):
         assert "no rented server" in stack.run("servers", "restart", "machine-1", token=other, check=False).stderr
         assert "off" in stack.run("servers", "power", "machine-1", "off", token=token).stdout
         assert "on" in stack.run("servers", "restart", "machine-1", token=token).stdout
-        assert "199.00" in stack.run("ledger", "costs", token=token).stdout
+        until(lambda: "199.00" in stack.run("ledger", "costs", token=token).stdout, what="a whole second of rent")
         stack.run("machines", "wipe", "machine-1", "--interrupt", "--yes")
         assert "no rented server" in stack.run("servers", "restart", "machine-1", token=token, check=False).stderr
         for event in ("machine.handed-over", "machine.taken-back"):
