@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
+import structlog
 
 from bettercompute.daemon.journal import journal as journal_journal
 from bettercompute.daemon.journal.journal import Journal
@@ -19,6 +20,7 @@ from bettercompute.pki import certificates
 from bettercompute.pki.trust import CommandRoot
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import pack_payload
+from bettercompute.protocol.statuses import Status
 from bettercompute.session.node import effects as node_effects
 from bettercompute.session.node import state_machine as node_state_machine
 from bettercompute.session.node.authority import UNRESTRICTED, CommandAuthority
@@ -29,6 +31,7 @@ from bettercompute.session.node.inputs import (
     HandlerFinished,
     JournalRoom,
     ServerFrameReceived,
+    StreamEnded,
     TrustHeld,
 )
 from bettercompute.session.node.state import Advertised, DaemonFacts, DaemonSession, JournalFacts
@@ -267,3 +270,11 @@ async def test_what_hello_claims_is_replaced_between_streams(bench: Bench) -> No
     bench.driver.advertise(replace(bench.driver.state.advertised, capabilities=("nvml",)), UNRESTRICTED)
     hello = await bench.welcome()
     assert list(hello.capabilities) == ["nvml"]
+
+
+async def test_the_end_of_a_stream_is_not_logged_a_second_time(bench: Bench) -> None:
+    await bench.welcome()
+    with structlog.testing.capture_logs() as logs:
+        bench.driver.submit(StreamEnded(jitter=0.5, status=Status.UNAVAILABLE, reason="heartbeat-timeout"))
+        await bench.welcome()
+    assert "heartbeat-timeout" not in str(logs)

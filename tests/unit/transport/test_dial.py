@@ -361,3 +361,14 @@ async def test_a_lost_connection_is_told_to_its_owner(start: Start):
     await server.close(drain_ms=0)
     await connection.wait_closed()
     assert isinstance(connection.end, CallEnded)
+
+
+async def test_a_proxy_that_closes_during_the_handshake_is_named():
+    async def close(reader, writer):
+        await reader.read(65536)
+        writer.close()
+
+    async with await asyncio.start_server(close, "127.0.0.1", 0) as proxy:
+        port = proxy.sockets[0].getsockname()[1]
+        failure = await refused(DialTarget(f"https://127.0.0.1:{port}", PKI.serving_ca.pin))
+    assert failure.message.endswith("the gateway, or a proxy before it, closed it")
