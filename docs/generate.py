@@ -1,6 +1,6 @@
 """Generates the pages of docs/ that the code knows better: `make docs`, or `python -m docs.generate`.
 
-What is generated: everything below reference/, and the table in security.md. A test renders it in memory and compares,
+What is generated: most of reference/, and the table in security.md. A test renders it in memory and compares,
 so a page that disagrees with the code cannot be committed.
 """
 
@@ -26,8 +26,8 @@ from docs.generators import (
 DOCS = Path(__file__).parent
 ROOT = DOCS.parent
 
-# Folders that hold nothing else: other files are removed from them.
-GENERATED_FOLDERS = ("reference",)
+# Any other file in reference/ is generated, or is removed as stale.
+HANDWRITTEN = ("reference/formats.md", "reference/older-releases.md", "reference/upgrade-notes.md")
 
 PAGES: Mapping[str, Callable[[], str]] = {
     "operate/security.md": lambda: powers.page(DOCS / "operate/security.md"),
@@ -51,9 +51,9 @@ def render() -> dict[str, str]:
 
 
 def stale() -> list[str]:
-    """Return the files in the generated folders that nothing renders any more."""
-    found = [path for folder in GENERATED_FOLDERS for path in (DOCS / folder).glob("*") if path.is_file()]
-    return sorted(name for path in found if (name := str(path.relative_to(DOCS))) not in PAGES)
+    """Return the files in reference/ that nothing renders any more."""
+    found = [path for path in DOCS.glob("reference/*") if path.is_file()]
+    return sorted(name for path in found if (name := str(path.relative_to(DOCS))) not in {*PAGES, *HANDWRITTEN})
 
 
 def main() -> None:
