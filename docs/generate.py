@@ -1,6 +1,6 @@
 """Generates the pages of docs/ that the code knows better: `make docs`, or `python -m docs.generate`.
 
-What is generated: most of reference/, and the table in security.md. A test renders it in memory and compares,
+What is generated: most of reference/, and the tables of figures. A test renders it in memory and compares,
 so a page that disagrees with the code cannot be committed.
 """
 
@@ -19,6 +19,7 @@ from docs.generators import (
     openapi,
     powers,
     protocol_reference,
+    results,
     states,
     telemetry_reference,
 )
@@ -28,9 +29,10 @@ ROOT = DOCS.parent
 
 # Any other file in reference/ is generated, or is removed as stale.
 HANDWRITTEN = ("reference/formats.md", "reference/older-releases.md", "reference/upgrade-notes.md")
+WITH_FIGURES = ("operate/performance.md", "../bench/README.md", "../README.md")
 
 PAGES: Mapping[str, Callable[[], str]] = {
-    "operate/security.md": lambda: powers.page(DOCS / "operate/security.md"),
+    "reference/powers.md": powers.page,
     "reference/limits.md": limits.page,
     "reference/map.md": lambda: module_map.page(ROOT),
     "reference/states.md": states.page,
@@ -47,7 +49,9 @@ PAGES: Mapping[str, Callable[[], str]] = {
 
 def render() -> dict[str, str]:
     """Return every generated page by its path below docs/."""
-    return {name: f"{page().rstrip()}\n" for name, page in PAGES.items()}
+    measured = results.read(ROOT)
+    filled = {name: results.fill((DOCS / name).read_text(encoding="utf-8"), measured) for name in WITH_FIGURES}
+    return filled | {name: f"{page().rstrip()}\n" for name, page in PAGES.items()}
 
 
 def stale() -> list[str]:

@@ -1,29 +1,29 @@
-"""The table of powers in security.md. It is the only generated part of that page."""
+"""The page of powers, from the table that the control plane and the nodes enforce."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import EVERY_TIER
 from bettercompute.protocol.powers import POWERS, Consent, Power
 from docs.generators.markdown import code, generated, table
 
-BEGIN = generated("protocol/powers.py")
-END = "<!-- End of the generated table. -->"
+_INTRODUCTION = """\
+A *power* is something that the control plane can do to a node. The host consents in
+[`[access]`](../install/daemon.md#access) of its own configuration: `ops = []` closes it, and `deny` refuses single
+powers by these names. The control plane enforces the rules for tokens and identities. The node enforces the host's
+consent and the approvers' signatures. [Security](../operate/security.md) says what a stolen token or key allows."""
 
 _CONSENT = {Consent.OPEN_HOST: "closing it, `deny`", Consent.NOT_DENIED: "`deny`", Consent.NONE: ""}
 
 
-def page(path: Path) -> str:
-    """Return the page with today's table between its two marks."""
-    text = path.read_text(encoding="utf-8")
+def page() -> str:
+    """Return docs/reference/powers.md."""
     rows = [
         (code(power.name), power.way, power.does, power.token, _host(power), _approvers(power))
         for power in POWERS.values()
     ]
     columns = ("power", "way", "what it does", "least token", "the host refuses it by", "approvers")
-    return f"{text.partition(BEGIN)[0]}{BEGIN}\n\n{table(columns, rows)}\n\n{END}{text.partition(END)[2]}"
+    return "\n\n".join(("# Powers", generated("protocol/powers.py"), _INTRODUCTION, table(columns, rows)))
 
 
 def _host(power: Power) -> str:

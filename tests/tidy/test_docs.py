@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from docs import generate
-from docs.generators import references
+from docs.generators import references, results
 from docs.generators.markdown import anchors, headings
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -22,7 +22,6 @@ REFERRING = ("src", "tests", "proto", "docs", "bench", "packaging")
 TEXT = {".py", ".proto", ".sql", ".toml", ".md", ".service", ".js", ".sh", ".yml"}
 LINK = re.compile(r"(?<!`)\[[^\]]*\]\(([^)\s]+)\)")
 FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
-FIGURE = re.compile(r"\d[\d.,]* (?:%|\w+)")
 PROSE_WITHOUT_A_PAGE = re.compile(r"\b(?:Sessions|Protocol|Delivery|Gateway|Journal) page\b")
 
 
@@ -103,13 +102,20 @@ def test_the_index_lists_every_page():
     assert [path.name for path in DOCS.glob("*.md")] == ["index.md"]
 
 
-def test_the_figures_of_the_readme_are_those_of_the_sections_that_it_links_to():
-    performance = (DOCS / "operate/performance.md").read_text(encoding="utf-8")
-    sections = {anchors(text).pop(): text for text in re.split(r"^(?=#)", performance, flags=re.MULTILINE) if text}
-    rows = re.findall(r"^\|.*performance\.md#([a-z-]+)\)(.*)$", (ROOT / "README.md").read_text("utf-8"), re.MULTILINE)
-    assert rows
-    for anchor, row in rows:
-        assert set() < set(FIGURE.findall(row)) <= set(FIGURE.findall(sections[anchor])), row
+def test_each_table_of_results_is_on_one_page_which_is_kept_current():
+    marks = [(mark[2], page) for page in PAGES for mark in results.MARKED_TABLE.finditer(page.read_text("utf-8"))]
+    assert sorted(name for name, _ in marks) == sorted(results.read(ROOT))
+    assert {page for _, page in marks} == {(DOCS / name).resolve() for name in generate.WITH_FIGURES}
+
+
+@pytest.mark.parametrize("page", [ROOT / "README.md", DOCS / "operate/performance.md"], ids=relative)
+def test_a_new_result_replaces_the_old_one_and_nothing_else(page):
+    text, measured = page.read_text("utf-8"), results.read(ROOT)
+    figures = measured["migration"]["figures"]
+    old, figures["pause"] = figures["pause"], "12,345 ms"
+    filled = results.fill(text, measured)
+    assert filled.count("12,345 ms") == 1
+    assert filled.replace("12,345 ms", old) == text
 
 
 @pytest.mark.long

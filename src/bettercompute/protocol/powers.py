@@ -2,7 +2,7 @@
 
 Whatever acts as root on a host, or cannot be undone from afar, needs the host's consent and then the approvers. One
 credential may stop things, but it may not widen them. The daemon enforces the host's consent from this table, and
-docs/operate/security.md prints it. A test fails for a command kind, a part of the spec or a tunnel operation without a
+docs/reference/powers.md prints it. A test fails for a command kind, a part of the spec or a tunnel operation without a
 row.
 """
 
