@@ -70,6 +70,8 @@ MOVED: Mapping[str, str] = {
     "single-sign-on.md": "install/single-sign-on.md",
     "site-agent.md": "metal/site-agent.md",
     "states/": "reference/states.md",
+    "storage/migrate.md": "vms/moves.md",
+    "storage/pooled-backups.md": "vms/backups.md",
     "switches.md": "metal/switches.md",
     "tenants.md": "metal/tenants.md",
     "testing.md": "internals/testing.md",

@@ -9,7 +9,7 @@ from bettercompute.delivery import limits as fleet
 from bettercompute.delivery import spec_values
 from bettercompute.metal import port_requests
 from bettercompute.protocol import limits
-from bettercompute.services import rollouts
+from bettercompute.services import identities, rollouts
 from bettercompute.services.machines import lookup
 from bettercompute.text.quantities import format_size
 from docs.generators.markdown import generated, table
@@ -21,8 +21,11 @@ def page() -> str:
     sections: dict[str, list[tuple[str, int | str, str]]] = {
         "What is sold": [
             ("instances on a host", limits.MAX_INSTANCES, "vms/capacity"),
-            ("vCPUs for each logical processor", room.VCPU_FACTOR_MAX, "vms/capacity"),
+            ("vCPUs for each logical CPU", room.VCPU_FACTOR_MAX, "vms/capacity"),
             ("SSH keys of an instance", limits.MAX_SSH_KEYS, "vms/instances"),
+            ("volumes of an instance", limits.MAX_VOLUMES, "vms/instances"),
+            ("snapshots of an instance", limits.MAX_SNAPSHOTS, "vms/snapshots"),
+            ("named firewalls of an instance", limits.MAX_FIREWALLS, "vms/named-firewalls"),
             ("ranges of a network", addresses.RANGES_MAX, "vms/networks"),
             ("GPUs and MIG parts of a node", limits.MAX_DEVICES, "gpus/gpu-nodes"),
             ("nodes of a booking", calendar.NODES_MAX, "gpus/bookings"),
@@ -41,6 +44,11 @@ def page() -> str:
                 "fleet/scripts",
             ),
             ("tunnels into a node", spec_values.TUNNELS_MAX, "fleet/tunnels"),
+            (
+                "live nodes revoked, forgotten, replaced or declared lost in an hour, with approvers in tier `fleet`",
+                identities.ENDINGS_PER_HOUR_MAX,
+                "operate/security",
+            ),
             ("uses of a join token", tokens.USES_MAX, "install/joining"),
         ],
         "An API process": [

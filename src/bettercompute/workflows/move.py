@@ -3,7 +3,7 @@
 Two rules hold at every step. A guest is started only after the other host has signed that its guest is off, or has
 never been told to run one. Disks are deleted only after the other host has signed that it has its own.
 Within a storage pool nothing is copied, and only a fence stands in for a host's signature.
-See docs/vms/moves.md and docs/storage/migrate.md.
+See docs/vms/moves.md.
 """
 
 from __future__ import annotations

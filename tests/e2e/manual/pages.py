@@ -58,7 +58,6 @@ SECTIONS_LEFT_OUT = {
         for heading in ("Volumes", "Bring a deleted disk back")
     },
     ("database-restore.md", "Scan each storage pool"): "needs a restore; tests/storage/test_volumes.py makes one",
-    ("pooled-backups.md", "Back up VMs that use a pool"): "needs a pool; tests/hosts/test_pooled_backups.py has one",
     **{
         ("terraform.md", heading): "tests/openstack/test_manual.py runs it with the real tool"
         for heading in ("Get your clouds.yaml", "The openstack command", "Ansible", "Packer")
@@ -87,10 +86,7 @@ SECTIONS_LEFT_OUT = {
     ("importing.md", "From a vzdump archive"): "needs `vma`; test_import.py makes its folder",
     ("importing.md", "From VMware or an OVA"): "needs virt-v2v",
     ("gateways.md", "The second server"): "changes the host",
-    **{
-        ("migrate.md", heading): "needs a storage pool; tests/storage/test_migrations.py has a simulated one"
-        for heading in ("Migrate within a pool", "Move a VM into a pool, or out of one")
-    },
+    ("moves.md", "Move a VM into a pool, or out of one"): "needs a pool; tests/storage/test_migrations.py has one",
     **{
         ("failover.md", heading): "needs a storage pool; tests/storage/test_failover.py has a simulated one"
         for heading in ("Turn it on", "See what was fenced", "When the host returns", "Force a failover")

@@ -221,7 +221,7 @@ def test_ports(page):
     page.start_stack("--runtime", "files")
 
 
-@plays("accounts.md", commands=10)
+@plays("accounts.md", commands=12)
 def test_accounts(page):
     page.start_stack("--runtime", "files")
 
@@ -337,6 +337,23 @@ def test_images(page):
     assert "Ubuntu 24.04 LTS" in page.run("images list")
     mirror.publish_catalog("debian-13", build(2))
     assert "debian-13: new build" in page.run("images refresh")
+
+
+@plays("first-customer.md", commands=9)
+def test_the_first_order_has_a_public_address_and_backups_and_is_billed(page):
+    stack = page.start_stack("--runtime", "files")
+    page.enter_context(signed_storage(stack, page.folder / "storage"))
+    mirror = Mirror(page.enter_context(image_server(page.folder)))
+    mirror.publish_catalog("debian-13", build(1))
+    page.write(".ssh/id_ed25519.pub", KEY)
+    page.environment |= {"HOME": str(page.folder), "TMPDIR": str(page.folder), "https_proxy": mirror.url}
+    page.instead["images add"] = f"images add --mirror {mirror.url}"
+    page.play(before="customers add")
+    assert "warning" not in page.run("customers add")
+    page.run("api-tokens create")
+    assert "203.0.113.10" in page.run("instances create")
+    assert "nightly" in stack.run("instances", "show", "web-1").stdout
+    until(lambda: "web-1" in str(stack.client.get("/v1/ledger/costs", owner="acme")), what="a whole second of its use")
 
 
 @plays("templates.md", commands=5)
@@ -567,7 +584,7 @@ def test_upstream(page):
     page.play()
 
 
-@plays("customers.md", commands=11)
+@plays("customers.md", commands=9)
 def test_customers(page):
     page.start_stack("--runtime", "files")
     local, vnc = free_port(), free_port()

@@ -1,4 +1,4 @@
-"""What a migration does with pooled disks: within their pool, into one, and out of one. See docs/storage/migrate.md."""
+"""What a migration does with pooled disks: within their pool, into one, and out of one. See docs/vms/moves.md."""
 
 from __future__ import annotations
 
