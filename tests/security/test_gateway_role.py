@@ -171,6 +171,8 @@ async def test_what_was_said_of_an_identity_is_not_taken_back(granted: str, rest
                     with pytest.raises(StatementFailed) as refused:
                         await connection.script(statement)
                     assert refused.value.sqlstate == "42501", what
+            with pytest.raises(StatementFailed, match="not a gateway's"):
+                await restricted.script("UPDATE node_certs SET revoked_at = now() + interval '1 day'")
             await owner.script(
                 "UPDATE nodes SET quarantined_at = NULL, quarantine_reason = NULL, identity_generation = 2"
             )
@@ -188,6 +190,11 @@ async def test_operators_labels_are_not_a_gateways_to_set(granted: str, restrict
         await owner.script("INSERT INTO nodes (node_id, site, role, attestor) VALUES ('labelled', 's', 'node', 'a')")
         with pytest.raises(StatementFailed, match="not a gateway's"):
             await restricted.script(labels.format("operator"))
+        # PostgreSQL looks for a table among the session's temporary ones first, also inside a trigger.
+        with pytest.raises(StatementFailed, match="not a gateway's"):
+            await restricted.script(
+                "CREATE TEMP TABLE pg_roles (oid oid, rolname name, rolsuper bool); " + labels.format("operator")
+            )
         await restricted.script(labels.format("system"))
         await owner.script(labels.format("operator"))
         with pytest.raises(StatementFailed, match="not a gateway's"):
@@ -197,6 +204,26 @@ async def test_operators_labels_are_not_a_gateways_to_set(granted: str, restrict
         assert row["kept"] == 1
         await owner.script("DELETE FROM nodes WHERE node_id = 'labelled'")
     finally:
+        await owner.close()
+
+
+@pytest.mark.parametrize("verdict", ["expected", "verified"])
+async def test_a_gateway_cannot_replace_a_result_during_or_after_its_verification(granted, restricted, verdict):
+    owner = await DedicatedConnection.open(granted, application_name="tests")
+    try:
+        await owner.script("INSERT INTO nodes (node_id, site, role, attestor) VALUES ('n', 's', 'node', 'a')")
+        await owner.query(
+            "INSERT INTO commands (id, node_id, kind, lane, body, created_by, not_after, timeout_ms, attestation)"
+            " VALUES ('c', 'n', 'disk.wipe', 1, 'b', 'me', now(), 1, $1)",
+            verdict,
+        )
+        await restricted.script("UPDATE commands SET state = 6, finished_at = now(), result = 'failed'")
+        reopen = "state = 1, finished_at = NULL, result = NULL"
+        for change in ("state = 5", reopen, "result = 'wiped'", "update_signature = 's'"):
+            with pytest.raises(StatementFailed, match="not a gateway's"):
+                await restricted.script(f"UPDATE commands SET {change}")
+    finally:
+        await owner.script("DELETE FROM commands WHERE id = 'c'; DELETE FROM nodes WHERE node_id = 'n'")
         await owner.close()
 
 
