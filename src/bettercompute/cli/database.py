@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Annotated, TypeVar
 
 import typer
 
-from bettercompute.cli import output
+from bettercompute.cli import continuous_backup, output
 from bettercompute.cli.config_file import ConfigFile
 from bettercompute.cli.hardware import describe_bytes
-from bettercompute.cli.key_folder import serve_command
 from bettercompute.cli.options import Json
+from bettercompute.cli.restore_report import note_recovery, print_restored
 from bettercompute.cli.service_environment import adopt_database_variables
 from bettercompute.cli.signals import interrupt_by_signals
 
 app = typer.Typer(no_args_is_help=True, help="The database: its schema and roles, backup and restore.")
+app.add_typer(continuous_backup.app, name="continuous")
 
 T = TypeVar("T")
 
@@ -156,25 +157,7 @@ def restore(
     restored = output.run(
         lambda: restore_backup(load(config), file, replace=replace, now_ms=time.time_ns() // 1_000_000)
     )
-    old_keys = restored.replaced_keys
-    if json:
-        output.print_json(
-            {
-                "made_at": restored.made_at,
-                "release": restored.release,
-                "keys": list(restored.keys),
-                "replaced_keys": old_keys and str(old_keys),
-                "database": restored.database,
-                "waiting": dict(restored.waiting),
-            }
-        )
-        return
-    output.console.print(
-        f"restored {restored.database} and {len(restored.keys)} key files as of {restored.made_at}", markup=False
-    )
-    if old_keys is not None:
-        output.note(f"the previous keys are in {old_keys}")
-    _note_recovery(restored.waiting, config)
+    print_restored(restored, config, json=json)
 
 
 @app.command("mark-restored")
@@ -190,15 +173,7 @@ def mark_restored(config: ConfigFile = None, json: Json = False) -> None:
         output.print_json({"database": database_label, "waiting": dict(waiting)})
         return
     output.console.print(f"marked {database_label} as restored", markup=False)
-    _note_recovery(waiting, config)
-
-
-def _note_recovery(waiting: Mapping[str, int], config: Path | None) -> None:
-    output.note("locks, revocations, pauses, labels, specs, tokens and approvers since then are gone: set them again")
-    if waiting:
-        output.note(f"open work waits: {', '.join(output.pluralize(count, kind) for kind, count in waiting.items())}")
-    output.note("no machine counts as free until you confirm its tenant")
-    output.note(f"Next: {serve_command(config)}, and then better-compute recovery list")
+    note_recovery(waiting, config)
 
 
 def with_dsn(config_path: Path | None, work: Callable[[str], Awaitable[T]], *, make: bool = False) -> tuple[str, T]:

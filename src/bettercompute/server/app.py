@@ -37,6 +37,7 @@ from bettercompute.protocol.statuses import Reason
 from bettercompute.protocol.versions import ProtocolRange
 from bettercompute.server.cloud_signers import CloudSignerFiles
 from bettercompute.server.config import ServerConfig
+from bettercompute.server.continuous.archiver import Archiver
 from bettercompute.server.gateway_processes import GatewayProcesses
 from bettercompute.server.gateway_renewal import GatewayRenewalController
 from bettercompute.server.health import Check, create_health_app, export_process_counts, process_registry
@@ -146,6 +147,8 @@ async def control_plane(
         renewing = ControllerSet([renewal], world=world)
         renewing.start()
         stack.push_async_callback(renewing.stop)
+        archiver = Archiver(config, dsn=dsn)
+        stack.push_async_callback(archiver.stop)  # after the roles, so that it saves their last changes
         joining = None
         if needs_service_keys(roles, config):
             joining = await _open_join_parts(stack, config, dsn=dsn, roles=roles, world=world)
@@ -229,6 +232,7 @@ async def control_plane(
             health_app = create_health_app(checks=checks, registry=registry, liveness_checks=liveness_checks)
             health = HttpServer(health_app, listener=listener)
             stack.push_async_callback(health.stop)
+        archiver.start()  # only now, or each start that fails would store a base backup
         running = RunningServer(
             api_url=api_url,
             gateway_url=gateway_url,

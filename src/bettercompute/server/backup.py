@@ -62,16 +62,13 @@ def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: 
         if not facts.is_ours:
             raise refuse(Reason.CONFLICT, "the database contains no installation yet, so there is nothing to back up")
         programs = client_programs.find(major=facts.major, encrypted=facts.encrypted)
-        snapshot, keys = runner.run(dumps.take_snapshot(dsn, read=lambda: _read_key_files(config.pki_path)))
+        snapshot, parts = runner.run(
+            dumps.take_snapshot(dsn, read=lambda: small_parts(config, config_path=config_path))
+        )
         try:
             writer = backup_file.BackupWriter(file, now_s=now_ms // 1000)
-            if config_path is not None:
-                writer.add(CONFIGURATION, config_path.read_bytes())
-            token = LocalFiles().read(config.state_path / OPERATOR_TOKEN_FILE)
-            if token is not None:
-                writer.add(OPERATOR_TOKEN, token)
-            for name, data in keys.items():
-                writer.add(f"{KEYS}{name}", data)
+            for name, data in parts.items():
+                writer.add(name, data)
             with dumps.dump(dsn, programs, snapshot=snapshot) as dump:
                 writer.add_stream(DATABASE, dump)
         finally:
@@ -86,7 +83,8 @@ def save(config: ServerConfig, path: Path, *, config_path: Path | None, now_ms: 
         )
         size = file.tell()
     last_backup.note_backup(config)
-    return BackupResult(size=size, made_at=made_at, keys=len(keys), database=describe(config, facts))
+    keys = sum(name.startswith(KEYS) for name in parts)
+    return BackupResult(size=size, made_at=made_at, keys=keys, database=describe(config, facts))
 
 
 def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> RestoreResult:
@@ -97,22 +95,8 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
     """
     with backup_file.open_backup(path) as backup:
         manifest = backup.manifest
-        newest_schema = migrations.read()[-1].version
-        if manifest["schema"] > newest_schema:
-            raise refuse(
-                Reason.CONFLICT,
-                f"{path} was made by better-compute {manifest['release']}, whose schema is newer than that of this "
-                "release: install that version, and restore the backup with it",
-            )
-        if not config.database.dsn and embedded.find_running(config.state_path / "postgres") is not None:
-            raise refuse(
-                Reason.CONFLICT,
-                f"a control plane is running in {config.state_path}: stop it, and then restore the backup",
-            )
-        keys = {name.removeprefix(KEYS): backup.read(name) for name in backup.names() if name.startswith(KEYS)}
-        existing_keys = _read_key_files(config.pki_path)
-        if existing_keys and existing_keys != keys and not replace:
-            raise _would_replace(f"{config.pki_path} holds other keys")
+        check_embedded_stopped(config)
+        keys = checked_keys(config, backup, source=str(path), replace=replace)
         with database(config) as dsn, asyncio.Runner() as runner:
             facts = runner.run(dumps.inspect(dsn))
             _check_stopped(facts, then="restore the backup")
@@ -123,13 +107,12 @@ def restore(config: ServerConfig, path: Path, *, replace: bool, now_ms: int) -> 
                     "database of its own",
                 )
             if facts.relations and not replace:
-                raise _would_replace("the database holds an installation")
-            staged = _stage_keys(config.pki_path, keys)
+                raise would_replace("the database holds an installation")
+            staged = stage_keys(config.pki_path, keys)
             with backup.stream(DATABASE) as dump:
                 dumps.load(dsn, dump, dumped_by=manifest["postgresql"], into=facts)
             waiting = runner.run(_finish(dsn, facts))
-        old_keys_folder = _install_keys(staged, config.pki_path, now_ms=now_ms)
-        _restore_token(backup, config)
+        old_keys_folder = install_keys(config, backup, staged, now_ms=now_ms)
     return RestoreResult(
         made_at=manifest["made_at"],
         release=manifest["release"],
@@ -147,6 +130,40 @@ async def mark_restored(dsn: str) -> Mapping[str, int]:
         raise refuse(Reason.CONFLICT, "the database contains no installation: restore it first")
     _check_stopped(facts, then="run this again")
     return await _finish(dsn, facts)
+
+
+def small_parts(config: ServerConfig, *, config_path: Path | None) -> dict[str, bytes]:
+    """Return all parts of a backup but the database, by name."""
+    parts = {} if config_path is None else {CONFIGURATION: config_path.read_bytes()}
+    if (token := LocalFiles().read(config.state_path / OPERATOR_TOKEN_FILE)) is not None:
+        parts[OPERATOR_TOKEN] = token
+    return parts | {f"{KEYS}{name}": data for name, data in _read_key_files(config.pki_path).items()}
+
+
+def checked_keys(config: ServerConfig, backup: Backup, *, source: str, replace: bool) -> dict[str, bytes]:
+    """Return a backup's key files, unless it cannot be restored here."""
+    if backup.manifest["schema"] > migrations.read()[-1].version:
+        raise refuse(
+            Reason.CONFLICT,
+            f"{source} was made by better-compute {backup.manifest['release']}, whose schema is newer than that of "
+            "this release: install that version, and restore the backup with it",
+        )
+    keys = {name.removeprefix(KEYS): backup.read(name) for name in backup.names() if name.startswith(KEYS)}
+    if any("/" in name for name in keys):
+        raise refuse(Reason.CONFLICT, f"{source} names a key file outside the key folder: use another backup")
+    existing_keys = _read_key_files(config.pki_path)
+    if existing_keys and existing_keys != keys and not replace:
+        raise would_replace(f"{config.pki_path} holds other keys")
+    return keys
+
+
+def check_embedded_stopped(config: ServerConfig) -> None:
+    """Refuse a restore while the embedded database runs."""
+    if not config.database.dsn and embedded.find_running(config.state_path / "postgres") is not None:
+        raise refuse(
+            Reason.CONFLICT,
+            f"a control plane is running in {config.state_path}: stop it, and then restore the backup",
+        )
 
 
 def _check_stopped(facts: dumps.Facts, *, then: str) -> None:
@@ -173,7 +190,7 @@ def _read_key_files(folder: Path) -> dict[str, bytes]:
     return {name: disk.read(folder / name) or b"" for name in disk.names(folder) if (folder / name).is_file()}
 
 
-def _stage_keys(folder: Path, files: Mapping[str, bytes]) -> Path:
+def stage_keys(folder: Path, files: Mapping[str, bytes]) -> Path:
     """Write the new content of the key folder to a temporary folder, and return that."""
     disk = LocalFiles()
     staged = folder.with_name(f"{folder.name}.restored")
@@ -183,12 +200,13 @@ def _stage_keys(folder: Path, files: Mapping[str, bytes]) -> Path:
     return staged
 
 
-def _install_keys(staged: Path, folder: Path, *, now_ms: int) -> Path | None:
-    """Move the new key folder into place.
+def install_keys(config: ServerConfig, backup: Backup, staged: Path, *, now_ms: int) -> Path | None:
+    """Put the backup's admin token and the new key folder into place.
 
     Previous keys cannot be recreated, so they are moved aside. Return their new folder, if any.
     """
-    old_keys_folder = None
+    _restore_token(backup, config)
+    folder, old_keys_folder = config.pki_path, None
     if _read_key_files(folder) == _read_key_files(staged):
         durable_files.remove_folder_with_files(LocalFiles(), staged)
         return None
@@ -208,7 +226,8 @@ def _restore_token(backup: Backup, config: ServerConfig) -> None:
         durable_files.replace_file(LocalFiles(), config.state_path / OPERATOR_TOKEN_FILE, backup.read(OPERATOR_TOKEN))
 
 
-def _would_replace(what: str) -> Refused:
+def would_replace(what: str) -> Refused:
+    """Return the refusal of a restore that lacks --replace."""
     return refuse(
         Reason.CONFLICT,
         f"{what}, and a restore would replace it: back it up first, then add --replace; or name a configuration with "

@@ -13,6 +13,7 @@ from bettercompute.pki import certificates, keyfiles
 from bettercompute.pki.certificates import names_of
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.server.config import ServerConfig
+from bettercompute.server.continuous.settings import read_status
 from bettercompute.server.last_backup import unsaved
 from bettercompute.services.doctor.finding import DiskSpace, DoctorContext
 from bettercompute.services.doctor.service import DoctorService
@@ -54,6 +55,7 @@ def make_doctor(
             open_store=open_store,
             backup_store=config.instances.store,
             unsaved=lambda: unsaved(config),
+            archive=lambda: read_status(config),
         )
     )
 

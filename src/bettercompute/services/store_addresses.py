@@ -57,13 +57,19 @@ class Signer:
         return (CONDITION if self._store.conditional else {}) | (checksum_header(md5) if md5 else {})
 
     def listing(
-        self, *, after: str, bucket: Bucket | None = None, continuation_token: str = "", page_keys: int = PAGE_KEYS
+        self,
+        *,
+        after: str,
+        bucket: Bucket | None = None,
+        continuation_token: str = "",
+        page_keys: int = PAGE_KEYS,
+        folder: str = MANIFESTS,
     ) -> str:
-        """Return the address that lists the manifests, at least those whose names follow `after`."""
+        """Return the address that lists the manifests, or a bucket's `folder`: at least the names after `after`."""
         if self._store.kind is not StoreKind.S3:
             return self.address("GET", MANIFESTS)
         bucket = bucket or buckets.candidates(self._store.url)[0]
-        prefix = bucket.prefix + MANIFESTS
+        prefix = bucket.prefix + folder
         query = {"list-type": "2", "max-keys": str(page_keys), "prefix": prefix, "start-after": prefix + after}
         if continuation_token:
             query["continuation-token"] = continuation_token

@@ -151,13 +151,17 @@ class StoreClient:
         """Return the uploads of images that have a marker, complete or not."""
         is_bucket = self.store.kind is StoreKind.S3
         names = await self._names_from(PREFIX) if is_bucket else await self._index(_MARKER_IN_INDEX)
-        return [upload for name in sorted(names) if (upload := Upload.of_marker(name))]
+        return [upload for name in sorted(names) if (upload := Upload.of_marker(name.rpartition("/")[2]))]
 
-    async def _names_from(self, first: str) -> set[str]:
+    async def names(self, folder: str) -> list[str]:
+        """Return the paths of all files below a folder of a store on S3. `folder` is empty or ends with a slash."""
+        return sorted(await self._names_from("", folder=folder))
+
+    async def _names_from(self, first: str, *, folder: str = MANIFESTS) -> set[str]:
         names, token = set[str](), ""
         for _ in range(_PAGES_MAX):
-            _, page = await self._page(after=first, continuation_token=token, page_keys=PAGE_KEYS)
-            names |= {key.rpartition("/")[2] for key in page.keys}
+            bucket, page = await self._page(after=first, continuation_token=token, page_keys=PAGE_KEYS, folder=folder)
+            names |= {key.removeprefix(bucket.prefix) for key in page.keys}
             if not page.is_truncated:
                 return names
             if page.continuation_token in ("", token):
@@ -203,10 +207,14 @@ class StoreClient:
             raise _no_listing("in nginx, set `autoindex_format json`")
         return {found.decode() for found in form.findall(answer.body)}
 
-    async def _page(self, *, after: str, continuation_token: str, page_keys: int) -> tuple[Bucket, Listing]:
+    async def _page(
+        self, *, after: str, continuation_token: str, page_keys: int, folder: str = MANIFESTS
+    ) -> tuple[Bucket, Listing]:
         signer, failures = await self.signer(), []
         for bucket in buckets.candidates(self.store.url):
-            url = signer.listing(after=after, bucket=bucket, continuation_token=continuation_token, page_keys=page_keys)
+            url = signer.listing(
+                after=after, bucket=bucket, continuation_token=continuation_token, page_keys=page_keys, folder=folder
+            )
             answer = await self.send("GET", url, bytes_max=_LISTING_BYTES_MAX)
             if answer.is_transient:
                 raise self.failure(answer)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import itertools
 import os
 import pwd
 import re
@@ -25,13 +26,14 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 import structlog
 
 from bettercompute.errors import Bug, Unavailable
+from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.store import embedded_binaries
 
@@ -73,8 +75,12 @@ SETTINGS: Mapping[str, str] = {
     "log_checkpoints": "off",
     "log_line_prefix": "%m [%p] %q%a ",
     "logging_collector": "off",
+    # A receiver of the log that hangs must not fill the disk.
+    "max_slot_wal_keep_size": "1GB",
 }
-HOST_BASED_ACCESS = "local all all peer map=owner\nhost all all all scram-sha-256\n"
+HOST_BASED_ACCESS = (
+    "local all all peer map=owner\nlocal replication all peer map=owner\nhost all all all scram-sha-256\n"
+)
 
 # A launcher that replaces `preexec_fn`, because Python code in a forked child of a threaded parent may deadlock. It
 # sets the parent-death signal after changing the user, because a change of user clears that setting.
@@ -169,10 +175,19 @@ class EmbeddedPostgres:
             raise Bug("the embedded PostgreSQL must be started by the main thread: it ends when its thread ends")
         if self.running():
             return
+        self._start(embedded_binaries.installed())
+
+    def start_copy(self) -> None:
+        """Start a cluster that this process has unpacked, with the major version that wrote it."""
+        for path in (self._cluster, *self._cluster.rglob("*")):
+            os.chown(path, self._owner.user, self._owner.group, follow_symlinks=False)
+        self._start(embedded_binaries.of_major((self._cluster / "PG_VERSION").read_text(encoding="ascii").strip()))
+
+    def _start(self, programs: Path) -> None:
         self._process = None
         self._lock = _take_lock(self.data_dir)
         try:
-            bin_dir = self._accessible_bin_dir(embedded_binaries.installed())
+            bin_dir = self._accessible_bin_dir(programs)
             self._socket_dir = _socket_dir(self.data_dir, self._owner)
             try:
                 self._prepare_cluster(bin_dir)
@@ -294,7 +309,7 @@ class EmbeddedPostgres:
                 *(_descriptor_path(folders[argument]) if isinstance(argument, Path) else argument for argument in rest),
             ]
             process = subprocess.Popen(
-                self._launcher_argv(command, then=then),
+                _launcher_argv(command, self._owner, then=then),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
@@ -335,6 +350,8 @@ class EmbeddedPostgres:
         (self._cluster / "postmaster.pid").unlink(missing_ok=True)  # stale, because this process has the lock
         folder = os.open(self._cluster, os.O_RDONLY | os.O_DIRECTORY)
         settings = {**self._settings, "unix_socket_directories": str(self._socket_dir)}
+        if _is_recovering(self._cluster):
+            settings["hot_standby"] = "off"  # or it would be "ready" while it is still read-only
         options = [part for name, value in settings.items() for part in ("-c", f"{name}={value}")]
         log_path = self.data_dir / "postgres.log"
         if log_path.exists() and log_path.stat().st_size > LOG_BYTES_MAX:
@@ -342,7 +359,7 @@ class EmbeddedPostgres:
         try:
             with log_path.open("ab") as log:
                 return subprocess.Popen(
-                    self._launcher_argv([str(bin_dir / "postgres"), "-D", _descriptor_path(folder), *options]),
+                    _launcher_argv([str(bin_dir / "postgres"), "-D", _descriptor_path(folder), *options], self._owner),
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -356,15 +373,9 @@ class EmbeddedPostgres:
         finally:
             os.close(folder)
 
-    def _launcher_argv(self, command: list[str], *, then: str = _EXEC_COMMAND) -> list[str]:
-        return [
-            *(sys.executable, "-I", "-S", "-c", _LAUNCHER + then),
-            *(str(os.getpid()), str(self._owner.user), str(self._owner.group)),
-            *command,
-        ]
-
     def _wait_ready(self, process: subprocess.Popen[bytes]) -> None:
-        for _ in range(READY_WAIT_MS // POLL_MS):
+        # A replay takes as long as its log is.
+        for _ in itertools.count() if _is_recovering(self._cluster) else range(READY_WAIT_MS // POLL_MS):
             try:
                 process.wait(POLL_MS / 1000)
             except subprocess.TimeoutExpired:
@@ -407,12 +418,51 @@ def find_running(data_dir: Path) -> str | None:
     return _dsn(socket_dir)
 
 
+@contextlib.contextmanager
+def replacing(data_dir: Path) -> Iterator[Path]:
+    """Lock `data_dir`, and yield an empty data folder. If the block succeeds, its cluster replaces the existing one."""
+    lock, scratch = _take_lock(data_dir), data_dir / "restoring"
+    try:
+        shutil.rmtree(scratch, ignore_errors=True)
+        scratch.mkdir(mode=0o700)
+        _chown_like(data_dir, scratch, data_dir / "lock")
+        yield scratch
+        if (data_dir / "cluster").exists():
+            shutil.rmtree(data_dir / PREVIOUS, ignore_errors=True)
+            (data_dir / "cluster").rename(data_dir / PREVIOUS)  # a start puts it back if this process ends here
+        (scratch / "cluster").rename(data_dir / "cluster")
+        with contextlib.suppress(FileNotFoundError):
+            (data_dir / PREVIOUS).rename(scratch / SUPERSEDED)
+        LocalFiles().sync_folder(data_dir)
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+        os.close(lock)
+
+
+def client_command(program: str, *options: str) -> list[str]:
+    """Return the command for one of PostgreSQL's programs, such that it ends with the thread that runs it."""
+    return _launcher_argv([str(embedded_binaries.installed() / program), *options], _Owner(os.getuid(), os.getgid()))
+
+
 def remove_socket_folder(data_dir: Path) -> None:
     """Remove the socket folder that a killed server left behind. Call it before deleting `data_dir`."""
     with contextlib.suppress(OSError):
         folder = Path((data_dir / SOCKET_NOTE).read_text(encoding="utf-8").strip())
         if folder.name.startswith(SOCKET_PREFIX) and not folder.is_symlink():
             shutil.rmtree(folder, ignore_errors=True)
+
+
+def _launcher_argv(command: list[str], owner: _Owner, *, then: str = _EXEC_COMMAND) -> list[str]:
+    return [
+        *(sys.executable, "-I", "-S", "-c", _LAUNCHER + then),
+        *(str(os.getpid()), str(owner.user), str(owner.group)),
+        *command,
+    ]
+
+
+def _is_recovering(cluster: Path) -> bool:
+    """Return whether a cluster is set up for a point-in-time recovery."""
+    return (cluster / "recovery.signal").exists() and not (cluster / "standby.signal").exists()
 
 
 def _stop_process(process: subprocess.Popen[bytes]) -> None:
@@ -506,7 +556,8 @@ def _ready_socket_dir(cluster: Path, *, process_id: int | None) -> Path | None:
     except (FileNotFoundError, PermissionError):
         return None
     # Line 1 is the process id, line 5 the socket folder, line 8 the state (src/include/utils/pidfile.h).
-    if len(lines) < 8 or lines[7].strip() not in {"ready", "standby"} or process_id not in {None, int(lines[0])}:
+    states = {"ready", "standby"} if (cluster / "standby.signal").exists() else {"ready"}
+    if len(lines) < 8 or lines[7].strip() not in states or process_id not in {None, int(lines[0])}:
         return None
     if not Path(f"/proc/{lines[0].strip()}").exists():
         return None

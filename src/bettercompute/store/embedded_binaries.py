@@ -36,6 +36,18 @@ def upgradable(cluster: Path, found: str, *, to: str) -> Path:
     )
 
 
+def of_major(major: str) -> Path:
+    """Return the bin folder of a major version. No other can replay its log."""
+    for bin_dir in all_installed():
+        if major_version(bin_dir) == major:
+            return bin_dir
+    raise refuse(
+        Reason.CONFLICT,
+        f"the backup was made by PostgreSQL {major}, which the installed package {PACKAGE} lacks: restore it with the "
+        "release that made it",
+    )
+
+
 def _version_in_path(bin_dir: Path) -> int:
     return int(bin_dir.parent.name.removeprefix("pginstall") or "0")
 

@@ -10,9 +10,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from bettercompute.cli import output
+from bettercompute.cli import output, recovery_keys
 from bettercompute.cli.client import ApiClient, path_of
-from bettercompute.cli.host_choices import read_option_file
 from bettercompute.cli.instances.changes import remove_each
 from bettercompute.cli.instances.options import NoWait, given
 from bettercompute.cli.options import Api, Json, Wide
@@ -70,7 +69,7 @@ def add(
         "url": http if s3 is None else s3,
         "region": region,
         "login": _reference(login or link_key),
-        "recovery_key": _public(recovery_key),
+        "recovery_key": recovery_keys.public(recovery_key),
         "allow_overwrites": allow_overwrites,
         "default": default,
     }
@@ -106,7 +105,9 @@ def set_store(
       better-compute stores set offsite --default
     """
     request = {"url": url, "region": region, "login": _reference(login), "allow_overwrites": allow_overwrites}
-    request = given(request | {"recovery_key": recovery_key and _public(recovery_key), "default": default or None})
+    request = given(
+        request | {"recovery_key": recovery_key and recovery_keys.public(recovery_key), "default": default or None}
+    )
     if not request:
         raise typer.BadParameter("nothing to change: give an option, such as --default; --help lists them")
     _show(ApiClient.from_environment(api).patch(path_of("stores", name), request), json=json)
@@ -149,7 +150,7 @@ def scan(
     Example:
       better-compute stores scan offsite --recovery-key recovery.key
     """
-    identities = [identity for path in recovery_key or () for identity in _identities(path)]
+    identities = [identity for path in recovery_key or () for identity in recovery_keys.identities(path)]
     client, path = ApiClient.from_environment(api), path_of("stores", name, "scan")
     found: dict[str, Any] = {"adopted": [], "damaged": [], "skipped": {}, "locked": [], "image_copies": []}
     request: dict[str, Any] = {"after": "", "keys": {}}
@@ -182,27 +183,6 @@ def _reference(text: str | None) -> str | None:
     if text is not None and "://" not in text:  # it may be the login itself, so it is neither sent nor shown
         raise typer.BadParameter("give the login as secret://NAME: `better-compute secrets set NAME` stores it")
     return text
-
-
-def _public(text: str) -> str:
-    """Return the key in a text, which may be the whole line that `age-keygen` prints."""
-    if "SECRET-KEY" in text.upper():
-        raise typer.BadParameter(
-            "--recovery-key has the secret key, which must stay offline: give the public one, age1..."
-        )
-    return found[0] if (found := re.search(r"\bage1[a-z0-9]+", text.lower())) else text
-
-
-def _identities(path: Path) -> list[Any]:
-    import pyrage  # only a scan needs it
-
-    lines = re.findall(r"AGE-SECRET-KEY-1[A-Z0-9]+", read_option_file(path, option="--recovery-key").upper())
-    with contextlib.suppress(pyrage.IdentityError):
-        if lines:
-            return [pyrage.x25519.Identity.from_str(line) for line in lines]
-    raise typer.BadParameter(
-        f"--recovery-key: {path} has no whole line AGE-SECRET-KEY-1...: give the file that `age-keygen -o` has written"
-    )
 
 
 def _opened(sealed_keys: Mapping[str, str], identities: Sequence[Any]) -> dict[str, str]:

@@ -55,8 +55,8 @@ async def try_out(context: ServiceContext, store: Store) -> list[str]:
     if store.name == CONFIGURED:
         raise _refuse(f"the store {CONFIGURED} is that of [instances] in the configuration: change it there")
     check_name(store.name, noun="store")
-    _check_address(store)
-    _check_recovery_key(store.recovery_key)
+    check_address(store)
+    check_recovery_key(store.recovery_key)
     if store.is_signed and not store.authorization:
         raise _refuse("the store has no login: store it with `better-compute secrets set NAME`, and give --login")
     if store.authorization and "://" not in store.authorization:
@@ -138,7 +138,8 @@ async def _check_has_backups(context: ServiceContext, store: Store) -> None:
             raise conflict(Code.BACKUP_STORAGE_UNUSABLE, f"the new address lacks the copy of an image ({fault})", fix)
 
 
-def _check_address(store: Store) -> None:
+def check_address(store: Store) -> None:
+    """Refuse a malformed URL or region."""
     example = "https://s3.example.com/BUCKET" if store.kind is StoreKind.S3 else "https://store.example.com/backups"
     try:
         is_valid = bool(_URL.fullmatch(store.url)) and urlsplit(store.url).port != 0
@@ -150,7 +151,8 @@ def _check_address(store: Store) -> None:
         raise _refuse(f"{shown(store.region)} is no region: give one such as us-east-1")
 
 
-def _check_recovery_key(text: str) -> None:
+def check_recovery_key(text: str) -> None:
+    """Refuse what is no age public key."""
     if "SECRET-KEY" in text.upper():
         raise _refuse("the recovery key is the secret one, which must stay offline: give the public key, age1...")
     try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bettercompute.services import recovery
 from bettercompute.services.doctor.dates import DAY_MS
-from bettercompute.services.doctor.finding import DoctorContext, Finding, failed, ok, warning
+from bettercompute.services.doctor.finding import ArchiveStatus, DoctorContext, Finding, failed, ok, warning
 from bettercompute.store import controller_runs, doctor, migrations
 from bettercompute.store.migrations import MigrationPhase
 from bettercompute.text.quantities import describe_time_left
@@ -21,6 +21,8 @@ RAN_WARNS_MS, RAN_FAILS_MS = 30_000, 120_000
 UNNUMBERED_WARNS_MS, UNNUMBERED_FAILS_MS = 30_000, 300_000
 # One night may fail.
 UNSAVED_WARNS_MS = 2 * DAY_MS + DAY_MS // 4
+# Limits for the age of the newest change in the continuous backup.
+ARCHIVE_WARNS_MS, ARCHIVE_FAILS_MS = 60_000, 600_000
 WATCHED_CONTROLLER = "liveness"
 START_WORKER = "start a worker (`better-compute serve --role worker`), or see its log"
 
@@ -153,3 +155,32 @@ async def check_backup(context: DoctorContext) -> Finding:
     return warning(
         sentence, cure="run `better-compute db backup FILE`; `install-units --backups FOLDER` does it nightly"
     )
+
+
+async def check_continuous_backup(context: DoctorContext) -> Finding:
+    """Whether the continuous backup is current, and no piece of it is missing or damaged."""
+    return evaluate_archive(context.archive(), now_ms=context.world.clock.now_ms())
+
+
+def evaluate_archive(status: ArchiveStatus | None, *, now_ms: int) -> Finding:
+    """Return the finding for a status of the continuous backup."""
+    if status is None:
+        return ok("the continuous backup of the embedded database is off")
+    if status.is_off_since_restore:
+        cure = "run `better-compute db continuous enable TARGET`, or `db continuous disable` to do without it"
+        return warning("the continuous backup has been off since the restore", cure=cure)
+    age_ms = max(0, now_ms - (status.saved_ms or status.enabled_ms))
+    sentence = f"saved until {describe_time_left(age_ms)} ago" if status.saved_ms else "nothing is saved yet"
+    if status.problem or age_ms >= ARCHIVE_WARNS_MS:
+        finding = failed if status.problem or age_ms >= ARCHIVE_FAILS_MS else warning
+        cure = "check the target and the log of `serve`; the backup catches up by itself"
+        return finding(f"{sentence}: {status.problem}" if status.problem else sentence, cure=cure)
+    cure = "find out what changes the target's files; `better-compute db continuous status --verify` lists all faults"
+    if status.is_broken:
+        return failed(f"{status.fault}; a new base backup is being made", cure=cure)
+    if status.fault and now_ms - status.fault_ms < DAY_MS:
+        return warning(f"{status.fault}; the newest base backup does not need it", cure=cure)
+    if status.upkeep_problem:
+        problem = f"{sentence}, but the files cannot be checked or pruned: {status.upkeep_problem}"
+        return warning(problem, cure="let the server list, read and delete in the target")
+    return ok(sentence)

@@ -57,6 +57,25 @@ class Unsaved:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ArchiveStatus:
+    """What the continuous backup last reported."""
+
+    enabled_ms: int = 0
+    saved_ms: int = 0
+    """All commits before this time are in the target. 0: there is no base backup yet."""
+    problem: str = ""
+    """Why the last upload failed."""
+    upkeep_problem: str = ""
+    """Why the last check or removal of old files failed."""
+    fault: str = ""
+    """The missing or damaged piece that was found at `fault_ms`."""
+    fault_ms: int = 0
+    is_broken: bool = False
+    """No base backup has been made since the fault."""
+    is_off_since_restore: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DoctorContext:
     """The dependencies of the checks."""
 
@@ -77,6 +96,8 @@ class DoctorContext:
     """Returns the client of any store. None: this process cannot read secrets."""
     backup_store: Store | None = None
     """The store of the configuration."""
+    archive: Callable[[], ArchiveStatus | None] = lambda: None
+    """Returns None if the continuous backup is off."""
 
 
 @dataclass(frozen=True, slots=True)

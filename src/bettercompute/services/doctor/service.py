@@ -46,6 +46,7 @@ CHECKS: tuple[Check, ...] = (
     Check("db.outbox", database.check_outbox),
     Check("db.recovery", database.check_recovery),
     Check("db.backup", database.check_backup),
+    Check("db.continuous-backup", database.check_continuous_backup),
     Check("worker.controllers", database.check_controllers),
     Check("host.disk", host.check_disk),
     Check("gateways.leases", gateways.check_leases),

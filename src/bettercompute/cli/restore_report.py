@@ -1,0 +1,47 @@
+"""What the commands that restore the database print."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from bettercompute.cli import output
+from bettercompute.cli.key_folder import serve_command
+
+if TYPE_CHECKING:
+    from bettercompute.server.backup import RestoreResult
+
+__all__: list[str] = []
+
+
+def print_restored(restored: RestoreResult, config: Path | None, *, json: bool) -> None:
+    """Print the result of a restore."""
+    old_keys = restored.replaced_keys
+    if json:
+        output.print_json(
+            {
+                "made_at": restored.made_at,
+                "release": restored.release,
+                "keys": list(restored.keys),
+                "replaced_keys": old_keys and str(old_keys),
+                "database": restored.database,
+                "waiting": dict(restored.waiting),
+            }
+        )
+        return
+    output.console.print(
+        f"restored {restored.database} and {len(restored.keys)} key files as of {restored.made_at}", markup=False
+    )
+    if old_keys is not None:
+        output.note(f"the previous keys are in {old_keys}")
+    note_recovery(restored.waiting, config)
+
+
+def note_recovery(waiting: Mapping[str, int], config: Path | None) -> None:
+    """Say what a restore has lost, and what comes next."""
+    output.note("locks, revocations, pauses, labels, specs, tokens and approvers since then are gone: set them again")
+    if waiting:
+        output.note(f"open work waits: {', '.join(output.pluralize(count, kind) for kind, count in waiting.items())}")
+    output.note("no machine counts as free until you confirm its tenant")
+    output.note(f"Next: {serve_command(config)}, and then better-compute recovery list")

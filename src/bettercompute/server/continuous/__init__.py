@@ -1,0 +1,1 @@
+"""Continuous backup of the embedded database. See docs/operate/continuous-backup.md."""

@@ -1,0 +1,92 @@
+"""Run the continuous backup beside the control plane, whenever it is turned on."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import threading
+from typing import Final
+
+import structlog
+
+from bettercompute.errors import BetterComputeError
+from bettercompute.server.config import ServerConfig
+from bettercompute.server.continuous import settings
+from bettercompute.server.continuous.settings import Settings
+from bettercompute.store import embedded
+
+__all__: list[str] = []
+
+_POLL_S: Final = 0.5
+_RETRY_S_MAX: Final = 300
+# A dead target delays the end of the server by no more than this.
+_LAST_UPLOAD_S: Final = 10
+
+_log = structlog.get_logger("bettercompute.server.continuous")
+
+
+class Archiver:
+    """It has its own thread and event loop, so that compression and slow disks delay no session."""
+
+    def __init__(self, config: ServerConfig, *, dsn: str) -> None:
+        self._config = config
+        self._dsn = dsn
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="continuous-backup", daemon=True)
+
+    def start(self) -> None:
+        """Begin to follow the settings, if the database is the embedded one."""
+        if not self._config.database.dsn or embedded.find_running(self._config.state_path / "postgres") == self._dsn:
+            self._thread.start()
+
+    async def stop(self) -> None:
+        """Save the rest of the log, and end."""
+        self._stopping.set()
+        if self._thread.is_alive():
+            await asyncio.to_thread(self._thread.join, 2 * _LAST_UPLOAD_S)
+
+    def _run(self) -> None:
+        while not self._stopping.wait(_POLL_S):
+            try:
+                if chosen := settings.read(self._config):
+                    self._run_alone(chosen)
+            except Exception:  # noqa: BLE001 - it is logged, and the thread must go on
+                _log.exception("the continuous backup cannot start")
+                self._stopping.wait(_LAST_UPLOAD_S)
+
+    def _run_alone(self, chosen: Settings) -> None:
+        """Several processes may share the database. One of them writes, and another follows when it ends."""
+        lock = os.open(settings.folder_of(self._config), os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                asyncio.run(self._until_changed(chosen))
+        finally:
+            os.close(lock)
+
+    async def _until_changed(self, chosen: Settings) -> None:
+        stopping = asyncio.Event()
+        writing = asyncio.create_task(self._write(chosen, stopping))
+        while not (writing.done() or self._stopping.is_set()) and settings.read(self._config) == chosen:
+            await asyncio.wait([writing], timeout=_POLL_S)
+        stopping.set()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_LAST_UPLOAD_S):
+                await writing
+
+    async def _write(self, chosen: Settings, stopping: asyncio.Event) -> None:
+        from bettercompute.server.continuous.writer import SeriesWriter  # most processes never need it
+
+        pause_s = 1
+        while not stopping.is_set():
+            writer = SeriesWriter(self._config, chosen, dsn=self._dsn, stopping=stopping)
+            try:
+                await writer.run()
+            except* (BetterComputeError, OSError) as errors:
+                writer.report(problem=str(errors.exceptions[0]))
+            pause_s = 1 if writer.has_base else min(2 * pause_s, _RETRY_S_MAX)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await stopping.wait()

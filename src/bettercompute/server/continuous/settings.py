@@ -1,0 +1,100 @@
+"""The settings and the status of the continuous backup, as files in the state folder.
+
+They are in no backup. So a restored server, which may be a drill, writes nowhere until it is told to.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Final, TypeVar
+
+from bettercompute.pki import durable_files
+from bettercompute.pki.durable_files import LocalFiles
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.server.config import ServerConfig
+from bettercompute.services.doctor.finding import ArchiveStatus
+
+__all__: list[str] = []
+
+_SETTINGS: Final = "settings.json"
+_STATUS: Final = "status.json"
+_SERVER: Final = "server"
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """What `db continuous enable` was given."""
+
+    target: str
+    enabled_ms: int
+    keep_days: int
+    interval_s: int
+    region: str = ""
+    login: str = field(default="", repr=False)
+    recovery_key: str = ""
+    """An age recipient. Empty: the pieces are not encrypted."""
+    config_path: str = ""
+
+
+def folder_of(config: ServerConfig) -> Path:
+    """Return the folder of these files."""
+    return config.state_path.absolute() / "continuous-backup"
+
+
+def read(config: ServerConfig) -> Settings | None:
+    """Return the settings. None: the backup is off."""
+    return _read(folder_of(config) / _SETTINGS, Settings)
+
+
+def write(config: ServerConfig, settings: Settings) -> None:
+    """Turn the backup on, or change it. A running server follows within a second."""
+    LocalFiles().remove(folder_of(config) / _STATUS)
+    _write(folder_of(config) / _SETTINGS, json.dumps(asdict(settings)))
+
+
+def remove(config: ServerConfig) -> None:
+    """Turn the backup off."""
+    for name in (_SETTINGS, _STATUS):
+        LocalFiles().remove(folder_of(config) / name)
+
+
+def server_name(config: ServerConfig) -> str:
+    """Return the name of this server's folder in the target. It writes and deletes only there."""
+    path = folder_of(config) / _SERVER
+    if not path.exists():
+        _write(path, secrets.token_hex(4))
+    return path.read_text(encoding="ascii").strip()
+
+
+def read_status(config: ServerConfig) -> ArchiveStatus | None:
+    """Return the status. None: the backup is off, as the operator wants it."""
+    settings, status = read(config), _read(folder_of(config) / _STATUS, ArchiveStatus)
+    if settings is None:
+        return status if status is not None and status.is_off_since_restore else None
+    if status is None or status.enabled_ms != settings.enabled_ms:
+        return ArchiveStatus(enabled_ms=settings.enabled_ms)
+    return status
+
+
+def write_status(config: ServerConfig, status: ArchiveStatus) -> None:
+    """Leave the status for `doctor`."""
+    _write(folder_of(config) / _STATUS, json.dumps(asdict(status)))
+
+
+def _read(path: Path, kind: type[T]) -> T | None:
+    if (content := LocalFiles().read(path)) is None:
+        return None
+    try:
+        return kind(**json.loads(content))
+    except (ValueError, TypeError):
+        raise refuse(Reason.INVALID_CONFIG, f"{path} is damaged: run `db continuous enable` again") from None
+
+
+def _write(path: Path, text: str) -> None:
+    durable_files.make_folders(LocalFiles(), path.parent)
+    durable_files.replace_file(LocalFiles(), path, text.encode())

@@ -1,0 +1,222 @@
+"""Write one series: the log every few seconds, the keys when they change, and a base backup each day."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gzip
+import io
+import shutil
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import pyrage
+import structlog
+
+import bettercompute
+from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.server import backup, backup_file
+from bettercompute.server.config import ServerConfig
+from bettercompute.server.continuous import catalog, settings
+from bettercompute.server.continuous.catalog import Kind, Piece
+from bettercompute.server.continuous.settings import Settings
+from bettercompute.server.continuous.target import RESERVE_BYTES, fetch, open_target, read_catalog, write_head
+from bettercompute.services.doctor.dates import DAY_MS
+from bettercompute.services.doctor.finding import ArchiveStatus
+from bettercompute.store import dumps, embedded_log
+from bettercompute.store.embedded_log import SEGMENT_BYTES, Receiver
+from bettercompute.system import SystemClock
+
+__all__: list[str] = []
+
+BASE_EVERY_S: Final = 86_400
+# If more of the log waits for the target, the series ends. The next one begins when the target is back.
+SPOOL_BYTES_MAX: Final = 1 << 30
+_CHECK_PAUSE_S_MAX: Final = 4 * 3600
+# Reading a part of a base backup counts as much as this many pieces of the log.
+_PART_WEIGHT: Final = 10
+
+T = TypeVar("T")
+
+_log = structlog.get_logger("bettercompute.server.continuous")
+_now_ms = SystemClock().now_ms
+
+
+class SeriesWriter:
+    """It waits for a target that fails. Any other failure ends the series."""
+
+    def __init__(self, config: ServerConfig, chosen: Settings, *, dsn: str, stopping: asyncio.Event) -> None:
+        self._config = config
+        self._settings = chosen
+        self._dsn = dsn
+        self._stopping = stopping
+        self._target = open_target(chosen.target, region=chosen.region, login=chosen.login)
+        self._server = settings.server_name(config)
+        self._spool = settings.folder_of(config) / "spool"
+        self._status = replace(settings.read_status(config) or ArchiveStatus(), enabled_ms=chosen.enabled_ms)
+        self._series = ""
+        self._position = 0
+        self._marked_ms = 0
+        self._keys: Mapping[str, bytes] | None = None
+        self._keys_number = 0
+        self._base: Piece | None = None
+        self._shipping = asyncio.Lock()
+
+    @property
+    def has_base(self) -> bool:
+        """Whether the series has got as far as a base backup."""
+        return self._base is not None
+
+    async def run(self) -> None:
+        """Write until `stopping` is set, and then the rest of the log."""
+        heads = await self._persist(lambda: self._target.names(catalog.HEADS))
+        earlier = [int(one[2]) for one in map(catalog.HEAD_NAME.fullmatch, heads) if one and one[1] == self._server]
+        self._series = f"{self._server}/{max(_now_ms(), max(earlier, default=0) + 1)}"
+        await self._persist(lambda: write_head(self._target, self._series, []))
+        async with embedded_log.receiving(self._dsn, self._spool) as receiver, asyncio.TaskGroup() as group:
+            self._position = await receiver.mark()
+            tasks = [group.create_task(self._guard_disk()), group.create_task(self._keep_restorable(receiver))]
+            is_last = False
+            while not is_last:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(self._settings.interval_s):
+                        is_last = await self._stopping.wait()
+                await self._ship(receiver)
+            for task in tasks:
+                task.cancel()
+
+    def report(self, **changes: Any) -> None:
+        """Change the status. If the disk is full it stays as it was, and `doctor` reports its age."""
+        before, self._status = self._status, replace(self._status, **changes)
+        if self._status.problem and self._status.problem != before.problem:
+            _log.warning("the continuous backup fails", error=self._status.problem)
+        with contextlib.suppress(OSError):
+            settings.write_status(self._config, self._status)
+
+    async def _ship(self, receiver: Receiver) -> None:
+        """Save all that is committed by now."""
+        async with self._shipping:
+            base, now_ms = self._base, _now_ms()
+            end = await receiver.mark()
+            await self._save_keys()
+            await receiver.until_received(end)
+            while self._position < end:
+                data = receiver.read(self._position, end)
+                stop = self._position + len(data)
+                at_ms = now_ms if stop == end else self._marked_ms
+                last = await self._put(
+                    Kind.LOG, data, start=self._position, end=stop, number=self._keys_number, at_ms=at_ms
+                )
+                self._position = stop
+                receiver.discard(before=stop)
+            self._marked_ms = now_ms
+            if base is not None:
+                await self._persist(lambda: write_head(self._target, self._series, [base, last]))
+                self.report(saved_ms=now_ms, problem="")
+
+    async def _save_keys(self) -> None:
+        def read() -> dict[str, bytes]:
+            path = Path(self._settings.config_path)
+            return backup.small_parts(self._config, config_path=path if path.is_file() else None)
+
+        if read() == self._keys:
+            return
+        snapshot, parts = await dumps.take_snapshot(self._dsn, read=read)  # not in the middle of a rotation
+        await snapshot.release()
+        file = io.BytesIO()
+        writer = backup_file.BackupWriter(file, now_s=_now_ms() // 1000)
+        for name, data in parts.items():
+            writer.add(name, data)
+        writer.finish({"release": bettercompute.__version__, "schema": snapshot.schema})
+        self._keys, self._keys_number = parts, self._keys_number + 1
+        await self._put(Kind.KEYS, file.getvalue(), number=self._keys_number, at_ms=_now_ms())
+
+    async def _keep_restorable(self, receiver: Receiver) -> None:
+        """Make a base backup each day, and whenever the newest one or its log has a fault."""
+        while True:
+            await self._save_base(receiver)
+            due_s, is_intact, count = time.monotonic() + BASE_EVERY_S, True, 0
+            while is_intact and time.monotonic() < due_s:
+                # A check costs requests and traffic for each piece, so a larger backup is checked less often.
+                pause_s = min(_CHECK_PAUSE_S_MAX, self._settings.interval_s * (3 + count / 10))
+                await asyncio.sleep(min(pause_s, due_s - time.monotonic()))
+                try:
+                    is_intact, count = await self._check_and_prune()
+                except (BetterComputeError, OSError) as error:
+                    self.report(upkeep_problem=str(error))
+                    count = 2 * count + 1
+                else:
+                    self.report(upkeep_problem="")
+
+    async def _save_base(self, receiver: Receiver) -> None:
+        start, count = await receiver.mark(), 0
+        async with contextlib.aclosing(embedded_log.base_backup(self._dsn)) as parts:
+            async for data in parts:
+                await self._put(Kind.PART, data, start=start, number=count, at_ms=_now_ms())
+                count += 1
+        end = await receiver.mark()
+        self._keys = None  # saved again, in case their piece had the fault
+        self._base = await self._put(Kind.BASE, b"", start=start, end=end, number=count, at_ms=_now_ms())
+        await self._ship(receiver)
+        self.report(is_broken=False)
+
+    async def _check_and_prune(self) -> tuple[bool, int]:
+        """Read back what a restore would read. Return whether it is intact, and its size in pieces of the log."""
+        base = self._base
+        own = await read_catalog(self._target, server=self._server)
+        series = next((series for series in own if series.name == self._series), None)
+        if base is None or series is None or base not in series.bases:
+            faults = [f"the files of {self._series} are missing"]
+        else:
+            plan = series.plan(base)
+            faults = [gap.sentence for gap in plan.gaps()]
+            faults += [f"{one.name} is {state}" async for one, _, state in fetch(self._target, plan.pieces) if state]
+        if faults:
+            _log.error("the continuous backup is damaged: making a new base backup", faults=faults[:10])
+            self.report(fault=faults[0], fault_ms=_now_ms(), is_broken=True)
+            return False, 0
+        expired = dict.fromkeys(catalog.expired(own, before_ms=_now_ms() - self._settings.keep_days * DAY_MS))
+        kept = (one.plan(older) for one in own for older in one.bases if older.name not in expired)
+        if gaps := [gap for older in kept for gap in older.gaps()]:
+            self.report(fault=gaps[-1].sentence, fault_ms=_now_ms())
+        for name in expired:
+            await self._target.delete(name)
+        return True, sum(len(one.pieces) + _PART_WEIGHT * len(one.of(Kind.PART)) for one in own)
+
+    async def _guard_disk(self) -> None:
+        while True:
+            await asyncio.sleep(1)
+            waiting_bytes = SEGMENT_BYTES * (len(list(self._spool.iterdir())) - 1)
+            is_tight = shutil.disk_usage(self._spool).free < RESERVE_BYTES
+            if waiting_bytes > (4 * SEGMENT_BYTES if is_tight else SPOOL_BYTES_MAX):
+                raise Unavailable(f"{waiting_bytes >> 20} MiB of the log waited for the target, and were dropped")
+
+    async def _put(self, kind: Kind, data: bytes, *, start: int = 0, end: int = 0, number: int, at_ms: int) -> Piece:
+        # Large pieces come when the server is busy, and get the fastest compression.
+        stored = gzip.compress(data, compresslevel=1 if len(data) > 1 << 20 else 6)
+        if key := self._settings.recovery_key:
+            stored = pyrage.encrypt(stored, [pyrage.x25519.Recipient.from_str(key)])
+        piece = Piece(
+            series=self._series,
+            kind=kind,
+            start=start,
+            end=end,
+            number=number,
+            at_ms=at_ms,
+            digest=catalog.digest_of(stored),
+            is_encrypted=bool(key),
+        )
+        await self._persist(lambda: self._target.write(piece.name, stored))
+        return piece
+
+    async def _persist(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a request to the target until it succeeds."""
+        while True:
+            try:
+                return await request()
+            except (BetterComputeError, OSError) as error:
+                self.report(problem=str(error))
+            await asyncio.sleep(self._settings.interval_s)

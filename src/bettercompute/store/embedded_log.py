@@ -1,0 +1,143 @@
+"""Copy the running embedded database: its write-ahead log with pg_receivewal, and its files with pg_basebackup."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import subprocess
+from collections.abc import AsyncGenerator, AsyncIterator
+from pathlib import Path
+from typing import Any, Final
+
+from bettercompute.errors import BetterComputeError, Unavailable
+from bettercompute.protocol.statuses import Reason
+from bettercompute.store import embedded
+from bettercompute.store.database import DedicatedConnection
+
+__all__: list[str] = []
+
+SEGMENT_BYTES: Final = 16 << 20
+_PART_BYTES: Final = 8 << 20
+_SLOT: Final = "continuous_backup"
+_APPLICATION: Final = "better-compute db continuous"
+
+_MARK: Final = "SELECT (pg_logical_emit_message(true, 'mark', '') - '0/0')::bigint AS position"
+_RECEIVED: Final = """SELECT (write_lsn - '0/0')::bigint AS position
+  FROM pg_replication_slots JOIN pg_stat_replication ON pid = active_pid WHERE slot_name = $1"""
+_END_SENDER: Final = "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = $1"
+_DROP_SLOT: Final = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1"
+
+
+def segment_of(position: int) -> str:
+    """Return the name of the log's file with this position, without the eight digits of the timeline before it."""
+    return f"{position >> 32:08X}{(position & 0xFFFFFFFF) // SEGMENT_BYTES:08X}"
+
+
+class Receiver:
+    """A running pg_receivewal and its folder. Positions are LSNs. Commits never wait for it."""
+
+    def __init__(self, connection: DedicatedConnection, process: asyncio.subprocess.Process, spool: Path) -> None:
+        self._connection = connection
+        self._process = process
+        self._spool = spool
+        self._turn = asyncio.Lock()
+
+    async def mark(self) -> int:
+        """Return the end of a new record, which follows a commit of this moment.
+
+        A replay needs both: it ends exactly with a record, and only a later commit shows that it has reached a time.
+        """
+        await self._ask(_MARK)
+        return await self._ask(_MARK)
+
+    async def until_received(self, position: int) -> None:
+        """Wait until the folder has the log up to `position`."""
+        while await self._ask(_RECEIVED, _SLOT) < position:
+            if self._process.returncode is not None:
+                raise await _failure("pg_receivewal", self._process)
+            await asyncio.sleep(0.25)
+
+    def read(self, start: int, end: int) -> bytes:
+        """Return the log from `start` to `end`, or to the end of the segment if that comes first."""
+        path = self._spool / f"{self._connection.server.timeline:08X}{segment_of(start)}"
+        try:
+            file = path.with_suffix(".partial").open("rb")
+        except FileNotFoundError:  # it is renamed when it is full
+            file = path.open("rb")
+        with file:
+            file.seek(start % SEGMENT_BYTES)
+            return file.read(min(end - start, SEGMENT_BYTES))
+
+    def discard(self, *, before: int) -> None:
+        """Delete the full segments before a position."""
+        for path in self._spool.iterdir():
+            if not path.suffix and path.name[8:] < segment_of(before):
+                path.unlink()
+
+    async def _ask(self, sql: str, *arguments: Any) -> int:
+        async with self._turn:
+            rows = await self._connection.query(sql, *arguments)
+        return int(rows[0]["position"] or 0) if rows else 0
+
+
+@contextlib.asynccontextmanager
+async def receiving(dsn: str, spool: Path) -> AsyncIterator[Receiver]:
+    """Receive the log from now until the block ends, into a folder that exists for that time."""
+    async with contextlib.AsyncExitStack() as stack:
+        connection = await DedicatedConnection.open(dsn, application_name=_APPLICATION)
+        stack.push_async_callback(connection.close)
+        await _drop_slot(connection)  # of a process that was killed
+        stack.push_async_callback(_drop_slot, connection)
+        await connection.script("CHECKPOINT")  # a slot begins at the last one
+        await connection.query("SELECT pg_create_physical_replication_slot($1, true)::text", _SLOT)
+        shutil.rmtree(spool, ignore_errors=True)
+        await asyncio.to_thread(spool.mkdir, mode=0o700)
+        stack.callback(shutil.rmtree, spool, ignore_errors=True)
+        # Nothing reads the folder after a crash, so it needs no fsync, which would compete with the commits.
+        options = (f"--slot={_SLOT}", f"--directory={spool}", "--no-sync", "--no-loop", "--status-interval=1")
+        yield Receiver(connection, await stack.enter_async_context(_running("pg_receivewal", dsn, *options)), spool)
+
+
+async def base_backup(dsn: str) -> AsyncGenerator[bytes, None]:
+    """Yield a tar file of the cluster in parts. It needs the log of the time in which it was made."""
+    options = ("--pgdata=-", "--format=tar", "--wal-method=none", "--checkpoint=fast", "--no-manifest")
+    async with _running("pg_basebackup", dsn, *options) as process:
+        assert process.stdout is not None
+        try:
+            while True:
+                yield await process.stdout.readexactly(_PART_BYTES)
+        except asyncio.IncompleteReadError as rest:
+            if await process.wait() != 0:
+                raise await _failure("pg_basebackup", process) from None
+            yield rest.partial
+
+
+async def _drop_slot(connection: DedicatedConnection) -> None:
+    with contextlib.suppress(BetterComputeError):  # `max_slot_wal_keep_size` bounds a slot that stays
+        await connection.query(_END_SENDER, _SLOT)
+        await connection.query(_DROP_SLOT, _SLOT)
+
+
+@contextlib.asynccontextmanager
+async def _running(program: str, dsn: str, *options: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    process = await asyncio.create_subprocess_exec(
+        *embedded.client_command(program, f"--dbname={dsn}", "--no-password", *options),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        env={"LC_ALL": "C"},
+        start_new_session=True,  # after Ctrl-C, it is still needed for the rest of the log
+    )
+    try:
+        yield process
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()
+
+
+async def _failure(program: str, process: asyncio.subprocess.Process) -> Unavailable:
+    assert process.stderr is not None
+    said = " ".join((await process.stderr.read()).decode(errors="replace").split())
+    return Unavailable(f"{program} exited with {process.returncode}: {said[-500:]}", reason=Reason.DATABASE)

@@ -1,0 +1,90 @@
+"""Build the embedded database from a base backup and the write-ahead log that follows it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+import tarfile
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.store import dumps
+from bettercompute.store.database import DedicatedConnection
+from bettercompute.store.embedded import EmbeddedPostgres
+from bettercompute.store.embedded_log import SEGMENT_BYTES, segment_of
+
+__all__: list[str] = []
+
+BASE: Final = "base.tar"
+_LOG: Final = "log"
+_REPLAYED: Final = """SELECT (pg_last_wal_replay_lsn() - '0/0')::bigint AS position,
+       floor(extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint AS commit_ms"""
+
+
+def add_log(data_dir: Path, data: bytes, *, start: int) -> None:
+    """Put a piece of the log into its segment."""
+    path = data_dir / _LOG / segment_of(start)
+    path.parent.mkdir(exist_ok=True)
+    path.touch(mode=0o600)
+    with path.open("r+b") as file:
+        file.truncate(SEGMENT_BYTES)
+        file.seek(start % SEGMENT_BYTES)
+        file.write(data)
+
+
+def replay(data_dir: Path, *, end: int, until_ms: int | None) -> int | None:
+    """Make a cluster of `BASE` and the added log, up to `until_ms` or else to `end`. Return its last commit's time."""
+    cluster = data_dir / "cluster"
+    _extract(data_dir / BASE, cluster)
+    (data_dir / BASE).unlink()
+    [timeline] = re.findall(r"(?m)^START TIMELINE: (\d+)$", (cluster / "backup_label").read_text(encoding="utf-8"))
+    for segment in list((data_dir / _LOG).iterdir()):
+        segment.rename(cluster / "pg_wal" / f"{int(timeline):08X}{segment.name}")
+    (cluster / "recovery.signal").touch()
+    # When the command fails, PostgreSQL looks into pg_wal.
+    settings = {"restore_command": "false", "recovery_target_action": "promote", "recovery_target_timeline": "current"}
+    if until_ms is not None:
+        settings["recovery_target_time"] = str(datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=until_ms))
+    server = EmbeddedPostgres(data_dir, settings=settings, initdb_options=())
+    server.start_copy()
+    try:
+        position, commit_ms = asyncio.run(_replayed(server.dsn))
+    finally:
+        server.stop()
+    # PostgreSQL fails if it does not reach a time. Without one, it takes a bad record for the end of the log.
+    if until_ms is None and position < end:
+        fix = "restore a dump"
+        if commit_ms is not None:
+            moment = datetime.fromtimestamp((commit_ms - 1) / 1000, UTC)
+            fix = f"give --until {moment.isoformat(timespec='milliseconds')} and lose what came later"
+        problem = f"the log is damaged at {position:016X}, before its end at {end:016X}, so nothing was restored"
+        raise refuse(Reason.CONFLICT, f"{problem}: {fix}")
+    return commit_ms
+
+
+async def _replayed(dsn: str) -> tuple[int, int | None]:
+    connection = await DedicatedConnection.open(dsn, application_name=dumps.APPLICATION)
+    try:
+        [row] = await connection.query(_REPLAYED)
+        return row["position"], row["commit_ms"]
+    finally:
+        await connection.close()
+
+
+def _extract(file: Path, cluster: Path) -> None:
+    """Python 3.11.2 has no filter for `extractall`, and root may be running this."""
+    cluster.mkdir(mode=0o700)
+    with tarfile.open(file, mode="r:") as archive:
+        for member in archive:
+            path = cluster / member.name
+            if not path.resolve().is_relative_to(cluster.resolve()) or not (member.isdir() or member.isfile()):
+                raise refuse(Reason.CONFLICT, f"the base backup holds {member.name!r}, which is no file of a database")
+            if (source := archive.extractfile(member)) is None:
+                path.mkdir(mode=0o700, exist_ok=True)
+            else:
+                path.touch(mode=0o600)
+                with path.open("wb") as copy:
+                    shutil.copyfileobj(source, copy)

@@ -1,0 +1,256 @@
+"""The continuous backup of a real embedded database: faults of its target, retention, upgrades and restores."""
+
+import asyncio
+import contextlib
+import gzip
+import json
+import re
+import shutil
+import time
+from dataclasses import replace
+
+import pyrage
+import pytest
+
+from bettercompute.cli import better_compute
+from bettercompute.server.config import load
+from bettercompute.server.continuous import catalog, settings, writer
+from bettercompute.server.continuous.archiver import Archiver
+from bettercompute.server.continuous.catalog import Kind, head_name, time_text
+from bettercompute.server.continuous.target import open_target, read_catalog
+from bettercompute.services.doctor.database import evaluate_archive
+from bettercompute.services.doctor.finding import Level
+from bettercompute.store import embedded, embedded_binaries, migrations
+from tests.e2e.conftest import run_here, until
+from tests.unit.server.restoring import ask
+
+
+def now_ms():
+    return time.time_ns() // 1_000_000
+
+
+class Server:
+    """A state folder whose database has a table of numbers."""
+
+    def __init__(self, folder):
+        self.file = folder.with_suffix(".toml")
+        self.file.write_text(f'state_dir = "{folder}"\n')
+        self.config, self.folder = load(self.file), folder
+
+    def run(self, *arguments, check=True):
+        words = map(str, ("db", "continuous", *arguments, "--config", self.file))
+        return run_here(better_compute.main, "better-compute", *words, check=check)
+
+    @contextlib.contextmanager
+    def running(self):
+        self.database = embedded.start(self.folder / "postgres", initdb_options=("--no-sync",))
+        archiver = Archiver(self.config, dsn=self.database.dsn)
+        try:
+            self.config.pki_path.mkdir(exist_ok=True)
+            asyncio.run(migrations.migrate(self.database.dsn))
+            self.ask("CREATE TABLE IF NOT EXISTS numbers (n int)")
+            archiver.start()
+            yield self
+        finally:
+            asyncio.run(archiver.stop())
+            self.database.stop()
+
+    def ask(self, sql):
+        return ask(self.database.dsn, sql)
+
+    def enable(self, target, *more):
+        assert "is complete" in self.run("enable", target, "--interval", 1, *more).stdout
+
+    def save(self, number):
+        """Add a number, and make it the key. Return a time between this one and the next, once both are saved."""
+        (self.config.pki_path / "some.key").write_text(str(number))
+        self.ask(f"INSERT INTO numbers VALUES ({number})")
+        at_ms = now_ms() + 1
+        until(lambda: settings.read_status(self.config).saved_ms > at_ms)
+        return at_ms
+
+    def restored(self, *arguments):
+        self.said = self.run("restore", *arguments)
+        with self.running():
+            numbers = [number for (number,) in self.ask("SELECT n FROM numbers ORDER BY n")]
+        assert (self.config.pki_path / "some.key").read_text() == str(numbers[-1])
+        return numbers
+
+    def refusal(self, *arguments):
+        done = self.run(*arguments, check=False)
+        assert done.returncode != 0
+        return " ".join(done.stderr.split())
+
+    def finding(self):
+        return evaluate_archive(settings.read_status(self.config), now_ms=now_ms())
+
+
+def series_in(target):
+    return asyncio.run(read_catalog(open_target(str(target))))
+
+
+def spoil(path, state):
+    path.unlink() if state == "missing" else path.write_bytes(path.read_bytes()[:-1])
+
+
+@pytest.fixture(scope="module")
+def history(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("history")
+    with Server(folder / "old").running() as old:
+        old.enable(folder / "target")
+        times_ms = [old.save(number) for number in (1, 2, 3)]
+    return folder / "target", times_ms
+
+
+@pytest.fixture
+def copy(history, tmp_path):
+    return shutil.copytree(history[0], tmp_path / "copy")
+
+
+@pytest.fixture
+def new(tmp_path):
+    return Server(tmp_path / "new")
+
+
+@pytest.fixture
+def old(tmp_path):
+    with Server(tmp_path / "old").running() as server:
+        server.target = tmp_path / "target"
+        yield server
+
+
+def test_keys_and_data_are_restored_to_the_end_or_to_a_time(history, new):
+    target, times_ms = history
+    files = set(target.rglob("*"))
+    assert new.restored(target) == [1, 2, 3]
+    assert "off since the restore" in new.finding().sentence
+    assert "--replace" in new.refusal("restore", target)
+    assert "the backup begins at" in new.refusal("restore", target, "--replace", "--until", "5d")
+    assert "the log ends before" in new.refusal("restore", target, "--replace", "--until", time_text(now_ms()))
+    assert new.restored(target, "--replace", "--until", time_text(times_ms[1])) == [1, 2]
+    assert set(target.rglob("*")) == files
+
+
+@pytest.mark.parametrize("state", ["missing", "damaged"])
+@pytest.mark.parametrize("which", ["first", "middle", "last", "keys", "part", "head"])
+def test_a_restore_names_a_bad_file_and_restores_nothing(copy, new, which, state):
+    [series] = series_in(copy)
+    plan = series.plan(series.bases[0])
+    pieces = {"first": plan.log[0], "middle": plan.log[-2], "last": plan.log[-1]}
+    piece = (pieces | {"keys": plan.keys[0], "part": plan.parts[-1]}).get(which)
+    name = piece.name if piece else head_name(series.name)
+    spoil(copy / name, state)
+    said = new.refusal("restore", copy)
+    assert state in said
+    assert name in said or (f"{piece.end:016X}" if piece.kind is Kind.LOG else f"-{piece.number:08}-*") in said
+    assert not embedded.exists(new.folder / "postgres")
+    assert not new.config.pki_path.exists()
+
+
+@pytest.mark.parametrize("state", ["missing", pytest.param("wrong before its checksum", marks=pytest.mark.long)])
+def test_the_time_that_a_refusal_offers_restores_all_before_the_fault(history, copy, new, state):
+    [series] = series_in(copy)
+    piece = [piece for piece in series.log if piece.at_ms > history[1][1]][1]
+    (copy / piece.name).unlink()
+    if state != "missing":
+        zeros = gzip.compress(bytes(piece.end - piece.start))
+        (copy / replace(piece, digest=catalog.digest_of(zeros)).name).write_bytes(zeros)
+    [offered] = re.findall(r"--until (\S+)", new.refusal("restore", copy))
+    assert new.restored(copy, "--until", offered) == [1, 2]
+
+
+@pytest.mark.parametrize("state", ["damaged", pytest.param("missing", marks=pytest.mark.long)])
+def test_doctor_names_a_bad_piece_and_a_new_base_backup_heals_it(old, new, state):
+    old.enable(old.target)
+    piece = series_in(old.target)[0].log[-1]
+    spoil(old.target / piece.name, state)
+    until(lambda: old.finding().sentence, accept=lambda said: f"{piece.end:016X}" in said and "not need it" in said)
+    assert f"{piece.end:016X}" in old.refusal("status", "--verify")
+    old.save(1)
+    assert new.restored(old.target) == [1]
+
+
+@pytest.mark.long
+def test_a_dead_target_fails_the_check_fills_no_disk_and_heals(old, new, monkeypatch, tmp_path):
+    monkeypatch.setattr(writer, "SPOOL_BYTES_MAX", 4 * writer.SEGMENT_BYTES)
+    old.enable(old.target)
+    for number, is_long in ((1, False), (2, True)):
+        old.target.rename(tmp_path / "unmounted")
+        until(lambda: old.finding().level is Level.FAILED and str(old.target) in old.finding().sentence)
+        for _ in range(8 if is_long else 1):
+            old.ask("SELECT pg_logical_emit_message(true, 'test', '')::text, pg_switch_wal()::text")
+        if is_long:
+            until(lambda: not old.ask("SELECT slot_name FROM pg_replication_slots"))
+            assert not (settings.folder_of(old.config) / "spool").exists()
+        (tmp_path / "unmounted").rename(old.target)
+        old.save(number)
+        until(lambda: old.finding().level is Level.OK)
+        assert len(series_in(old.target)) == number
+    assert new.restored(old.target) == [1, 2]
+
+
+@pytest.mark.long
+def test_it_outlives_a_restart_of_the_database_and_removes_what_has_expired(old, new, monkeypatch):
+    monkeypatch.setattr(writer, "BASE_EVERY_S", 3)
+    old.enable(old.target)
+    old.save(1)
+    old.database.stop()
+    old.database.start()
+    old.save(2)
+    first = series_in(old.target)[-1].bases[0]
+    monkeypatch.setattr(writer, "DAY_MS", 0)
+    until(lambda: not (old.target / first.name).exists())
+    monkeypatch.setattr(writer, "DAY_MS", 86_400_000)
+    until(lambda: len(series_in(old.target)[-1].bases) > 1)
+    old.run("status", "--verify")
+    old.run("disable")
+    until(lambda: not old.ask("SELECT slot_name FROM pg_replication_slots"))
+    [series] = series_in(old.target)
+    spoil(old.target / series.plan(series.bases[-1]).parts[0].name, "damaged")
+    assert new.restored(old.target) == [1, 2]
+    assert "an older base backup" in new.said.stderr
+
+
+@pytest.mark.long
+def test_a_drill_that_is_given_the_same_target_spoils_nothing(old, new, tmp_path):
+    old.enable(old.target)
+    old.save(1)
+    new.run("restore", old.target)
+    with new.running():
+        new.enable(old.target)
+        new.save(99)
+        old.save(2)
+    third, name = Server(tmp_path / "third"), json.loads(old.run("status", "--verify", "--json").stdout)["server"]
+    assert name in third.refusal("restore", old.target)
+    assert third.restored(old.target, "--server", name) == [1, 2]
+
+
+@pytest.mark.long
+def test_both_sides_of_a_major_upgrade_can_be_restored(new, tmp_path, monkeypatch):
+    old, target = Server(tmp_path / "old"), tmp_path / "target"
+    with monkeypatch.context() as patch:
+        patch.setattr(embedded_binaries, "installed", lambda: embedded_binaries.of_major("16"))
+        with old.running():
+            old.enable(target)
+            before_ms = old.save(1)
+    with old.running():
+        old.save(2)
+    assert new.restored(target) == [1, 2]
+    assert new.restored(target, "--replace", "--until", time_text(before_ms)) == [1]
+
+
+def test_bad_options_turn_nothing_on(new, tmp_path):
+    assert "holds no installation" in new.refusal("enable", tmp_path / "target")
+    new.config.pki_path.mkdir(parents=True)
+    (login := tmp_path / "login").write_text("made:up\n")
+    for says, *arguments in (
+        ("would be lost with", new.folder / "backup"),
+        ("write it as https://", "s3://bucket"),
+        ("give --login-file", "http://127.0.0.1/bucket"),
+        ("always encrypted", "http://127.0.0.1/bucket", "--login-file", login),
+        ("has a typo", tmp_path / "target", "--recovery-key", "age1x"),
+        ("is empty", tmp_path / "target", "--recovery-key", ""),
+        ("must stay offline", tmp_path / "target", "--recovery-key", pyrage.x25519.Identity.generate()),
+    ):
+        assert says in new.refusal("enable", *arguments)
+    assert "is off" in new.refusal("status")
