@@ -94,6 +94,10 @@ SECTIONS_LEFT_OUT = {
     ("lost-hosts.md", "Recover a VM"): _NEEDS_AN_OUTAGE,
     ("lost-hosts.md", "Declare a host lost"): _NEEDS_AN_OUTAGE,
     ("patching-hosts.md", "Reboot many hosts"): "reboots hosts; `make test-host` does",
+    **{
+        ("continuous-backup.md", heading): "runs on the server; test_continuous_backup.py and test_lost_server.py do it"
+        for heading in ("Turn it on", "Check it", "Restore on a new server", "Go back to a time")
+    },
     ("control-plane-backup.md", "A restore drill"): "starts a server on a fixed port",
     ("control-plane-backup.md", "Every night"): "changes the host",
     ("control-plane-backup.md", "Replace a lost server"): "changes the host",

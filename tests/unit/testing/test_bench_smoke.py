@@ -22,6 +22,7 @@ from bench import (
     booking_room,
     caller_limit,
     client_import,
+    continuous_backup,
     database_growth,
     deploy_image,
     events,
@@ -249,3 +250,13 @@ def test_database_growth(capsys: pytest.CaptureFixture[str]) -> None:
     rows = {row["bench"]: row for row in map(json.loads, capsys.readouterr().out.splitlines())}
     assert len(rows) == 6
     assert rows["growth_event"]["tables"]["node_events"] > 100
+
+
+@pytest.mark.long
+def test_continuous_backup(capsys: pytest.CaptureFixture[str]) -> None:
+    with stack() as started:
+        uvloop.run(continuous_backup.measure_rate(started, continuous_backup.QUICK))
+        uvloop.run(continuous_backup.measure_idle(started, continuous_backup.QUICK))
+    rate, idle = (json.loads(line) for line in capsys.readouterr().out.splitlines() if '"bench"' in line)
+    assert rate["on_to_off"] > 0
+    assert idle["base_mb"] > 1
