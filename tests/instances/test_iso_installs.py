@@ -144,6 +144,14 @@ async def test_drives_need_one_boot_and_then_media_change_while_the_guest_runs(s
     assert (await do(site, "transfer", {"owner": "zeta"}, who="admin"))["instance"]["isos"] == ["", "drivers"]
 
 
+async def test_a_time_zone_is_stored_under_its_current_name(site):
+    await site.order("desk", image="", isos=["win"], timezone="Asia/Saigon")
+    assert (await spec_of(site, "desk")).timezone == "Asia/Ho_Chi_Minh"
+    for given, stored in (("Europe/Kiev", "Europe/Kyiv"), ("Europe/Oslo", "Europe/Oslo"), ("UTC", "")):
+        await do(site, "set", {"timezone": given, "restart": True})
+        assert (await spec_of(site, "desk")).timezone == stored
+
+
 async def test_devices_and_the_tpm_change_only_with_a_boot(site):
     await site.order("desk", image="", isos=["win"], devices="compatible", volumes=[GIB], protected=True)
     shown = await site.ask("GET", "instances/desk")

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from bettercompute.capacity import device_layouts, kept_devices
+from bettercompute.capacity import device_layouts, kept_devices, time_zones
 from bettercompute.capacity.defaults import LIBVIRT_KVM
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
@@ -110,7 +110,8 @@ def devices_of(entry: messages.InstanceSpec) -> str:
 
 def hardware_of(entry: messages.InstanceSpec) -> tuple[object, ...]:
     """Return what a running guest gets only with its next boot."""
-    return len(entry.cd_drives), entry.os, entry.timezone, entry.secure_boot, entry.tpm, devices_of(entry)
+    zone = time_zones.current_name(entry.timezone)
+    return len(entry.cd_drives), entry.os, zone, entry.secure_boot, entry.tpm, devices_of(entry)
 
 
 def is_valid_profile(entry: messages.InstanceSpec) -> bool:
@@ -155,7 +156,7 @@ def _checked_zone(name: str) -> str:
         return ""
     try:
         if _ZONE.fullmatch(name):
-            return ZoneInfo(name).key
+            return ZoneInfo(time_zones.current_name(name)).key
     except (ZoneInfoNotFoundError, OSError, ValueError):  # a folder such as Europe raises the last two
         pass
     raise refuse(Reason.BAD_REQUEST, f"{shown(name)} is no time zone", fix="give UTC, or a name such as Europe/Berlin")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from bettercompute.capacity import time_zones
 from bettercompute.capacity.guest_options import WINDOWS
 from bettercompute.daemon.instances.elements import add
 from bettercompute.daemon.instances.runtime import InstanceFailed
@@ -27,20 +29,27 @@ _HYPERV_CLOCK: Final = "timer[@name='hypervclock']"
 
 def check_timezone(entry: messages.InstanceSpec) -> None:
     """Refuse a time zone that this host lacks. QEMU would silently take UTC."""
-    if entry.timezone and not (".." not in entry.timezone and Path(f"{_ZONES}/{entry.timezone}").is_file()):
-        fix = "install or update tzdata on the host, or choose another with `instances set --timezone`"
+    if entry.timezone and not (".." not in entry.timezone and Path(f"{_ZONES}/{_zone_of(entry)}").is_file()):
+        fix = "install or update tzdata and tzdata-legacy there, or choose another with `instances set --timezone`"
         raise InstanceFailed("no-timezone", f"the host does not know the time zone {entry.timezone[:64]}: {fix}")
 
 
 def add_clock(domain: Element, entry: messages.InstanceSpec) -> None:
     """Add the hardware clock, which Windows takes for local time."""
-    zone = {"offset": "timezone", "timezone": entry.timezone} if entry.timezone else {"offset": "utc"}
+    zone = {"offset": "timezone", "timezone": _zone_of(entry)} if entry.timezone else {"offset": "utc"}
     clock = add(domain, "clock", **zone)
     if entry.os == WINDOWS:
         # Windows counts ticks, so it must get those that it has missed. Each reading of the HPET would leave KVM.
         add(clock, "timer", name="rtc", tickpolicy="catchup")
         add(clock, "timer", name="pit", tickpolicy="delay")
         add(clock, "timer", name="hpet", present="no")
+
+
+def _zone_of(entry: messages.InstanceSpec) -> str:
+    """Return the zone's current name. Specs and backups of 0.4.0 may have a former one, whose file a host can lack."""
+    with suppress(OSError):
+        return time_zones.renames(Path(_ZONES)).get(entry.timezone, entry.timezone)
+    return entry.timezone
 
 
 def has_hyperv(domain: Element) -> bool:

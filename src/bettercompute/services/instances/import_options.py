@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Any, Final
 
-from bettercompute.capacity import changes, entries, floating, gpus, imports, published_ports, rules
+from bettercompute.capacity import changes, entries, floating, gpus, imports, published_ports, rules, time_zones
 from bettercompute.capacity.addresses import leases_around
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.settings import SETTINGS, values_of
@@ -133,7 +133,7 @@ async def _differences(queries: Queries, instance: Instance, request: Repeated) 
         "huge_pages": entry.placement.huge_page_bytes > 0,
         "gpus": len(entry.device_ids),
         "os": entry.os or "other",
-        "timezone": entry.timezone or "UTC",
+        "timezone": time_zones.current_name(entry.timezone),
         "secure_boot": entry.secure_boot,
         "tpm": entry.tpm,
     }
@@ -149,7 +149,7 @@ async def _differences(queries: Queries, instance: Instance, request: Repeated) 
         "memory_bytes": entries.checked_memory(stated.get("memory_bytes", entry.memory_bytes)),
         "disk_bytes": entries.checked_disk(stated.get("disk_bytes", entry.root_disk_bytes)),
         "backup_plan": stated.get("backup_plan") or "none",
-        "timezone": stated.get("timezone") or "UTC",
+        "timezone": time_zones.current_name(stated.get("timezone") or ""),
     }
     if stated.get("firewalls") and not stated.get("allow"):
         wants["allow"] = has["allow"]  # the firewalls decide it
