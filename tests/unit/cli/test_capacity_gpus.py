@@ -1,5 +1,8 @@
 """What `capacity` sends and prints about GPUs, against an API that answers from a script."""
 
+import pytest
+
+from bettercompute.cli.instances import capacity
 from bettercompute.cli.instances.capacity import is_ready
 from tests.unit.cli.scripted_client import Api, run  # noqa: F401 - a fixture
 
@@ -58,3 +61,13 @@ def test_a_host_that_is_sold_out_is_ready_and_one_that_is_too_small_is_not():
     hosts = [("", 0), ("booked", 0), ("no-memory", 3), ("no-memory", 0), ("not-reported", 3)]
     ready = [is_ready({"reason": reason, "instances": instances}) for reason, instances in hosts]
     assert ready == [True, True, True, False, False]
+
+
+@pytest.mark.parametrize(("checks", "is_advised"), [([], True), (["failed"], True), (["succeeded"], False)])
+def test_enable_awaits_the_first_report_and_advises_no_check_that_has_passed(run, monkeypatch, checks, is_advised):
+    printed, host = [], {"node_id": "n1", "reason": "", "runtimes": ["files"]}
+    monkeypatch.setattr(capacity, "_print", lambda hosts, **_: printed.extend(one["reason"] for one in hosts))
+    monkeypatch.setattr(capacity.pools, "memberships", lambda *_: [])
+    enabled = {"items": [host | {"reason": "not-reported"}], "approval_batch_id": None}
+    done = run(Api(enabled, {"items": [host]}, {"items": [{"state": state} for state in checks]}), "capacity enable n1")
+    assert (printed, "capacity check" in done.stderr) == ([""], is_advised)

@@ -40,6 +40,7 @@ _EXPLANATIONS: Final = {
 }
 _CHECK_BEGINS_WITHIN_MS: Final = 30_000
 _CLEARED_WITHIN_MS: Final = 20_000
+_REPORTS_WITHIN_MS: Final = 10_000
 _ROOM: Final = {"vcpus": "vcpus", "memory_bytes": "memory", "disk_bytes": "disk"}
 
 
@@ -87,6 +88,9 @@ def enable(
         )
     if wait is not None:
         hosts = until_ready(client, hosts, until_s=deadline(wait))
+    elif not json and not batch_id and not all(map(_has_reported, hosts)):
+        # A host reports only once it is enabled. Until then, the table would show it without any capacity.
+        hosts = until_ready(client, hosts, until_s=deadline(_REPORTS_WITHIN_MS), is_ready=_has_reported)
     _print([host | {"approval_batch_id": batch_id} for host in hosts], json=json)
     waiting = [host for host in hosts if not is_ready(host)]
     if waiting and wait is not None:
@@ -102,9 +106,19 @@ def enable(
                 )
         for lack, node_ids in _lacks([host for host in hosts if is_ready(host)]).items():
             output.note(f"{node_names.fold(node_ids)}: {lack}")
-        if untried := [host for host in hosts if host["runtimes"] or host.get("gpus") or not is_ready(host)]:
+        untried = [host for host in hosts if host["runtimes"] or host.get("gpus") or not is_ready(host)]
+        if untried and not _has_passed_check(client, untried[0]["node_id"]):
             what = "hands a free GPU over and resets it" if untried[0].get("gpus") else "tries a guest and its network"
             output.note(f"next: `better-compute capacity check {untried[0]['node_id']}` {what}")
+
+
+def _has_reported(host: Mapping[str, Any]) -> bool:
+    return bool(host["reason"] != "not-reported")
+
+
+def _has_passed_check(client: ApiClient, node_id: str) -> bool:
+    newest = client.get("/v1/commands", node_id=node_id, kind="capacity.check", limit=1)["items"]
+    return any(command["state"] == "succeeded" for command in newest)
 
 
 def _enable_gpus(client: ApiClient, node: str, names: Sequence[str], *, wait_ms: int, json: bool) -> None:
@@ -141,7 +155,12 @@ def is_ready(host: Mapping[str, Any]) -> bool:
 
 
 def until_ready(
-    client: ApiClient, hosts: Sequence[dict[str, Any]], *, until_s: float, stopped: Callable[[], bool] = lambda: False
+    client: ApiClient,
+    hosts: Sequence[dict[str, Any]],
+    *,
+    until_s: float,
+    stopped: Callable[[], bool] = lambda: False,
+    is_ready: Callable[[Mapping[str, Any]], bool] = is_ready,
 ) -> list[dict[str, Any]]:
     """Return the hosts when all of them are ready, at a monotonic time, or once `stopped` says so."""
     latest = {host["node_id"]: host for host in hosts}
