@@ -123,6 +123,7 @@ def test_the_readme_and_the_tutorials_work_in_turn_on_one_demo(page):
         assert {one["location"] for one in portal.pages("/v1/instances")} == {"Amsterdam", "Frankfurt"}
     page.play(before="script --all")
     assert re.search(r"node-\[1-3\].*: Linux", page.run("script --all"))
+    assert "no account" not in page.run("instances create")
     for name, commands, direct in TUTORIALS:
         page.turn_to(name)
         assert len(page.left) == commands

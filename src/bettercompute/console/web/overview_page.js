@@ -143,7 +143,7 @@ function hindrance() {
   if (!host) return null;
   const why = host.lacks[0]?.message ??
     (host.reason === "runtime"
-      ? "bcd finds no libvirt there. On Debian, run `apt install --no-install-recommends libvirt-daemon-system qemu-system-x86 qemu-utils ovmf swtpm swtpm-tools nftables age zstd libnbd-bin wireguard-tools dnsmasq-base`, and restart bcd."
+      ? "bcd finds no libvirt there. On Debian, run `apt install --no-install-recommends apparmor libvirt-daemon-system qemu-system-x86 qemu-utils ovmf swtpm swtpm-tools nftables age zstd libnbd-bin wireguard-tools dnsmasq-base`, and restart bcd."
       : `${host.reason}; \`better-compute capacity show ${host.node_id}\` explains that.`);
   return h("p", { role: "alert" }, `${host.node_id} takes no instance yet: `, withCode(why));
 }
