@@ -116,3 +116,10 @@ async def test_a_revocation_finds_the_token_that_is_being_made(shop):
             pass
     await revoking
     assert (await shop.ask("GET", "api-tokens/late:acme"))["revoked_at"]
+
+
+async def test_links_have_the_public_address(shop):
+    configure(shop, public_url="https://cloud.example.com")
+    link = await shop.ask("POST", "customers/acme/links")
+    assert link["url"] == "https://cloud.example.com" + link["path"]
+    assert (await shop.ask("GET", "me"))["public_url"] == "https://cloud.example.com"

@@ -58,6 +58,8 @@ class ApiContext(ServiceContext):
     """None: OpenStack's API is off."""
     portal_token_days: int = 0
     """How long a token may last that a customer makes in a session. 0: until the session ends."""
+    public_url: str = ""
+    """Where customers reach the API. Empty: where the caller does."""
 
 
 def _context(request: HTTPConnection) -> ApiContext:

@@ -170,7 +170,8 @@ async def add_customer_link(
 
     expiry, secret = await once.with_secret(_Expiry, work, size_bytes=SECRET_BYTES)
     path = f"/portal/#link={tokens.link_code(secret)}"
-    return LinkShape(url=str(http.base_url).rstrip("/") + path, path=path, expires_at=rfc3339(expiry.expires_at_ms))
+    address = context.public_url or str(http.base_url).rstrip("/")
+    return LinkShape(url=address + path, path=path, expires_at=rfc3339(expiry.expires_at_ms))
 
 
 async def _set_suspended(

@@ -76,6 +76,7 @@ async def get_me(context: Context, caller: Caller) -> MeShape:
         customer_prefix=caller.customer_prefix,
         openstack=context.openstack_region is not None,
         portal_token_days=context.portal_token_days,
+        public_url=context.public_url,
         incomplete=caller.owner is not None and await recovery.may_lack_instances(context.database),
         hosts_unreported=caller.owner is not None and await recovery.has_unreported_host(context.database),
         volumes_incomplete=caller.owner is not None and await recovery.may_lack_volumes(context.database),

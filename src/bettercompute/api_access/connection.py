@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Coroutine, Mapping
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
+from pathlib import Path, PosixPath
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -37,6 +37,10 @@ PROBE_S = 3.0
 _PROXY_VARIABLES = frozenset({"http_proxy", "https_proxy", "all_proxy"})
 
 
+class PinnedCertificate(PosixPath):
+    """A `ca_file` that is the certificate of this machine's own API. The server must present that very one."""
+
+
 class ApiEndpoint:
     """The connection settings for one API."""
 
@@ -48,11 +52,12 @@ class ApiEndpoint:
         self.secure = secure
         self.default_port = 443 if secure else 80
         self.port = port or self.default_port
+        self.pinned = ca_file if isinstance(ca_file, PinnedCertificate) else None
         self._quick_context = https.quick_context(environment) if secure and ca_file is None else None
         self._full_context = cache(lambda: https.context_for(ca_file, environment))
         if secure and self._quick_context is None:
             self._full_context()  # refuses an unusable file
-        self.proxy = self._find_proxy(environment)
+        self.proxy = None if self.pinned else self._find_proxy(environment)
         # HTTPS goes through a CONNECT tunnel. Plain HTTP is sent to the proxy itself, with an absolute URL.
         self.absolute_url_prefix = ""
         self.headers: Mapping[str, str] = {}
@@ -64,15 +69,24 @@ class ApiEndpoint:
     @property
     def context(self) -> ssl.SSLContext | None:
         """The TLS context with all trusted CAs. None: the address is plain HTTP."""
+        if self.pinned:  # read for each connection, because a renewal replaces the file
+            return https.pinned_context(self.pinned)
         return self._full_context() if self.secure else None
 
     def connect(self, timeout_s: float) -> socket.socket:
-        """Return a connected socket, wrapped in TLS for an https address. Raises `OSError`."""
+        """Return a connected socket, wrapped in TLS for an https address. Raises `OSError` and `Refused`."""
         if (quick := self._quick_context) is not None:
             with suppress(ssl.SSLCertVerificationError):
                 return self._connect(timeout_s, quick)
             self._quick_context = None
-        return self._connect(timeout_s, self.context)
+        try:
+            return self._connect(timeout_s, self.context)
+        except ssl.SSLCertVerificationError:
+            if self.pinned is None:
+                raise
+            problem = f"the certificate on port {self.port} is not the one in {self.pinned}"
+            fix = "check the file and its key with `better-compute serve --check`, and restart the server"
+            raise refuse(Reason.INVALID_CONFIG, f"{problem}: {fix}") from None
 
     def _connect(self, timeout_s: float, context: ssl.SSLContext | None) -> socket.socket:
         sock = self._open(timeout_s)

@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from bettercompute.api_access.connection import API_PORT
+from bettercompute.api_access.connection import API_PORT, PinnedCertificate
 from bettercompute.protocol.addresses import authority_of
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text import files
@@ -33,9 +33,9 @@ def find(config: Path) -> tuple[str, str, Path | None] | None:
         if not api.get("certificate"):
             _check_listener(port, owners={0, owner, state.stat().st_uid})
             return f"http://{authority_of(host, port)}", token, None
-        # Only the server's own certificate is trusted, so the token goes to nobody else, wherever its name leads.
-        certificate = Path(api["certificate"]).expanduser()
-        return f"https://{authority_of(_name_in(certificate, host=host), port)}", token, certificate
+        # The certificate's names are not dialed: they may be wildcards, or lead to another machine.
+        certificate = PinnedCertificate(api["certificate"]).expanduser()
+        return f"https://{authority_of(host, port)}", token, certificate
     return None
 
 
@@ -60,11 +60,11 @@ def _check_listener(port: int, *, owners: set[int]) -> None:
         )
 
 
-def _name_in(certificate: Path, *, host: str) -> str:
-    """Return a name that the certificate is valid for: `host`, or else the first one that can be dialed."""
+def name_in(certificate: Path) -> str | None:
+    """Return the server's name by its certificate. None: it has a wildcard, so other machines may share its names."""
     from cryptography import x509
 
     from bettercompute.pki.certificates import names_of
 
     names = names_of(x509.load_pem_x509_certificate(certificate.read_bytes()))
-    return host if host in names else next((name for name in names if not name.startswith("*")), host)
+    return None if any(name.startswith("*") for name in names) else next(iter(names), None)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -75,6 +76,10 @@ def find(variables: Mapping[str, str], *, api: str | None) -> Access:
         ca_file = path.parent / Path(values["ca_file"]).expanduser() if values.get("ca_file") else None
     except RuntimeError:
         raise _refuse(f"profile file {path}: ca_file = {values['ca_file']!r}: there is no such user") from None
+    if ca_file is None and address.startswith("https:"):
+        with suppress(Refused):  # about a local server without TLS, which is not this one
+            if (local := _local_server(variables)) and local.address == address.rstrip("/"):
+                ca_file = local.ca_file
     return Access(address=address, token=token, ca_file=ca_file)
 
 

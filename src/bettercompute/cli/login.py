@@ -41,7 +41,7 @@ def _login(api: str | None) -> None:
             f"the profile file {profile.file_path(variables)} holds a token for {saved['api']}: remove it, or set "
             "XDG_CONFIG_HOME to another folder for a second profile",
         )
-    ca_file = chosen_ca_file() or (None if saved.get("ca_file") else access.ca_file)
+    ca_file = chosen_ca_file()
     client = ApiClient(address=access.address, token="", ca_file=ca_file or access.ca_file)
     begun = client.post(_ROUTE, {})
     output.note(f"To sign in to {client.address}, open this address in any browser:")

@@ -186,6 +186,8 @@ class MeShape(Model):
     """The API for OpenStack's clients is switched on."""
     portal_token_days: int = 0
     """How long a token may last that a customer makes in a session. 0: until the session ends."""
+    public_url: str = ""
+    """Where customers reach the portal and the API. Empty: it is not configured."""
     incomplete: bool = False
     """The database was restored, and may lack some of the customer's things until the provider has confirmed that."""
     hosts_unreported: bool = False

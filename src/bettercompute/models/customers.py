@@ -118,7 +118,7 @@ class LinkShape(Model):
     """A link that signs a customer in to the portal, once."""
 
     url: Secret[str]
-    """With the address under which this request has reached the API."""
+    """With `api.public_url`, or else the address under which this request has reached the API."""
     path: Secret[str]
     """The same without that address, for customers who reach the API under another."""
     expires_at: Time

@@ -77,6 +77,13 @@ def _services_url(url: str) -> str:
     return _check_port(url)
 
 
+def _public_url(url: str) -> str:
+    url = url.removesuffix("/")
+    if url and not _ORIGIN.fullmatch(url):
+        raise ValueError("write https://HOST or https://HOST:PORT, nothing after it")
+    return _check_port(url)
+
+
 def _web_address(url: str) -> str:
     if url and not re.fullmatch(r"https?://[^\s/?#][^\s?#]*", url):
         raise ValueError("write an address that begins with https:// or http://")
@@ -253,6 +260,7 @@ class ApiSection(_TlsSection):
     openstack: bool = False
     openstack_region: Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]{0,62}$")] = "main"
     portal_token_days: Annotated[int, Field(ge=0, le=3_660)] = 0
+    public_url: Annotated[str, AfterValidator(_public_url)] = ""
 
 
 class GatewaySection(_Section):

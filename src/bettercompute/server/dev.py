@@ -80,7 +80,7 @@ CONFIGURABLE = frozenset(
     }
 )
 # What the user may set under [api].
-OF_API = {"openstack", "openstack_region", "portal_token_days"}
+OF_API = {"openstack", "openstack_region", "portal_token_days", "public_url"}
 # Stores the stack's ports for its next start: {"api": 40001, "gateway": 40002, "websocket": 40003}.
 PORTS_FILE = "ports.json"
 # A node that ran for at least this long is restarted at once. Otherwise the delay grows with each restart.

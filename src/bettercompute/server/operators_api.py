@@ -118,6 +118,7 @@ def start_api(
         liveness_checks=liveness_checks,
         openstack_region=config.api.openstack_region if config.api.openstack else None,
         portal_token_days=config.api.portal_token_days,
+        public_url=config.api.public_url,
     )
     app = create_app(context)
     app.router.routes.extend([*console_routes(), *portal_routes(_brand(config.brand))])

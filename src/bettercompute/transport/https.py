@@ -19,7 +19,10 @@ _NAME_MISMATCH = frozenset({62, 64})
 _UNKNOWN_AUTHORITY = frozenset({2, 18, 19, 20, 21})
 _EXPIRED = 10
 _NOT_YET_VALID = 9
+# X509_V_FLAG_NO_CHECK_TIME, which `ssl` has no name for.
+_NO_CHECK_TIME = 0x200000
 _PEM_MARKER = "-----BEGIN"
+_PEM_FOOTER = "-----END CERTIFICATE-----"
 # OpenSSL's errors for an answer that is not TLS.
 _NOT_TLS = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"})
 # Where Debian, Red Hat and SUSE keep their CAs. The OpenSSL that is bundled with bcd searches none of these paths.
@@ -52,6 +55,22 @@ def context_for(ca_file: Path | None, environment: Mapping[str, str]) -> ssl.SSL
 
         context.load_verify_locations(cafile=certifi.where())
     return as_lenient_as_curl(context)
+
+
+def pinned_context(certificate: Path) -> ssl.SSLContext:
+    """Return a context that trusts only the first certificate of a PEM file, whatever its names and dates."""
+    context = as_lenient_as_curl(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    context.check_hostname = False
+    context.verify_flags |= _NO_CHECK_TIME
+    try:
+        # Not the chain behind it: those CAs also sign other people's certificates.
+        first, footer, _ = _pem(certificate.read_bytes()).partition(_PEM_FOOTER)
+        context.load_verify_locations(cadata=first + footer)
+    except (OSError, ValueError):
+        raise _refuse(
+            f"no certificate can be read from {certificate}: check its permissions, and that it is PEM"
+        ) from None
+    return context
 
 
 def quick_context(environment: Mapping[str, str]) -> ssl.SSLContext | None:

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from bettercompute.billing.quotas import DEFAULTS, show, word_for
-from bettercompute.cli import output
+from bettercompute.cli import links, output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
 from bettercompute.cli.customers import ledger
@@ -162,7 +162,7 @@ def clouds_yaml(
     """
     ttl_ms = None if ttl is None else parse_duration_ms(ttl, option="--ttl")
     client = ApiClient.from_environment(api)
-    body = {"name": name, "role": role, "ttl_ms": ttl_ms, "address": client.address}
+    body = {"name": name, "role": role, "ttl_ms": ttl_ms, "address": links.for_customers(client)}
     made = client.post("/v1/account/clouds-yaml", body)
     if json:
         output.print_json(made)
@@ -207,7 +207,7 @@ def link(
     client = ApiClient.from_environment(api)
     request = {"role": role, "self_service": self_service, "ttl_ms": parse_duration_ms(ttl, option="--ttl")}
     made = client.post(path_of("customers", name, "links"), request | ({"person": person} if person else {}))
-    made["url"] = client.address.rstrip("/") + made["path"]
+    made["url"] = links.for_customers(client) + made["path"]
     if json:
         output.print_json(made)
     else:

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from bettercompute.capacity.settings import LIMITS, SETTINGS
-from bettercompute.cli import output, selector_hints
+from bettercompute.cli import links, output, selector_hints
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes
 from bettercompute.cli.instances import (
@@ -652,7 +652,8 @@ def screen(
 ) -> None:
     """Open the screen of an instance in the browser, and print its address."""
     client = ApiClient.from_environment(api)
-    url = f"{client.address}/console/screen?instance={client.get(path_of('instances', instance))['instance_id']}"
+    instance_id = client.get(path_of("instances", instance))["instance_id"]
+    url = f"{links.for_staff(client)}/console/screen?instance={instance_id}"
     if json:
         output.print_json({"url": url})
         return

@@ -211,7 +211,8 @@ function linkDialog(name) {
       shellLine(["better-compute", "customers", "link", name, ...values.self_service ? ["--self-service"] : []]),
     async submit(key) {
       const { path, expires_at } = await ask(`${pathOf(name)}/links`, { method: "POST", body: values, key });
-      showOnce(`The link for ${name}`, location.origin + path, `It is good once, until ${clock(expires_at)}.`);
+      const address = frame.me?.public_url || location.origin;
+      showOnce(`The link for ${name}`, address + path, `It is good once, until ${clock(expires_at)}.`);
     },
   });
 }

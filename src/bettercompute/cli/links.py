@@ -1,0 +1,22 @@
+"""The addresses in links that the command line prints, which are opened on other machines."""
+
+from __future__ import annotations
+
+from bettercompute.api_access import local_server
+from bettercompute.cli.client import ApiClient
+from bettercompute.protocol.addresses import authority_of
+
+__all__: list[str] = []
+
+
+def for_staff(client: ApiClient) -> str:
+    """Return the API's address. On the server, which dials itself, its certificate may have a better name."""
+    route = client.http.route
+    if route.pinned and (name := local_server.name_in(route.pinned)):
+        return f"https://{authority_of(name, route.port)}"
+    return client.address
+
+
+def for_customers(client: ApiClient) -> str:
+    """Return `api.public_url`, or else the address for the staff."""
+    return client.get("/v1/me").get("public_url") or for_staff(client)
