@@ -1,6 +1,10 @@
 # The steps of the package `better-compute`.
 
+backups=/var/backups/$name
+
 as_service() { (cd / && runuser -u better-compute -- /usr/bin/better-compute "$@" --config "$config"); }
+
+has_own_database() { grep -Eqs "^\s*(database\.)?dsn\s*=\s*[\"'][^\"']" "$config"; }
 
 # Prints this machine's addresses and names. Nodes dial the first, so that is the address of the default route.
 gateway_names() {
@@ -34,9 +38,24 @@ To add a machine:
 END
 }
 
+schedule_backups() {
+  timer=$name-backup.timer
+  if [ -e "$units/$timer" ] || [ -e "$units/$name-backup.service" ] || has_own_database; then return; fi
+  # The timer keeps only the newest backups, so it would delete those of an earlier installation.
+  [ -z "$(ls -A "$backups" 2>/dev/null)" ] || backups=$backups-$(date -u +%Y%m%dT%H%M%SZ)
+  if output=$(/usr/bin/better-compute install-units --backups "$backups" 2>&1 && systemctl enable "$timer" 2>&1); then
+    manage start "$timer"
+    say "the database and the keys are backed up to $backups every night: keep encrypted copies on another machine"
+  else
+    say "no nightly backup is scheduled: $output"
+  fi
+}
+
 after_installation() {
   # A server that joins others gets its configuration first, and must not make authorities of its own.
   is_new=$([ -e "$config" ] || [ -n "$(ls -A "$state" 2>/dev/null)" ] || echo yes)
+  # With a configuration that was written beforehand, only the account tells a first installation from an upgrade.
+  is_new_account=$(id better-compute >/dev/null 2>&1 || echo yes)
   systemd-sysusers better-compute.conf
   write_configuration 640 better-compute
   [ -d "$state" ] || install -d -m 700 -o better-compute -g better-compute "$state"
@@ -46,14 +65,15 @@ after_installation() {
   done
   take_over
   manage daemon-reload
+  [ -z "$is_new$is_new_account" ] || schedule_backups
   if ! systemd_runs; then
     restart_units
   elif [ -n "$is_new" ]; then
     start_first_time
-  elif ! [ -e "$removed_units" ] && ! all_units | xargs systemctl --quiet is-active; then
+  elif ! [ -e "$removed_units" ] && ! all_units | grep -v "^$name-backup" | xargs systemctl --quiet is-active; then
     say "it is not started, because it was not running and $config or $state exists already"
   # The embedded database migrates itself.
-  elif grep -Eq "^\s*(database\.)?dsn\s*=\s*[\"'][^\"']" "$config" && ! as_service db migrate; then
+  elif has_own_database && ! as_service db migrate; then
     say "it is not restarted: run \`better-compute db migrate\`, then restart its units"
   else
     restart_units

@@ -142,8 +142,8 @@ def test_five_commands_lead_from_two_empty_machines_to_a_script_as_root(network)
     node.run(APT + "apt install --reinstall ./bcd_*.deb")
     wait_for_version(server, "web-7", __version__)
 
-    # An upgrade restarts the service, and a backup works with the packaged PostgreSQL.
-    server.run("better-compute install-units --backups /var/backups/fleet")
+    # An upgrade restarts the service, and keeps the operator's folder for backups.
+    server.run("umask 027; better-compute install-units --backups /srv/backups/fleet")
     server.run("systemctl daemon-reload; systemctl enable --now better-compute-backup.timer")
     before = main_process(server, "better-compute")
     server.run(APT + "apt install --reinstall ./better-compute_*.deb")
@@ -153,7 +153,24 @@ def test_five_commands_lead_from_two_empty_machines_to_a_script_as_root(network)
     server.wait_for("bash -c ': </dev/tcp/127.0.0.1/443'")
     server.run(APT + "apt purge better-compute")
     assert leftovers(server, "better-compute") == []
-    assert server.run("ls /var/backups/fleet")
+    assert server.run("ls /srv/backups/fleet")
+
+
+def test_a_new_server_backs_itself_up_until_its_operator_says_otherwise(network):
+    server, timer = network.boot("server"), "better-compute-backup.timer"
+    server.run(APT + "umask 027; apt install ./better-compute_*.deb")
+    server.run(f"systemctl is-enabled {timer}; systemctl is-active {timer}; systemctl start better-compute-backup")
+    server.run(f"systemctl disable --now {timer}")
+    first = server.run("ls /var/backups/better-compute/*.backup")
+
+    server.run(APT + "apt install --reinstall ./better-compute_*.deb")
+    assert (
+        server.attempt(f"systemctl is-enabled {timer} || systemctl is-active {timer}").stdout == "disabled\ninactive\n"
+    )
+
+    server.run(APT + "apt purge better-compute; apt install ./better-compute_*.deb")
+    server.run("systemctl start better-compute-backup; ls /var/backups/better-compute-*/*.backup")
+    assert server.run("ls /var/backups/better-compute/*.backup") == first
 
 
 def test_the_packages_sell_a_vm(network):
@@ -174,6 +191,7 @@ def test_a_server_with_a_configuration_waits_for_its_operator_and_keeps_its_role
     server.run("mkdir /etc/better-compute; umask 077; cat > /etc/better-compute/config.toml", given=toml)
     server.run(APT + "apt install ./better-compute_*.deb")
     assert server.run("ls -A /var/lib/better-compute; systemctl is-active better-compute || true") == "inactive\n"
+    server.run("test ! -e /etc/systemd/system/better-compute-backup.timer")
     server.run(OWN_POSTGRESQL, given=sql)
     server.run("echo 'PGPASSWORD=choose one' >> /etc/better-compute/environment\n" + commands("Create the database"))
     server.run(commands("Set up a server by hand"))

@@ -1,5 +1,9 @@
 """The scripts of the packages touch only what they may."""
 
+import re
+
+import pytest
+
 from tests.e2e.installing import ROOT, skip_unless_it_runs
 from tests.e2e.new_machine import NewMachine
 
@@ -31,3 +35,45 @@ async def test_a_service_is_left_alone_where_the_policy_of_debian_forbids_it(tmp
             assert (await machine.must("cat", "/run/systemctl.log"), "forbids" in said) == (asked, not asked)
     finally:
         machine.stop()
+
+
+# The programs only log their calls. test_packages.py has the real ones.
+LOGGING_SERVER = """
+program() { echo "$*" >>/run/calls; }
+systemctl() { program "$@"; }
+as_service() { :; }
+runuser() { :; }
+write_configuration() { :; }
+gateway_names() { echo localhost; }
+backups=/run/backups
+mkdir -p /etc/sysusers.d /etc/better-compute $state $backups
+echo 'u better-compute -' >/etc/sysusers.d/better-compute.conf
+printf '#!/bin/sh\\n' >/run/bin/systemctl
+"""
+
+
+@pytest.mark.parametrize(
+    ("before", "folder"),
+    [
+        (":", "/run/backups"),
+        ("touch $config", "/run/backups"),
+        ("touch $backups/of-a-lost-server", r"/run/backups-\w+"),
+        ("""echo 'dsn = "postgresql:///fleet"' >$config""", None),
+        ("touch $units/better-compute-backup.timer", None),
+        ("touch $config; systemd-sysusers better-compute.conf", None),  # an upgrade
+    ],
+)
+async def test_only_a_new_server_with_the_embedded_database_gets_nightly_backups(tmp_path, before, folder):
+    skip_unless_it_runs("unshare", "--mount", "--pid", "--fork", "systemd-sysusers", "--version")
+    steps = "".join((ROOT / "packaging/package" / name).read_text() for name in ("services.sh", "better-compute.sh"))
+    steps = steps.replace("/usr/bin/better-compute", "program")
+    machine = NewMachine(tmp_path)
+    try:
+        await machine.must("sh", "-ec", f"name=better-compute\n{steps}{LOGGING_SERVER}{before}; after_installation")
+        calls = await machine.must("cat", "/run/calls")
+    finally:
+        machine.stop()
+    if folder:
+        assert re.search(rf"install-units --backups {folder}\nenable better-compute-backup.timer\n", calls)
+    else:
+        assert "backup" not in calls

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import pwd
 import re
 import shlex
 import shutil
-import stat
+import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -43,11 +44,15 @@ def check_folder(folder: Path, *, user: str) -> None:
         raise refuse(Reason.INVALID_CONFIG, f"--backups {str(folder)!a} has a control character: name another folder")
     if user and (top := next((top for top in _PROTECTED if folder.resolve().is_relative_to(top)), None)):
         problem = f"the service may not write below {top}: name a folder such as /var/backups/better-compute"
+    elif file := next((path for path in folder.parents if path.is_file()), None):
+        problem = f"{file} is a file: name another folder"
+    elif user and (closed := _closed_parent(folder, user=user)):
+        problem = f"{user} cannot enter {closed}: run `chmod o+x {shlex.quote(str(closed))}`, or name another folder"
     elif not folder.exists():
         return
     elif not folder.is_dir():
         problem = "it is a file: name a folder"
-    elif user and not _is_writable(folder, by=user):
+    elif user and not (_has_access(folder, os.W_OK, user=user) and _has_access(folder, os.X_OK, user=user)):
         problem = (
             f"{user} cannot write there: name a new folder such as {shlex.quote(str(folder / 'better-compute'))}, "
             f"or give this one to {user}"
@@ -72,16 +77,30 @@ def install(name: str, paths: units.ServicePaths, *, module: str, folder: Path, 
     if not timer.exists():  # it holds no path, and the operator may have chosen another time
         timer.write_text(_TIMER, encoding="utf-8")
     if not folder.exists():
-        folder.mkdir(mode=0o700, parents=True)
+        units.make_folders(folder.parent, mode=0o755 if user else 0o700)
+        folder.mkdir(mode=0o700)
         if user:
             shutil.chown(folder, user, pwd.getpwnam(user).pw_gid)
     return [*written, timer]
 
 
-def _is_writable(folder: Path, *, by: str) -> bool:
-    status = folder.stat()
+def _closed_parent(folder: Path, *, user: str) -> Path | None:
+    """Return the first folder on the way to this one that the user cannot enter."""
+    parents = dict.fromkeys([*reversed(folder.resolve().parents), *reversed(folder.parents)])
+    return next((path for path in parents if path.exists() and not _has_access(path, os.X_OK, user=user)), None)
+
+
+def _has_access(path: Path, access: int, *, user: str) -> bool:
+    """Try `os.W_OK` or `os.X_OK` as the user, so that groups, ACLs and read-only mounts count."""
     try:
-        account = pwd.getpwnam(by)
-    except KeyError:  # the account is created later
-        return bool(status.st_mode & stat.S_IWOTH)
-    return status.st_uid == account.pw_uid or bool(status.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+        account = pwd.getpwnam(user)
+        tried = subprocess.run(
+            ["/usr/bin/test", "-w" if access == os.W_OK else "-x", path],
+            user=account.pw_uid,
+            group=account.pw_gid,
+            extra_groups=os.getgrouplist(user, account.pw_gid),
+            check=False,
+        )
+    except (KeyError, OSError):  # the account is created later, or we are not root: go by the mode for others
+        return bool(path.stat().st_mode & access)
+    return tried.returncode == 0

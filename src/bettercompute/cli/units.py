@@ -120,7 +120,7 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
     group = pwd.getpwnam(user).pw_gid if user else -1
     written = []
     for folder in (paths.units, paths.config.parent, paths.state.parent):
-        folder.mkdir(parents=True, exist_ok=True)
+        make_folders(folder, mode=0o700 if paths.per_user else 0o755)
     if not paths.state.exists():
         paths.state.mkdir(mode=0o700)
         if user:
@@ -144,6 +144,14 @@ def install(name: str, paths: ServicePaths, units: Mapping[str, str], *, user: s
             path.write_text(text, encoding="utf-8")
         written.append(path)
     return written
+
+
+def make_folders(folder: Path, *, mode: int = 0o755) -> None:
+    """Create a folder and its missing parents with this mode. Root's umask could shut the service's user out."""
+    for path in (*reversed(folder.parents), folder):
+        if not path.is_dir():
+            path.mkdir()
+            path.chmod(mode)
 
 
 def installed(name: str, paths: ServicePaths) -> dict[str, Path]:

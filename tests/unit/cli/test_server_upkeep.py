@@ -4,20 +4,24 @@ import os
 import random
 import re
 import socket
+import tempfile
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from bettercompute.api_access import local_server, profile
-from bettercompute.cli import backup_timer, units
+from bettercompute.cli import backup_timer, links, units
 from bettercompute.cli.application import app
+from bettercompute.cli.client import ApiClient
 from bettercompute.cli.service_environment import adopt_database_variables, database_variables
 from bettercompute.errors import Refused
-from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.server import advertised_names, backup_series
-from bettercompute.services import pki_setup
-from bettercompute.system import system_world
 from bettercompute.text import files
+from tests.contract.transport.authority import Authority
+from tests.unit.cli.listeners import listening
 
 
 @pytest.fixture
@@ -49,16 +53,42 @@ def test_the_timer_is_added_to_the_units_of_roles_and_is_no_server(home):
     assert units.start_command("better-compute", None).endswith("enable --now better-compute-api")
 
 
-def test_a_folder_that_the_service_could_not_write_to_is_refused(tmp_path):
-    (tmp_path / "file").touch()
-    for folder, cause in {
-        tmp_path: "name a new folder",
-        tmp_path / "file": "it is a file",
-        tmp_path / "a\nb": "control character",
-        tmp_path / "/home/backups": "below /home",
+@pytest.fixture
+def open_folder():
+    """A folder that other users can enter, unlike `tmp_path`."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        Path(name).chmod(0o755)
+        yield Path(name)
+
+
+@pytest.mark.parametrize("user", ["nobody", "not-created-yet"])
+def test_a_folder_that_the_service_could_not_write_to_is_refused(open_folder, user):
+    (open_folder / "file").touch()
+    (open_folder / "closed").mkdir()
+    (open_folder / "closed").chmod(0o770)
+    (open_folder / "link").symlink_to("closed/inner")
+    for name, cause in {
+        ".": "name a new folder",
+        "closed": "cannot write there",
+        "closed/a/b": r"chmod o\+x \S+/closed`",
+        "link/a": r"chmod o\+x \S+/closed`",
+        "file": "it is a file",
+        "file/a": "file is a file",
+        "a\nb": "control character",
+        "/home/backups": "below /home",
     }.items():
         with pytest.raises(Refused, match=cause):
-            backup_timer.check_folder(folder, user="nobody")
+            backup_timer.check_folder(open_folder / name, user=user)
+
+
+def test_a_strict_umask_does_not_shut_the_service_out_of_new_folders(open_folder):
+    before = os.umask(0o027)
+    try:
+        units.make_folders(open_folder / "srv/backups")
+    finally:
+        os.umask(before)
+    assert [path.stat().st_mode & 0o777 for path in open_folder.rglob("*")] == [0o755] * 2
+    backup_timer.check_folder(open_folder / "srv/backups/fleet", user="nobody")
 
 
 def test_only_the_oldest_backups_of_the_series_are_removed(tmp_path):
@@ -115,14 +145,31 @@ def test_on_the_server_the_token_is_found_and_goes_to_no_other_address(home):
     assert profile.find({**os.environ, "BETTER_COMPUTE_TOKEN": "bct1_mine"}, api=None).token == "bct1_mine"
     assert profile.find(os.environ, api="https://other.example.com").token == ""
 
-    web = KeyFolder(home / "web")
-    pki_setup.initialise(web, world=system_world())
-    pki_setup.issue_gateway(web, names=["*.example.com", "api.example.com"], world=system_world())
-    certificate = web.path("gateway.pem")
-    config.write_text(f'{config.read_text()}certificate = "{certificate}"\n')
-    assert profile.find(os.environ, api=None) == profile.Access(
-        "https://api.example.com:9000", "bct1_first", certificate
-    )
+
+@pytest.mark.parametrize(
+    ("names", "hours_left", "in_links"),
+    [
+        (("*.cloud.localhost",), 1, "127.0.0.1"),
+        (("cloud.localhost", "*.cloud.localhost"), 1, "127.0.0.1"),
+        (("api.localhost",), -1, "api.localhost"),
+    ],
+)
+def test_the_server_dials_itself_and_accepts_only_its_own_certificate(home, names, hours_left, in_links):
+    authority, file = Authority.new("issuer", issuer=Authority.new("root")), home / "api.pem"
+    own, other = (authority.issue("api", names=names, not_after=timedelta(hours=hours_left)) for _ in range(2))
+    (home / "operator-token").write_text("bct1_first\n")
+    with listening(home, own) as server:
+        port = server.server_port
+        config = f'state_dir = "{home}"\n[api]\nhost = "0.0.0.0"\nport = {port}\ncertificate = "{file}"\n'
+        (home / ".config/better-compute/config.toml").write_text(config)
+        for api in (None, f"https://127.0.0.1:{port}"):  # `login` saves the second
+            file.write_bytes(other.certificate_chain_pem)
+            with closing(ApiClient.from_environment(api)) as client:
+                with pytest.raises(Refused, match="is not the one in"):
+                    client.get("/v1/nodes")
+                file.write_bytes(own.certificate_chain_pem)
+                assert links.for_customers(client) == f"https://{in_links}:{port}"
+        assert server.asked == [f"/v1/me 127.0.0.1:{port}"] * 2
 
 
 def test_the_servers_token_is_no_link_and_goes_to_no_other_users_port(home):
