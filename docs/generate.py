@@ -28,7 +28,12 @@ DOCS = Path(__file__).parent
 ROOT = DOCS.parent
 
 # Any other file in reference/ is generated, or is removed as stale.
-HANDWRITTEN = ("reference/formats.md", "reference/older-releases.md", "reference/upgrade-notes.md")
+HANDWRITTEN = (
+    "reference/formats.md",
+    "reference/after-a-restore.md",
+    "reference/older-releases.md",
+    "reference/upgrade-notes.md",
+)
 WITH_FIGURES = ("operate/performance.md", "../bench/README.md", "../README.md")
 
 PAGES: Mapping[str, Callable[[], str]] = {

@@ -137,12 +137,14 @@ class Hosting:
             with path.open("rb") as file:
                 dumps.load(dsn, file, dumped_by=facts.major, into=facts)
 
-        async def put_back(*, finish=False):
-            """`finish`: as `db restore` does. Otherwise nothing tells the control plane, as after a failover."""
+        async def put_back(*, finish=False, promoted=False):
+            """`finish`: as `db restore` does. `promoted`: on a new timeline. Otherwise as a snapshot's rollback."""
             await self.site.stack.aclose()
             await asyncio.to_thread(load)
             if finish:
                 await dumps.finish_restore(dsn, restored=facts.server)
+            if promoted:
+                await self.database.query("UPDATE database_identity SET timeline = 'earlier'")
             await self.site.start()
 
         await asyncio.to_thread(dump)

@@ -621,7 +621,10 @@ async def test_a_database_from_before_a_live_migration_starts_no_second_guest(st
 
 
 @pytest.mark.long
-async def test_a_wiped_old_host_gets_no_key_from_a_database_that_has_forgotten_a_live_migration(storage, monkeypatch):
+@pytest.mark.parametrize("promoted", [False, True])
+async def test_a_wiped_old_host_gets_no_key_from_a_database_that_has_forgotten_a_live_migration(
+    storage, monkeypatch, promoted
+):
     open_for, refusals = pool_keys.open_for, []
 
     async def noting_refusals(*arguments, **named):
@@ -638,7 +641,7 @@ async def test_a_wiped_old_host_gets_no_key_from_a_database_that_has_forgotten_a
     for node_id in ("h1", "h2"):
         await storage.cut_off(node_id)
     wipe(storage.hosts["h1"])
-    await put_back(finish=True)
+    await put_back(finish=not promoted, promoted=promoted)
     storage.held_at = None
     await storage.bring_back("h1")
 
@@ -649,10 +652,31 @@ async def test_a_wiped_old_host_gets_no_key_from_a_database_that_has_forgotten_a
         await until(has_asked)
         assert not storage.hosts["h1"].running()
 
-    await is_refused("pools scan")
-    await scan(storage)
+    if not promoted:  # a new timeline scans by itself
+        await is_refused("pools scan")
+        await scan(storage)
     await is_refused("h2 may still")
     await storage.bring_back("h2")
     back = await storage.becomes(web, "running")
     assert storage.write(back, b"after\n") == "acknowledged"
     assert storage.content(back).endswith(b"moved\nboot\nafter\n")
+
+
+@pytest.mark.long
+async def test_a_migration_waits_for_both_hosts_after_a_promotion_and_then_ends_by_itself(storage):
+    web = await running_vm(storage, failover=False)
+    storage.held_at = "preparing"
+    await storage.move(web, live=False)
+    put_back = await storage.copy_database()
+    await storage.cut_off("h2")
+    await put_back(promoted=True)
+    storage.held_at = None
+
+    async def waits_only_for_the_host():
+        found = (await storage.ask("GET", "recovery"))["decisions"]
+        return [one["kind"] for one in found] == ["topic", "topic", "move"] and "orders on h2." in found[0]["text"]
+
+    await until(waits_only_for_the_host)
+    await storage.bring_back("h2")
+    moved = await storage.ends(web, "succeeded")
+    assert (moved["node_id"], storage.write(moved, b"after\n")) == ("h2", "acknowledged")

@@ -73,7 +73,7 @@ class ResumedWork(Model):
 class ConfirmTopic(Body):
     """What the database knows completely again."""
 
-    topic: Literal["addresses", "bookings", "changes", "ledger"]
+    topic: Literal["addresses", "bookings", "changes", "hosts", "ledger"]
     """The id of a decision of the kind `topic`."""
 
 

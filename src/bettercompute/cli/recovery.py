@@ -55,7 +55,9 @@ def resume(
 
 @app.command()
 def confirm(
-    topic: Annotated[str, typer.Argument(help="changes, addresses, bookings or ledger.")],
+    topic: Annotated[
+        str, typer.Argument(help="changes, addresses, bookings or ledger; hosts stops waiting for offline hosts.")
+    ],
     api: Api = None,
     json: Json = False,
 ) -> None:

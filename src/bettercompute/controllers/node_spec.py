@@ -1,7 +1,7 @@
 """The node_spec controller: publishes a spec again if the daemon knows a higher generation than the database.
 
 This happens after a restore from a backup. A daemon refuses generations below the highest one that it has applied, so
-the current spec gets a higher generation. See docs/fleet/desired-state.md, "After a database restore".
+the current spec gets a higher generation. See docs/reference/after-a-restore.md, "Specs and approvers".
 
 During a rotation of the command root, this controller also signs specs again with the new root. Otherwise nodes could
 not verify them after the old root is retired. Each re-signed spec lists the new worker key for tunnel tickets. A

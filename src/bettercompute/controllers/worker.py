@@ -32,6 +32,7 @@ from bettercompute.controllers.inventory_labels import InventoryLabelsController
 from bettercompute.controllers.ledger import LedgerController, SuspensionsController, TrafficController
 from bettercompute.controllers.liveness import LivenessController
 from bettercompute.controllers.loop import POKE_GAP_MS, Controller, ControllerSet
+from bettercompute.controllers.lost_tail import LostTailController
 from bettercompute.controllers.node_spec import NodeSpecController
 from bettercompute.controllers.outbox import OutboxController
 from bettercompute.controllers.pools import PoolsController
@@ -104,6 +105,7 @@ class Worker:
                 PoolsController(context),
                 FailoverController(context),
                 ReverseDnsController(context),
+                LostTailController(context),
             ]
         metrics: list[Controller] = []
         self._fleet_metrics = None

@@ -73,7 +73,7 @@ from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.secrets.vault import Vault, VaultSettings
 from bettercompute.services.store_client import StoreClient
 from bettercompute.services.workload_tokens import IdentitySettings, WorkloadTokenIssuer
-from bettercompute.store import controller_runs, migrations, sessions
+from bettercompute.store import controller_runs, lost_tail, migrations, sessions
 from bettercompute.store.database import Database
 from bettercompute.store.limits import GATEWAY_LIMITS, SERVER_LIMITS
 from bettercompute.store.signing import Signing
@@ -274,7 +274,10 @@ def _check_files(config: ServerConfig, *, roles: frozenset[ServerRole], world: W
         check_serving_files(folder, files=SERVING_FILES, what="the internal listener", now_ms=now_ms)
 
 
-async def _open_database(stack: contextlib.AsyncExitStack, config: ServerConfig, dsn: str, world: World) -> Database:
+async def _open_database(
+    stack: contextlib.AsyncExitStack, config: ServerConfig, dsn: str, world: World, *, only_relays: bool = False
+) -> Database:
+    """Open the pool of the services. A relay sells nothing, and may have a gateway's login, which can set no holds."""
     database = await Database.open(
         dsn,
         dice=world.dice,
@@ -282,6 +285,7 @@ async def _open_database(stack: contextlib.AsyncExitStack, config: ServerConfig,
         pool_size=config.database.pool_size,
         limits=SERVER_LIMITS,
         clock=world.clock,
+        on_connect=None if only_relays else lost_tail.notice,
     )
     stack.push_async_callback(database.close)
     return database
@@ -453,7 +457,11 @@ async def _start_gateway_processes(
     """Start the processes, and listen at `internal_url` for all of them."""
     processes = GatewayProcesses(f"{config.gateway.name}-{world.ids.random_bytes(4).hex()}", pid_folder=pid_folder)
     if config.gateway.internal_url:
-        database = joining.database if joining is not None else await _open_database(stack, config, dsn, world)
+        database = (
+            joining.database
+            if joining is not None
+            else await _open_database(stack, config, dsn, world, only_relays=True)
+        )
         relay = _relay(config, database, gateway=None, processes=processes, world=world)
         listener, url = await listen_for_tunnels(
             lambda call: relay_tunnel(call, relay.open_here),

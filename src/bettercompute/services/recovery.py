@@ -26,6 +26,7 @@ from bettercompute.store import (
     instances,
     intervals,
     ledger,
+    lost_tail,
     lost_time,
     machines,
     pools,
@@ -99,8 +100,15 @@ class Decision:
 async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Decision]:
     """Return what is left to decide, in the order in which to do it."""
     topics, lost = await recovery.doubts(queries), await lost_time.get(queries)
-    found = [_about_pool(pool.name) for pool in await pools.every(queries) if pool.unscanned]
-    found += await _about_hosts(queries) if topics else []
+    held, tail = await lost_tail.holds(queries), await lost_tail.span(queries)
+    unscanned = [pool.name for pool in await pools.every(queries) if pool.unscanned]
+    found = [_about_pool(name, is_automatic=name in held.pools) for name in unscanned]
+    found += await _about_hosts(queries) if topics or tail else []
+    if awaited := await lost_tail.awaited_hosts(queries, held, at_most=_HOSTS_NAMED_MAX + 1):
+        found.append(_about_awaited(awaited))
+    topics = [topic for topic in topics if topic not in held.topics]
+    if tail is not None and Topic.CHANGES not in topics:
+        found.append(_about_tail(tail))
     found += [await _about_topic(queries, topic, lost) for topic in topics]
     found += [
         Decision(
@@ -114,7 +122,8 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
         for webhook in await webhooks.list_all(queries)
         if webhook.paused_reason == recovery.WEBHOOKS_PAUSED
     ]
-    found += map(_about_work, await recovery.waiting_work(queries, at_most=at_most))
+    waiting = await recovery.waiting_work(queries, at_most=at_most)
+    found += [_about_work(work, is_automatic=work.id in held.moves) for work in waiting]
     found += map(_about_machine, await machines.unconfirmed(queries, limit=at_most))
     found += await _about_firewalls(queries, at_most=at_most)
     found += await _about_networks(queries)
@@ -144,9 +153,24 @@ async def resume(
 
 async def confirm(context: ServiceContext, transaction: Transaction, topic: Topic, *, asked_by: str) -> bool:
     """Record that the database knows all about a topic again. False: it was not in doubt."""
-    if was_in_doubt := await recovery.confirm(transaction, topic):
+    if topic is Topic.HOSTS:
+        was_in_doubt = await lost_tail.resume_sales(transaction)
+    else:
+        was_in_doubt = await recovery.confirm(transaction, topic)
+    if topic is Topic.CHANGES:
+        was_in_doubt |= await lost_tail.confirm(transaction)
+    if was_in_doubt:
         await context.record(transaction, actor=asked_by, action="recovery.confirm", target=f"recovery/{topic}")
     return was_in_doubt
+
+
+async def lift_holds(context: ServiceContext, transaction: Transaction, *, asked_by: str) -> None:
+    """Resume the sales and migrations that a new timeline holds, as far as their hosts have reported."""
+    held = await lost_tail.holds(transaction)
+    if reported := await lost_tail.reported_moves(transaction, held):
+        await recovery.release(transaction, reported)
+    if not await lost_tail.awaited_hosts(transaction, held, at_most=1):
+        await confirm(context, transaction, Topic.HOSTS, asked_by=asked_by)
 
 
 async def check_addresses(queries: Queries) -> None:
@@ -202,13 +226,39 @@ async def check_gpus(queries: Queries, *, is_admin: bool) -> None:
 
 async def _about_topic(queries: Queries, topic: Topic, lost: LostTime | None) -> Decision:
     text = _DOUBTS[topic]
+    if topic is Topic.CHANGES and lost is not None:
+        text = f"The database has lost the time {span_of(lost)}. {text}"
     if topic is Topic.LEDGER and lost is not None:
         text = f"The database has lost the time {span_of(lost)}. {text}"
         if again := days.closed_again(await ledger.state(queries), lost):
             text += f" The days from {again[0]} to {again[1]} are closed again, perhaps with other lines."
-    if topic is Topic.ADDRESSES and (hosts := await _unaccounted_hosts(queries)):
-        text += f" No public address is given out while the instances on {hosts} are unknown."
+    if topic is Topic.ADDRESSES and (hosts := await recovery.unaccounted_hosts(queries, at_most=_HOSTS_NAMED_MAX + 1)):
+        text += f" No public address is given out while the instances on {_named(hosts)} are unknown."
     return Decision(kind="topic", id=topic, text=text, choices=_choices({"when done": f"recovery confirm {topic}"}))
+
+
+def _about_tail(tail: LostTime) -> Decision:
+    text = (
+        f"The database was recovered or has failed over, and may lack changes made {span_of(tail)}. "
+        "Hosts report their instances by themselves. Repeat any other change of that time: revocations first, then "
+        "cancellations, customers, credits, bookings and rentals. A synchronous standby has lost nothing. "
+        "No sale waits for this."
+    )
+    return Decision(
+        kind="topic", id=Topic.CHANGES, text=text, choices=_choices({"when done": "recovery confirm changes"})
+    )
+
+
+def _about_awaited(hosts: list[str]) -> Decision:
+    text = (
+        f"The database may lack the last orders on {_named(hosts)}. Public addresses, shops and OpenStack's API wait "
+        "for their reports, and then go on by themselves."
+    )
+    commands = {
+        "it is off for good": f"capacity lost {hosts[0]}",
+        "sell now, and risk selling an address twice": "recovery confirm hosts",
+    }
+    return Decision(kind="topic", id=Topic.HOSTS, text=text, choices=_choices(commands))
 
 
 async def _about_hosts(queries: Queries) -> list[Decision]:
@@ -226,18 +276,20 @@ async def _about_hosts(queries: Queries) -> list[Decision]:
     ]
 
 
-def _about_pool(name: str) -> Decision:
+def _about_pool(name: str, *, is_automatic: bool) -> Decision:
     text = "Until its storage agents' records are adopted, no disk is made, attached or deleted, and no host is fenced."
+    text += " That happens by itself when an agent is connected." if is_automatic else ""
     return Decision(kind="pool", id=name, text=text, choices=_choices({"adopt them": f"pools scan {name}"}))
 
 
-def _about_work(work: WaitingWork) -> Decision:
+def _about_work(work: WaitingWork, *, is_automatic: bool) -> Decision:
     others = f" and {work.subjects - 1:,} more" if work.subjects > 1 else ""
     what = f"a {work.kind} of {work.subject}" if work.what == work.kind else f"{work.what} on {work.subject}{others}"
     if not work.subjects:
         what = f"{work.what}, with no node waiting"
     what += f" ({work.details})" if work.details else ""
     text = f"{work.asked_by} asked for {what}." + (" Its guest may be off meanwhile." if work.kind == "move" else "")
+    text += " It goes on by itself when the hosts have reported." if is_automatic else ""
     go_on = f"rollouts resume {work.id}" if work.kind == "rollout" else f"recovery resume {work.kind} {work.id}"
     choices = _choices({"go on": go_on, "drop it": _CANCEL[work.kind].format(work.cancel_id)})
     return Decision(kind=work.kind, id=work.id, text=text, choices=choices)
@@ -336,6 +388,5 @@ def _choices(commands: dict[str, str]) -> tuple[Choice, ...]:
     return tuple(Choice(label=label, command=f"better-compute {command}") for label, command in commands.items())
 
 
-async def _unaccounted_hosts(queries: Queries) -> str:
-    hosts = await recovery.unaccounted_hosts(queries, at_most=_HOSTS_NAMED_MAX + 1)
+def _named(hosts: list[str]) -> str:
     return ", ".join(hosts[:_HOSTS_NAMED_MAX]) + (" and more" if len(hosts) > _HOSTS_NAMED_MAX else "")

@@ -188,6 +188,7 @@ class Database(Queries):
         limits: RoleLimits = NO_LIMITS,
         rehearsed: Sequence[str] = (),
         clock: Clock | None = None,
+        on_connect: Callable[[DedicatedConnection], Awaitable[None]] | None = None,
     ) -> Database:
         """Connect. Raises Unavailable if the server is unreachable or a standby, and Refused if it is too old.
 
@@ -197,6 +198,8 @@ class Database(Queries):
         rolls back. Such a pool opens all its connections at once and keeps them. Preparing and planning a statement
         costs more than running it a hundred times, so without the warm-up, nodes that connect all at once would wait
         seconds for the answer to their Hello.
+
+        `on_connect` runs on each new connection of the pool before its first use.
         """
 
         address = addresses.read(dsn)
@@ -204,6 +207,8 @@ class Database(Queries):
         async def connect(*_: object, **options: Any) -> asyncpg.Connection[asyncpg.Record]:
             connection = await connect_to_primary(address, application_name=application_name, limits=limits, **options)
             try:
+                if on_connect is not None:
+                    await on_connect(DedicatedConnection(connection))
                 await _warm_up(connection, rehearsed)
             except BaseException:
                 connection.terminate()

@@ -46,11 +46,6 @@ _EMPTY = """DROP SCHEMA public CASCADE;
 CREATE SCHEMA public AUTHORIZATION pg_database_owner;
 GRANT USAGE ON SCHEMA public TO PUBLIC;
 """
-# The gateways in a backup have stopped since. `doctor` would report them as lost, and nodes would be told of them.
-_RETIRE_LEASES = """UPDATE leases SET retired_at = compute_now(), expires_at = least(expires_at, compute_now()),
-                  stream_count = 0, tunnel_count = 0
- WHERE retired_at IS NULL
-"""
 # PostgreSQL 17 and newer write this line into each dump. Older servers do not know the setting.
 _UNKNOWN_BEFORE_17 = b"SET transaction_timeout = 0;\n"
 _HEAD_LINES = 60
@@ -231,8 +226,8 @@ async def finish_restore(dsn: str, *, restored: ServerInfo) -> None:
             )
         await migrations.migrate(dsn)
         await roles.refresh(connection)
-        await connection.script(_RETIRE_LEASES)
         await recovery.mark(connection)
+        await recovery.retire_leases(connection)
     finally:
         await connection.close()
 

@@ -39,6 +39,8 @@ class Topic(StrEnum):
     ADDRESSES = "addresses"
     BOOKINGS = "bookings"
     LEDGER = "ledger"
+    HOSTS = "hosts"
+    """Stands for the doubts of a new timeline, which also end when the hosts have reported. It is never stored."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,21 +62,39 @@ class WaitingWork:
 
 
 async def mark(queries: Queries) -> None:
-    """Make all open work wait, and record what is in doubt. No process may be using the database."""
+    """Make all open work wait, and record what is in doubt. No process may be serving from the database."""
+    await queries.execute("lost_tail.clear")
+    await hold_for_hosts(queries, automatic=False)
+    await hold_for_person(queries, [Topic.BOOKINGS, Topic.LEDGER])
+    # The copy may be a drill's, or have a webhook that was removed since. Neither may post unasked.
+    await webhooks.pause_all(queries, paused_reason=WEBHOOKS_PAUSED)
+    await queries.execute("lost_tail.store_identity")
+
+
+async def hold_for_hosts(queries: Queries, *, automatic: bool, except_hosts: Sequence[str] = ()) -> None:
+    """Hold the addresses and pools about which hosts and storage agents may know more than the database."""
     await queries.execute("lost_time.mark")
+    await queries.execute("recovery.mark_hosts", except_hosts=list(except_hosts))
+    await queries.execute("recovery.mark_addresses")
+    await queries.execute("recovery.mark_doubts", topics=[Topic.CHANGES, Topic.ADDRESSES], automatic=automatic)
+    await volumes.mark_unscanned(queries)
+
+
+async def hold_for_person(queries: Queries, topics: Sequence[Topic]) -> None:
+    """Hold the open work, the machines, the backup storage and these topics, about which no node can report."""
     await queries.execute("recovery.mark_commands", harmless_kinds=_HARMLESS_KINDS)
     await queries.execute("recovery.mark_rollouts", reason=RESTORED, message=RESTORED_SENTENCE)
     await queries.execute("recovery.mark_workflows")
     await queries.execute("recovery.mark_drains")
-    await queries.execute("recovery.mark_addresses")
-    await queries.execute("recovery.mark_doubts")
-    await queries.execute("recovery.mark_hosts")
-    # The copy may be a drill's, or have a webhook that was removed since. Neither may post unasked.
-    await webhooks.pause_all(queries, paused_reason=WEBHOOKS_PAUSED)
+    await queries.execute("recovery.mark_doubts", topics=list(topics), automatic=False)
     # A rented machine has no node that could report a tenant whom the backup does not know.
     await machines.mark_unconfirmed(queries)
     await stores.mark_restored(queries)
-    await volumes.mark_unscanned(queries)
+
+
+async def retire_leases(queries: Queries) -> None:
+    """End every session, after the holds are set. A host's capacity is then not sold until its next report."""
+    await queries.execute("recovery.retire_leases")
 
 
 async def doubts(queries: Queries) -> list[Topic]:

@@ -28,7 +28,6 @@ SECTIONS_LEFT_OUT = {
     ("adding-a-machine.md", "Add a machine"): _NEEDS_A_MACHINE,
     ("adding-a-machine.md", "A script for many machines"): _NEEDS_A_MACHINE,
     ("adding-a-machine.md", "Remove bcd"): _NEEDS_A_MACHINE,
-    ("backup-recovery.md", "After a restore of the database"): _NEEDS_A_STORE,
     (
         "backup-recovery.md",
         "Restore a disk without the control plane",
@@ -36,15 +35,6 @@ SECTIONS_LEFT_OUT = {
     **{("stores.md", heading): _NEEDS_A_STORE for heading in ("The recovery key", "S3", "nginx with signed addresses")},
     ("stores.md", "Versioning and Object Lock"): _NEEDS_A_STORE,
     ("stores.md", "Bring back a removed backup"): _NEEDS_A_STORE,
-    **{
-        ("billing-recovery.md", heading): "needs a restore; tests/instances/test_restored_bills.py makes one"
-        for heading in (
-            "Enter lost plans and prices again",
-            "Accept what the hosts have reported",
-            "End the cost of what was removed",
-            "Compare the days that are closed again",
-        )
-    },
     **{
         ("bgp.md", heading): "needs switches; tests/hosts/test_bgp.py runs the page's files"
         for heading in ("Set up a host", "Add the network", "Monitor the sessions")
@@ -57,7 +47,6 @@ SECTIONS_LEFT_OUT = {
         ("volumes.md", heading): "tests/e2e/test_volume_commands.py runs these commands"
         for heading in ("Volumes", "Bring a deleted disk back")
     },
-    ("database-restore.md", "Scan each storage pool"): "needs a restore; tests/storage/test_volumes.py makes one",
     **{
         ("terraform.md", heading): "tests/openstack/test_manual.py runs it with the real tool"
         for heading in ("Get your clouds.yaml", "The openstack command", "Ansible", "Packer")

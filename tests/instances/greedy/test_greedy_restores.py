@@ -34,7 +34,7 @@ async def costs(shop):
 
 
 async def settle(game, decisions, *, price_changes):
-    """Do what docs/customers/billing-recovery.md says, as far as it needs no record of the customer's calls."""
+    """Do what docs/reference/after-a-restore.md says, as far as it needs no record of the customer's calls."""
     shop = game.shop
     for name, version in (one["id"].split("/") for one in decisions if one["kind"] == "plan"):
         terms = {"hourly": game.bill.plans[name, int(version)]["hourly"], "as_version": int(version)}

@@ -7,11 +7,13 @@ from functools import partial
 
 import pytest
 
+from bettercompute.controllers.lost_tail import LostTailController
 from bettercompute.errors import Refused
 from bettercompute.services.doctor.database import check_recovery as doctor
 from bettercompute.services.doctor.finding import Level
 from bettercompute.services.instances import networks
-from bettercompute.store import nodes, recovery
+from bettercompute.services.ledger.lost_time import span_of
+from bettercompute.store import controller_runs, lost_tail, nodes, recovery
 from tests.instances.made_up_hosts import add_host
 
 
@@ -80,3 +82,71 @@ async def test_the_listed_commands_end_the_cost_of_a_network_that_came_back(bett
         done = await bettercompute(*shlex.split(command)[1:])
         assert done.exit_code == 0, done.stderr
     assert "private network lan" not in (await bettercompute("recovery", "list")).stdout
+
+
+async def fail_over(database, *, span_s=30):
+    await controller_runs.record(database, name="liveness", holder="tests", grace_until_ms=0)
+    await database.query("UPDATE controller_runs SET ran_at = ran_at - $1 * interval '1 second'", span_s)
+    await database.query("UPDATE database_identity SET timeline = 'earlier'")
+    connection = await database.dedicated(application_name="tests")
+    await lost_tail.notice(connection)
+    await connection.close()
+
+
+async def sells(context):
+    await LostTailController(context).reconcile()
+    return not await recovery.doubts(context.database)
+
+
+@pytest.mark.parametrize(("span_s", "kinds"), [(30, ["topic"]), (86_400, ["topic", "run"])])
+async def test_a_new_timeline_asks_only_about_what_its_span_can_have_changed(
+    context, two_nodes, bettercompute, database, span_s, kinds
+):
+    bettercompute = partial(bettercompute, token="secret-admin")
+    await bettercompute("customers", "add", "acme", "--quota", "networks=1")
+    await bettercompute("networks", "add", "lan", "--private", "--range", "10.5.0.0/24", "--owner", "acme")
+    await bettercompute("run", "inventory.refresh", "--all", "--detach")
+    await fail_over(database, span_s=span_s)
+    assert await sells(context)
+    listed = list(map(json.loads, (await bettercompute("recovery", "list", "--json")).stdout.splitlines()))
+    assert [one["kind"] for one in listed] == kinds
+    span = await lost_tail.span(database)
+    assert span.until_ms - span.since_ms >= span_s * 1000
+    assert span_of(span) in listed[0]["text"]
+    assert span_of(span) in str(await doctor(context))
+    for one in listed:
+        await bettercompute(*shlex.split(one["choices"][0]["command"])[1:])
+    assert (await doctor(context)).level is Level.OK
+
+
+async def test_only_its_own_confirmation_ends_the_wait_for_an_offline_host(context, clients, database):
+    await add_host(database, "h1")
+    await fail_over(database)
+    await clients["admin"].post("/v1/recovery/confirm", json={"topic": "changes"})
+    assert not await sells(context)
+    await clients["admin"].post("/v1/recovery/confirm", json={"topic": "hosts"})
+    assert await sells(context)
+    assert await recovery.has_unreported_host(database)
+
+
+@pytest.mark.parametrize(("offline_s", "span_s", "resumes"), [(9_000, 30, True), (0, 30, False), (9_000, 900, False)])
+async def test_a_host_in_repair_delays_sales_only_briefly(context, database, offline_s, span_s, resumes):
+    await add_host(database, "h1")
+    await database.query("UPDATE node_sessions SET disconnected_at = now() - $1 * interval '1 second'", offline_s)
+    await fail_over(database, span_s=span_s)
+    assert not await sells(context)
+    await database.query("UPDATE lost_tail SET until = until - interval '2 minutes'")
+    assert await sells(context) == resumes
+
+
+async def test_a_host_that_was_once_lost_and_has_returned_is_waited_for(context, database):
+    await add_host(database, "h1")
+    await database.query("UPDATE capacity SET lost_after_ms = -1")  # before its last report
+    await fail_over(database)
+    assert not await sells(context)
+
+
+async def test_a_failover_lifts_nothing_that_a_restore_has_left_to_a_person(context, database):
+    await recovery.mark(database)
+    await fail_over(database)
+    assert not await sells(context)

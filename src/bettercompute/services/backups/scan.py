@@ -1,4 +1,4 @@
-"""Compare a store with the database, which may have been restored. See docs/vms/backup-recovery.md.
+"""Compare a store with the database, which may have been restored. See docs/reference/after-a-restore.md.
 
 Whoever runs the store can write any manifest, so only one that a node of this installation has signed is adopted.
 """

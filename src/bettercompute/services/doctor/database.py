@@ -5,7 +5,8 @@ from __future__ import annotations
 from bettercompute.services import recovery
 from bettercompute.services.doctor.dates import DAY_MS
 from bettercompute.services.doctor.finding import ArchiveStatus, DoctorContext, Finding, failed, ok, warning
-from bettercompute.store import controller_runs, doctor, migrations
+from bettercompute.services.ledger.lost_time import span_of
+from bettercompute.store import controller_runs, doctor, lost_tail, migrations
 from bettercompute.store.migrations import MigrationPhase
 from bettercompute.text.quantities import describe_time_left
 
@@ -139,6 +140,11 @@ async def check_recovery(context: DoctorContext) -> Finding:
     if first[0].kind == "pool":
         problem = f"the database was restored, and the pool {first[0].id} has no failover and no new disks"
         return warning(problem, cure=f"run `{first[0].choices[0].command}`, and see `better-compute recovery list`")
+    if (tail := await lost_tail.span(context.database)) is not None:
+        problem = f"the database was recovered or has failed over, and may lack changes made {span_of(tail)}"
+        if (await lost_tail.holds(context.database)).topics:
+            problem += "; sales wait for the hosts' reports"
+        return warning(problem, cure="see `better-compute recovery list`")
     return warning("the database was restored, and decisions are open", cure="see `better-compute recovery list`")
 
 

@@ -1,4 +1,4 @@
-"""The rules for corrections within the time that a restore has lost. See docs/customers/billing-recovery.md."""
+"""The rules for corrections within the time that a restore has lost. See docs/reference/after-a-restore.md."""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ async def _check_taken(queries: Queries, taken: Sequence[MachineSummary], *, ten
             if one.tenant and not (tenant and one.unconfirmed)
         },
         cure="leave it as it is listed, and wipe it only when nobody uses it; to correct a wrong confirmation, see "
-        'docs/metal/tenants.md, "After a restore"',
+        'docs/reference/after-a-restore.md, "Machines"',
     )
     names = [one.name for one in taken]
     # Open work was planned, and perhaps signed, for the former party.

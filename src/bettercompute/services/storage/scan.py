@@ -1,4 +1,4 @@
-"""Adopt the storage agents' records after a restore of the database. See docs/vms/database-restore.md.
+"""Adopt the storage agents' records after a restore of the database. See docs/reference/after-a-restore.md.
 
 Until that has finished, the pool is `unscanned`, and nothing in it is attached, deleted or fenced. Each request takes
 one step and stores how far it got, so a scan survives any interruption, and no caller can skip a page.

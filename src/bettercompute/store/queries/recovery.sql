@@ -1,4 +1,4 @@
--- What waits for a person after a restore of the database. Each `mark` runs while no process uses the database.
+-- What waits for a person after a restore of the database. Each `mark` runs before any API or worker uses it.
 
 -- name: recovery.mark_rollouts
 -- other: at a restore; the new `changed_at` gives a person the whole time for which a rollout may stay paused
@@ -42,22 +42,27 @@ UPDATE commands c SET restored_with = coalesce(w.rollout_id, f.workflow_id, b.wo
 
 -- name: recovery.mark_doubts
 -- other: at a restore; a topic is left out where nothing of it is sold
-INSERT INTO restore_doubts (topic)
-SELECT 'changes'
-UNION ALL SELECT 'addresses' WHERE EXISTS (SELECT FROM networks WHERE NOT nat OR public_ipv6)
-UNION ALL SELECT 'bookings'
-           WHERE EXISTS (SELECT FROM bookings)
-              OR EXISTS (SELECT FROM capacity JOIN node_labels l USING (node_id) WHERE starts_with(l.key, 'bc.dev/gpu'))
-UNION ALL SELECT 'ledger'
-           WHERE EXISTS (SELECT FROM plans) OR EXISTS (SELECT FROM price_lists) OR EXISTS (SELECT FROM customers)
-ON CONFLICT (topic) DO UPDATE SET restored_at = excluded.restored_at;
+INSERT INTO restore_doubts AS d (topic, automatic)
+SELECT topic, :automatic::boolean FROM unnest(:topics::text[]) AS topic
+ WHERE CASE topic
+       WHEN 'addresses' THEN EXISTS (SELECT FROM networks WHERE NOT nat OR public_ipv6)
+       WHEN 'bookings' THEN EXISTS (SELECT FROM bookings)
+         OR EXISTS (SELECT FROM capacity JOIN node_labels l USING (node_id) WHERE starts_with(l.key, 'bc.dev/gpu'))
+       WHEN 'ledger' THEN EXISTS (SELECT FROM plans) OR EXISTS (SELECT FROM price_lists) OR EXISTS (SELECT FROM customers)
+       ELSE true END
+ON CONFLICT (topic) DO UPDATE SET restored_at = excluded.restored_at, automatic = d.automatic AND excluded.automatic;
+
+-- name: recovery.retire_leases
+-- other: at a restore; a gateway that still runs ends its sessions, and one that has stopped is not reported as lost
+UPDATE leases SET retired_at = compute_now(), expires_at = least(expires_at, compute_now()), stream_count = 0, tunnel_count = 0
+ WHERE retired_at IS NULL;
 
 -- name: recovery.mark_hosts
 -- other: at a restore; by each host's own clock, so that no report in the backup can pass for a new one
 WITH locked AS MATERIALIZED (
   SELECT c.node_id, c.lost_after_ms, coalesce(to_ms(t.attested_at), 0) AS attested_ms
     FROM capacity c LEFT JOIN node_status t ON t.node_id = c.node_id COLLATE "default"
-   WHERE c.room IS NOT NULL ORDER BY c.node_id FOR NO KEY UPDATE OF c)
+   WHERE c.room IS NOT NULL AND c.node_id <> ALL (:except_hosts::text[]) ORDER BY c.node_id FOR NO KEY UPDATE OF c)
 UPDATE capacity c SET unreported_after_ms = attested_ms
   FROM locked WHERE c.node_id = locked.node_id AND coalesce(locked.lost_after_ms < attested_ms, true);
 
@@ -71,12 +76,13 @@ SELECT topic FROM restore_doubts;
 
 -- name: recovery.confirm
 -- other: an admin's decision
-DELETE FROM restore_doubts WHERE topic = :topic RETURNING topic;
+DELETE FROM restore_doubts WHERE topic = :topic AND NOT automatic RETURNING topic;
 
 -- name: recovery.unaccounted_hosts
 -- other: read while a topic is in doubt; hosts that may have instances which the rows lack
 SELECT c.node_id FROM capacity c JOIN node_sessions s USING (node_id), restore_doubts d
- WHERE d.topic = :topic AND c.room IS NOT NULL AND c.lost_after_ms IS NULL
+ WHERE d.topic = :topic AND c.room IS NOT NULL
+   AND (c.lost_after_ms IS NULL OR c.unreported_after_ms IS NOT NULL)  -- a lost host may have returned before the backup
    AND NOT coalesce(s.connected_at >= d.restored_at AND c.reported_session_id = s.session_id, false)
 UNION
 SELECT node_id FROM node_conditions WHERE type = 'InstancesOutOfStep' AND status = 'true' AND reason = 'not-enabled'

@@ -100,8 +100,8 @@ async def _look(context: SimulationContext) -> None:
 def _forgotten(context: SimulationContext, prefix: str, before: set[str], *, is_restored: bool) -> set[str]:
     """Return the allocations that have an address by a lost commit. The database may give it to a second one.
 
-    Only `db mark-restored` makes requests wait for the hosts' reports, and a simulated restore, like a failover, marks
-    nothing (docs/vms/database-restore.md). The excuse ends when the host lets go, or is the only recorded holder.
+    The holds of a new timeline do not cover a host that is declared lost, or was long offline.
+    The excuse ends when the host lets go, or is the only recorded holder.
     """
     recorded = {row["allocation_id"] for row in context.server.query(_RECORDED, prefix)}
     holding = {

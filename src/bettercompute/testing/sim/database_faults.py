@@ -126,6 +126,8 @@ async def _revert_to_copy(
     context.server.timeline += 1
     if marks:
         context.server.mark_restored()
+    else:
+        context.server.notice_lost_tail()
     context.database_restored()
     context.copy_kept = False
     context.server.state.down = False

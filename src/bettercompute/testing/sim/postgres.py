@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from bettercompute.errors import Bug
-from bettercompute.store import recovery
+from bettercompute.store import lost_tail, recovery
 from bettercompute.store.database import DedicatedConnection, Row
 from bettercompute.testing.sim import query_cache
 from bettercompute.testing.sim.database_state import DatabaseState
@@ -198,6 +198,13 @@ class SimulatedServer:
         """Do what `db restore` does after it has loaded a backup. This takes no virtual time."""
         self._prepare(SIMULATOR)
         self._connection.call(recovery.mark)
+        self._connection.heard()
+        self._cache.forget()
+
+    def notice_lost_tail(self) -> None:
+        """Do what the first connection of an API or a worker does on a new timeline. This takes no virtual time."""
+        self._prepare(SIMULATOR)
+        self._connection.call(lost_tail.notice)
         self._connection.heard()
         self._cache.forget()
 

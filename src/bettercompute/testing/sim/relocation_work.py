@@ -37,7 +37,7 @@ async def relocate_for_ever(context: SimulationContext) -> None:
 
 
 async def cancel_stuck_moves(context: SimulationContext) -> None:
-    """Cancel the moves that wait while a host's report is refused after a restore (docs/vms/database-restore.md)."""
+    """Cancel the moves that wait while a host's report is refused after a restore."""
     await asyncio.sleep(_PATIENCE_S)
     apart = await doctor.conditions(context.operator, types=(OUT_OF_STEP,))
     if any("entry-refused" in host.about for host in apart):

@@ -1,0 +1,117 @@
+"""Notice that the database may lack its last commits, and hold what those could have sold.
+
+One row stores the cluster and the timeline on which the data was last served. A promotion or a restore breaks every
+connection, so each new connection compares that row before its first use. No process can then sell ahead of the holds,
+even one that has kept running.
+
+A synchronous failover also begins a timeline, loses nothing, and has nobody watching. So these holds end by themselves
+(`controllers.lost_tail`). See docs/operate/recovery.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+
+from bettercompute.store import bmc_passwords, recovery
+from bettercompute.store.database import DedicatedConnection, Queries, Transaction
+from bettercompute.store.lost_time import LostTime
+from bettercompute.store.recovery import Topic
+
+__all__: list[str] = []
+
+_log = structlog.get_logger("bettercompute.store.lost_tail")
+
+# In a longer span a machine can be deployed and handed to a customer, which no host would report.
+_SHORT_SPAN_MS: Final = 10 * 60_000
+# A large fleet always has a host in repair, which must not stop sales after each failover. If such a host had returned
+# within a short span and taken an order, it would now reconnect like the others.
+_OFFLINE_BEFORE_MS: Final = 5 * 60_000
+_OFFLINE_WAIT_MS: Final = 2 * 60_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holds:
+    """What a new timeline still holds, and needs no person."""
+
+    topics: Sequence[str] = ()
+    pools: Sequence[str] = ()
+    moves: Sequence[str] = ()
+    excused_hosts: Sequence[str] = ()
+    """Sales no longer wait for these."""
+
+
+async def notice(connection: DedicatedConnection, *, recovered: bool = False) -> None:
+    """Set the holds if the data was last served on another timeline, or has been loaded into another cluster.
+
+    `recovered`: the caller has replayed a log. A major upgrade after that would hide the new timeline.
+    """
+    [seen] = await connection.fetch("lost_tail.identity")
+    if not (recovered or seen["is_other_cluster"] or seen["is_other_timeline"]):
+        return
+    async with connection.transaction() as transaction:
+        await transaction.execute("lost_tail.lock")
+        [seen] = await transaction.fetch("lost_tail.identity")
+        # pg_upgrade makes a new cluster too, but it takes the rows over as they are, and loses nothing.
+        if seen["is_other_cluster"] and seen["is_reloaded"]:
+            _log.warning("the database was loaded from a dump: see `better-compute recovery list`")
+            await recovery.mark(transaction)
+            await recovery.retire_leases(transaction)
+        elif recovered or (seen["is_other_timeline"] and not seen["is_other_cluster"]):
+            _log.warning("the database is on a new timeline: see `better-compute recovery list`")
+            await _hold(transaction, LostTime(seen["known_until_ms"], seen["now_ms"]))
+        await transaction.execute("lost_tail.store_identity")
+
+
+async def _hold(transaction: Transaction, lost: LostTime) -> None:
+    is_short, offline = lost.until_ms - lost.since_ms <= _SHORT_SPAN_MS, []
+    if is_short:
+        rows = await transaction.fetch("lost_tail.offline_hosts", before_ms=lost.since_ms - _OFFLINE_BEFORE_MS)
+        offline = [row["node_id"] for row in rows]
+    await transaction.execute("lost_tail.begin", since_ms=lost.since_ms, offline_hosts=offline)
+    await recovery.hold_for_hosts(transaction, automatic=True, except_hosts=offline)
+    if is_short:
+        await bmc_passwords.begin_searches(transaction, names=None)
+    else:
+        await recovery.hold_for_person(transaction, [Topic.BOOKINGS])
+    await recovery.retire_leases(transaction)
+
+
+async def span(queries: Queries) -> LostTime | None:
+    """Return the time whose commits may be lost. None: there is none, or an admin has confirmed it."""
+    row = await queries.fetch_one("lost_tail.span")
+    return None if row is None else LostTime(**row)
+
+
+async def confirm(transaction: Transaction) -> bool:
+    """Record that the changes of the span were repeated. False: none was open."""
+    return await transaction.fetch_one("lost_tail.confirm") is not None
+
+
+async def holds(queries: Queries) -> Holds:
+    """Return what is still held."""
+    row = await queries.fetch_one("lost_tail.holds", offline_wait_ms=_OFFLINE_WAIT_MS)
+    return Holds() if row is None else Holds(**row)
+
+
+async def awaited_hosts(queries: Queries, held: Holds, *, at_most: int) -> list[str]:
+    """Return the first hosts for whose reports sales wait."""
+    if not held.topics:
+        return []
+    excused = set(held.excused_hosts)
+    silent = await recovery.unaccounted_hosts(queries, at_most=at_most + len(excused), topic=Topic(held.topics[0]))
+    return [node_id for node_id in silent if node_id not in excused][:at_most]
+
+
+async def reported_moves(queries: Queries, held: Holds) -> list[str]:
+    """Return the held migrations that may go on."""
+    rows = await queries.fetch("lost_tail.reported_moves", ids=list(held.moves), sales_wait=bool(held.topics))
+    return [row["workflow_id"] for row in rows]
+
+
+async def resume_sales(transaction: Transaction) -> bool:
+    """Stop waiting for hosts. False: nothing waited. A host that has not reported still gets no new instance."""
+    return bool(await transaction.fetch("lost_tail.resume_sales"))

@@ -1,0 +1,72 @@
+-- Noticing that the database may lack its last commits, and the holds that end by themselves.
+
+-- name: lost_tail.identity
+-- other: read by each new connection. A worker records its runs every few seconds, so the last one dates the data
+SELECT cluster <> database_cluster() AS is_other_cluster, timeline <> database_timeline() AS is_other_timeline,
+       xmin <> written_by AS is_reloaded, to_ms(compute_now()) AS now_ms,
+       to_ms(least(compute_now(), coalesce((SELECT max(ran_at) FROM controller_runs), written_at))) AS known_until_ms
+  FROM database_identity;
+
+-- name: lost_tail.lock
+-- other: before any other lock; one process sets the holds, and the others wait for it
+SELECT FROM database_identity FOR NO KEY UPDATE;
+
+-- name: lost_tail.store_identity
+-- other: with the holds, or after a major upgrade
+UPDATE database_identity SET cluster = DEFAULT, timeline = DEFAULT, written_by = DEFAULT, written_at = DEFAULT;
+
+-- name: lost_tail.offline_hosts
+-- other: read on a new timeline; a host that an earlier loss still waits for is left out
+SELECT c.node_id FROM capacity c JOIN node_sessions s USING (node_id)
+ WHERE s.disconnected_at < at_ms(:before_ms) AND c.unreported_after_ms IS NULL ORDER BY c.node_id;
+
+-- name: lost_tail.begin
+-- other: under the lock; a migration that already waits for a person goes on waiting, and an unconfirmed span stays included
+WITH held AS (
+  UPDATE workflows SET restored = true WHERE rollout_id IS NULL AND ended_at IS NULL AND type = 'move' AND NOT restored
+  RETURNING workflow_id)
+INSERT INTO lost_tail AS t (since, until, offline_hosts, pools, moves)
+VALUES (at_ms(:since_ms), compute_now(), :offline_hosts::text[], ARRAY (SELECT name FROM pools ORDER BY name),
+        ARRAY (SELECT workflow_id FROM held ORDER BY workflow_id))
+ON CONFLICT (only_row) DO UPDATE
+  SET since = CASE WHEN t.confirmed THEN excluded.since ELSE least(t.since, excluded.since) END, until = excluded.until,
+      confirmed = false, offline_hosts = excluded.offline_hosts, pools = excluded.pools, moves = t.moves || excluded.moves;
+
+-- name: lost_tail.clear
+-- other: at a restore, after which everything waits for a person
+DELETE FROM lost_tail;
+
+-- name: lost_tail.span
+-- other: read
+SELECT to_ms(since) AS since_ms, to_ms(until) AS until_ms FROM lost_tail WHERE NOT confirmed;
+
+-- name: lost_tail.confirm
+-- other: an admin's decision
+UPDATE lost_tail SET confirmed = true WHERE NOT confirmed RETURNING confirmed;
+
+-- name: lost_tail.holds
+-- other: read by the controller
+SELECT ARRAY (SELECT topic FROM restore_doubts WHERE automatic ORDER BY topic) AS topics,
+       ARRAY (SELECT name FROM pools WHERE unscanned AND name = ANY (t.pools) ORDER BY name) AS pools,
+       ARRAY (SELECT workflow_id FROM workflows
+               WHERE rollout_id IS NULL AND ended_at IS NULL AND restored AND workflow_id = ANY (t.moves)
+               ORDER BY workflow_id) AS moves,
+       CASE WHEN until + ms(:offline_wait_ms) <= compute_now() THEN offline_hosts ELSE '{}' END AS excused_hosts
+  FROM lost_tail t;
+
+-- name: lost_tail.reported_moves
+-- other: read; its VM may have migrated again, so a migration waits for all hosts while sales do, and then for its own
+WITH silent AS MATERIALIZED (
+  SELECT c.node_id FROM capacity c JOIN node_sessions s USING (node_id), lost_tail t
+   WHERE c.room IS NOT NULL AND c.node_id <> ALL (t.offline_hosts)
+     AND (c.lost_after_ms IS NULL OR c.unreported_after_ms IS NOT NULL)
+     -- A report with refused entries has no session. It counts, because only the migration may make it fit.
+     AND NOT coalesce(s.connected_at >= t.until AND c.reported_session_id IN (s.session_id, '')
+                      AND to_ms(c.reported_at) > coalesce(c.unreported_after_ms, 0), false))
+SELECT w.workflow_id FROM workflows w
+ WHERE w.workflow_id = ANY (:ids::text[]) AND NOT EXISTS (SELECT FROM pools WHERE unscanned)
+   AND NOT EXISTS (SELECT FROM silent WHERE :sales_wait::boolean OR w.data -> 'node_ids' ? silent.node_id);
+
+-- name: lost_tail.resume_sales
+-- other: the hosts have reported, or an admin has decided not to wait for them
+DELETE FROM restore_doubts WHERE automatic RETURNING topic;
