@@ -74,7 +74,7 @@ groups:
           severity: warning
         annotations:
           summary: The certificate `{{ $labels.what }}` expires in {{ $value | humanizeDuration }}.
-          description: Renew a gateway's with `better-compute pki issue-gateway`. For any other, follow docs/operate/rotation.md.
+          description: Nothing has renewed it. Run `better-compute doctor`, or find its fix in docs/reference/expiry.md.
 
       - alert: BetterComputeCheckFailed
         expr: max by (job, check) (max_over_time(better_compute_doctor_level[3m])) == 2

@@ -19,6 +19,7 @@ SMALL = {
     "identity_allowance": "ten rows at most",
     "leases": "gateways",
     "controller_runs": "controllers",
+    "uptime": "outages of the control plane",
     "dispatch_pauses": "kinds of commands",
     "restore_doubts": "three topics",
     "database_identity": "nothing: one row",

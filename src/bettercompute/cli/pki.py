@@ -77,8 +77,8 @@ def issue_gateway(
     from bettercompute.pki.certificates import names_of
     from bettercompute.pki.keyfiles import KeyFolder
     from bettercompute.server.advertised_names import refuse_dropping_advertised
+    from bettercompute.server.certificate_renewal import issuing_lock
     from bettercompute.server.config import load
-    from bettercompute.server.gateway_renewal import issuing_lock
     from bettercompute.services import pki_setup
     from bettercompute.system import system_world
 
@@ -131,6 +131,35 @@ def issue_gateway(
         # The suggested command has no --dir: `serve` takes its key folder from [pki] dir in the configuration.
         lead = "a running gateway uses it without a restart; to start one" if current_names else "next"
         output.note(f"{lead}: {serve_command(config)}")
+
+
+@app.command()
+def renew(config: ConfigFile = None, folder: KeyDir = None, json: Json = False) -> None:
+    """Renew every certificate whose issuer's key is in the key folder. The keys stay, and the server may be down."""
+    from bettercompute.server import certificate_renewal
+    from bettercompute.system import system_world
+
+    keys = output.run(lambda: key_folder(config, folder))
+    outcomes = output.run(lambda: certificate_renewal.renew(keys, world=system_world(), force=True))
+    if not outcomes:
+        output.fail(
+            f"{keys.folder} has no CA's key, so nothing can be renewed: name the folder that has them with --dir",
+            code=output.EXIT_USAGE,
+        )
+    renewed = {
+        f"{stem}.pem": outcome.not_valid_after_utc.isoformat()
+        for stem, outcome in outcomes.items()
+        if not isinstance(outcome, Refused)
+    }
+    if json:
+        output.print_json({"dir": str(keys.folder), "not_after": renewed})
+    else:
+        output.print_table(("renewed", "valid until"), list(renewed.items()), empty="nothing was renewed")
+    for stem, kind in certificate_renewal.in_folder(keys).items():
+        if stem not in outcomes:
+            output.note(f"{stem}.pem was not renewed: {kind.fix}")
+    if problems := [outcome.message for outcome in outcomes.values() if isinstance(outcome, Refused)]:
+        output.fail(problems[0], code=output.EXIT_USAGE)
 
 
 def _gateway_names(folder: KeyFolder) -> tuple[str, ...]:

@@ -216,7 +216,7 @@ def _switch(client: ApiClient, folder: KeyFolder, purpose: Purpose, excepted: Se
     key_sha256 = rotation_files.next_key_sha256(folder, purpose)
     body = {"key_sha256": key_sha256, "except_nodes": list(excepted)}
     rotated = client.post(path_of("pki", "keys", purpose, "switch"), body)
-    rotation_files.put_in_place(folder, purpose)
+    _put_in_place(folder, purpose)
     return rotated
 
 
@@ -236,4 +236,12 @@ def _catch_up(client: ApiClient, folder: KeyFolder, purpose: Purpose) -> None:
     prepared = rotation_files.next_key_sha256(folder, purpose)
     for key in client.get("/v1/pki/trust")["keys"]:
         if (key["purpose"], key["stage"], key["key_sha256"]) == (purpose, "current", prepared):
-            rotation_files.put_in_place(folder, purpose)
+            _put_in_place(folder, purpose)
+
+
+def _put_in_place(folder: KeyFolder, purpose: Purpose) -> None:
+    from bettercompute.server.certificate_renewal import issuing_lock
+    from bettercompute.services import rotation_files
+
+    with issuing_lock(folder):  # or a renewal could write the old key's certificate over the new one
+        rotation_files.put_in_place(folder, purpose)

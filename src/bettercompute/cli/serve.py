@@ -63,9 +63,11 @@ def _serve(config_path: Path | None, names: list[str] | None, *, log_level: str,
             KeyFolder(config.pki_path), with_gateway=needs_certificate, options=key_folder_options(config_path)
         )
     if check:
-        from bettercompute.server.config_check import check_start
+        from bettercompute.server.config_check import check_keys, check_start
+        from bettercompute.system import system_world
 
         check_start(config, roles=roles)
+        check_keys(config, roles=roles, world=system_world())
         output.console.print(f"{config_path or 'the default configuration'} is valid", markup=False)
         return
     structlog.get_logger("bettercompute.server").info("configuration", file=str(config_path or "none: using defaults"))

@@ -36,7 +36,7 @@ GAUGES: Final = {
     telemetry.METRIC_DOCTOR_LEVEL: ("check", "The result of each check of `doctor`: 0 ok, 1 warning, 2 failed."),
     telemetry.METRIC_CERTIFICATE_LEFT: (
         "what",
-        "Time until a certificate expires: each CA in the worker's key folder, and the first of the live gateways.",
+        "Time until a certificate expires: each on the worker's server, and the first of the live gateways.",
     ),
 }
 _OUTCOMES: Final = (CommandState.SUCCEEDED, CommandState.FAILED, CommandState.CANCELLED, CommandState.EXPIRED)

@@ -110,7 +110,7 @@ class FleetMetricsController:
         self._metrics.set(telemetry.METRIC_GATEWAYS, _with_zeros(_GATEWAY_STATES, states))
         left_ms = {what: certificates.not_after_ms(held) - now_ms for what, held in self._authorities().items()}
         if serving_ms := [one.serving_left_ms for one in gateways if one.live and one.serving_left_ms is not None]:
-            left_ms["gateway"] = min(serving_ms)
+            left_ms["gateway"] = min(*serving_ms, left_ms.get("gateway", serving_ms[0]))
         self._metrics.set(telemetry.METRIC_CERTIFICATE_LEFT, {what: ms / 1000 for what, ms in left_ms.items()})
 
 

@@ -8,6 +8,7 @@ not verify them after the old root is retired. Each re-signed spec lists the new
 leak of the old worker key then opens no tunnel. See docs/operate/rotation.md.
 
 It also signs specs that were published before signing was switched on, because nodes then accept only signed specs.
+And it replaces the signatures that releases up to 0.4.0 made with an expired worker certificate.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ import structlog
 
 from bettercompute import telemetry
 from bettercompute.delivery.desired_state import NodeGenerations, next_generation, overtaken_by
+from bettercompute.pki import certificates
 from bettercompute.pki.rotation import KeyStage, Purpose, in_stage
+from bettercompute.protocol import messages
 from bettercompute.services.specs import publish
 from bettercompute.store import controller_runs, machine_workflows, outbox, specs, trust
 from bettercompute.store.database import Database, Transaction
@@ -37,6 +40,7 @@ BATCH: Final = 100
 ISSUED_BY: Final = "controller/node_spec"
 SIGNED_WITH_NEW_ROOT: Final = "signed again: the command root was replaced"
 SIGNED_LATE: Final = "signed: command signing was switched on"
+_SIGNED_AFTER_EXPIRY: Final = "signed again: the worker certificate had expired"
 # How far scans for unsigned specs overlap: a spec may be committed this long after its timestamp.
 COMMIT_MS_MAX: Final = 60_000
 
@@ -71,6 +75,8 @@ class NodeSpecController:
         self._after = ""
         self._signed_until_ms = 0
         """Specs that were published before this time have a signature."""
+        self._expiry_after: str | None = ""
+        """The cursor of the one pass over all signatures. None: it is done."""
 
     async def reconcile(self) -> bool:
         """Publish specs for one page of nodes.
@@ -84,7 +90,7 @@ class NodeSpecController:
         self._after = page[-1] if full else ""
         if self._signing is None:
             return full
-        more = [await self._sign_unsigned(), await self._sign_with_new_root()]
+        more = [await self._sign_unsigned(), await self._sign_with_new_root(), await self._sign_expired(self._signing)]
         return full or any(more)
 
     async def _sign_unsigned(self) -> bool:
@@ -119,6 +125,20 @@ class NodeSpecController:
         if page:
             log.info("signed specs with the new command root", nodes=len(page))
         return len(page) == BATCH
+
+    async def _sign_expired(self, signing: Signing) -> bool:
+        """Re-sign the specs of one page whose certificate had already expired. Return whether there may be more."""
+        if self._expiry_after is None:
+            return False
+        page = await specs.signatures(self._database, after=self._expiry_after, page_size=BATCH)
+        for node_id, signature, signed_at_ms in page:
+            chain_der = tuple(messages.Signature.FromString(signature).certificate_chain)
+            if _has_expired(chain_der, at_ms=signed_at_ms):
+                signer = await signing.signer(self._database)
+                if signer.chain_der != chain_der:
+                    await self._database.retrying(partial(self._sign, node_id=node_id, why=_SIGNED_AFTER_EXPIRY))
+        self._expiry_after = page[-1][0] if len(page) == BATCH else None
+        return self._expiry_after is not None
 
     async def _sign(self, transaction: Transaction, *, node_id: str, why: str) -> None:
         locked = await specs.lock(transaction, node_id=node_id)
@@ -160,3 +180,7 @@ class NodeSpecController:
             issued_by=ISSUED_BY,
             why=why,
         )
+
+
+def _has_expired(chain_der: tuple[bytes, ...], *, at_ms: int) -> bool:
+    return any(certificates.not_after_ms(certificates.load_certificate(der)) < at_ms for der in chain_der)

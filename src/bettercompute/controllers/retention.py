@@ -20,6 +20,7 @@ from bettercompute.store import (
     retention,
     rollouts,
     traffic,
+    uptime,
 )
 from bettercompute.store.database import Database
 
@@ -43,7 +44,7 @@ class RetentionRule:
     outbox_ms: int = 30 * DAY_MS
     events_ms: int = 30 * DAY_MS
     certificates_ms: int = 7 * DAY_MS
-    """Counted from the expiry. Longer than the 72 hours in which a node can rejoin with an expired certificate."""
+    """Uptime since the expiry. Longer than the 72 hours in which a node can rejoin, so that a revocation holds."""
     join_tokens_ms: int = 30 * DAY_MS
     """Counted from the expiry."""
     leases_ms: int = 7 * DAY_MS
@@ -84,7 +85,7 @@ class RetentionController:
             "event_gaps": await retention.delete_event_gaps(database, older_than_ms=keep.events_ms, batch_size=BATCH),
             "tunnels": await retention.delete_tunnels(database, older_than_ms=keep.events_ms, batch_size=BATCH),
             "certificates": await retention.delete_certificates(
-                database, older_than_ms=keep.certificates_ms, batch_size=BATCH
+                database, older_than_ms=await uptime.with_outages_ms(database, keep.certificates_ms), batch_size=BATCH
             ),
             "join_tokens": await retention.delete_join_tokens(
                 database, older_than_ms=keep.join_tokens_ms, batch_size=BATCH

@@ -180,6 +180,34 @@ def make_worker_leaf(
     )
 
 
+def extend(
+    certificate: x509.Certificate, issuer: CertificateAuthority, *, serial: bytes, now_ms: int, lifetime_ms: int
+) -> x509.Certificate:
+    """Issue a certificate again, valid for `lifetime_ms` from now.
+
+    Its start stays, because a spec's chain is verified as of the time at which the spec was signed.
+    """
+    public_key = certificate.public_key()
+    assert isinstance(public_key, ec.EllipticCurvePublicKey), "we issue certificates only for P-256"
+    builder = (
+        _builder(subject=certificate.subject, issuer=certificate.issuer, public_key=public_key, serial=serial)
+        .not_valid_before(_time(min(not_before_ms(certificate), now_ms - BACKDATE_MS)))
+        .not_valid_after(_time(now_ms + lifetime_ms))
+    )
+    for extension in certificate.extensions:
+        builder = builder.add_extension(extension.value, critical=extension.critical)
+    return builder.sign(issuer.key, hashes.SHA256())
+
+
+def is_issued(certificate: x509.Certificate, *, by: x509.Certificate) -> bool:
+    """Return whether this CA has signed a certificate, whatever their dates."""
+    try:
+        certificate.verify_directly_issued_by(by)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
 def make_csr(key: ec.EllipticCurvePrivateKey) -> bytes:
     """Create a certificate request (DER) that contains only the key. JoinService chooses all names."""
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, hashes.SHA256())

@@ -35,17 +35,18 @@ from bettercompute.pki import keyfiles
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol.statuses import Reason
 from bettercompute.protocol.versions import ProtocolRange
+from bettercompute.server.certificate_renewal import CertificateRenewalController
 from bettercompute.server.cloud_signers import CloudSignerFiles
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.continuous.archiver import Archiver
 from bettercompute.server.gateway_processes import GatewayProcesses
-from bettercompute.server.gateway_renewal import GatewayRenewalController
 from bettercompute.server.health import Check, create_health_app, export_process_counts, process_registry
 from bettercompute.server.host_checks import held_authorities, held_certificates, make_doctor
 from bettercompute.server.http import HttpServer, listen
 from bettercompute.server.internal_client import RemoteServices
 from bettercompute.server.internal_server import CONNECTIONS_MAX, CallerProtocol, create_internal_app
 from bettercompute.server.internal_tls import dialer_tls, listener_tls
+from bettercompute.server.join_upkeep import JoinUpkeepController
 from bettercompute.server.joining import JoinParts, join_endpoint
 from bettercompute.server.keys import (
     GATEWAY_FILES,
@@ -136,9 +137,9 @@ async def control_plane(
     Raises `Refused` if keys are missing, a port is taken or the schema is not current, and Unavailable if the database
     does not answer.
     """
-    renewal = GatewayRenewalController(KeyFolder(config.pki_path), world=world)
-    await ControllerLoop(renewal, world=world).once()  # the certificate may have expired while the server was off
-    _check_files(config, roles=roles, world=world)
+    renewal = CertificateRenewalController(KeyFolder(config.pki_path), world=world)
+    await ControllerLoop(renewal, world=world).once()  # a certificate may have expired while the server was off
+    check_files(config, KeyFolder(config.pki_path), roles=roles, world=world)
     await migrations.require_current(dsn)
     registry = process_registry()
     checks: list[Check] = []
@@ -233,6 +234,11 @@ async def control_plane(
             health = HttpServer(health_app, listener=listener)
             stack.push_async_callback(health.stop)
         archiver.start()  # only now, or each start that fails would store a base backup
+        if joining is not None:
+            # Started last, so that a process that fails to start again and again records no uptime.
+            upkeep = ControllerSet([JoinUpkeepController(joining, world=world)], world=world)
+            upkeep.start()
+            stack.push_async_callback(upkeep.stop)
         running = RunningServer(
             api_url=api_url,
             gateway_url=gateway_url,
@@ -262,9 +268,8 @@ async def _check_gateway_ready(gateway: Gateway | GatewayProcesses) -> None:
         raise Unavailable("the gateway admits no sessions: it has no lease, or is draining", reason=Reason.STARTING)
 
 
-def _check_files(config: ServerConfig, *, roles: frozenset[ServerRole], world: World) -> None:
+def check_files(config: ServerConfig, folder: KeyFolder, *, roles: frozenset[ServerRole], world: World) -> None:
     """Refuse a key folder that lacks the files of a role, before anything starts."""
-    folder = KeyFolder(config.pki_path)
     now_ms = world.clock.now_ms()
     if ServerRole.GATEWAY in roles and config.gateway.services_url:
         check_serving_files(folder, files=GATEWAY_FILES, what="a gateway with services_url", now_ms=now_ms)

@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 from collections.abc import Collection, Iterator
 from itertools import combinations
 from pathlib import Path
 
 from pydantic import BaseModel
 
+from bettercompute.errors import BetterComputeError, Refused
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.protocol.statuses import Reason, refuse
-from bettercompute.server.app import ServerRole
+from bettercompute.server.app import ServerRole, check_files, needs_service_keys
+from bettercompute.server.certificate_renewal import renew
 from bettercompute.server.cloud_signers import CloudSignerFiles
 from bettercompute.server.config import ServerConfig
-from bettercompute.server.keys import advertised_url, read_certificates
+from bettercompute.server.keys import advertised_url, read_certificates, worker_signing
 from bettercompute.server.operators_api import read_named_files
 from bettercompute.server.process_count import check_connections
 from bettercompute.server.web_tls import configured_tls
+from bettercompute.services.installation import signs_commands
+from bettercompute.services.keys import load_service_keys
 from bettercompute.store import embedded
+from bettercompute.store.database import DedicatedConnection
+from bettercompute.world import World
 
 __all__ = ["check_start"]
 
@@ -49,6 +57,51 @@ def check_start(config: ServerConfig, *, roles: Collection[ServerRole]) -> None:
                 Reason.INVALID_CONFIG,
                 f"{key}: {path} cannot be read: {error.strerror}; correct the path or the file's permissions",
             ) from None
+
+
+def check_keys(config: ServerConfig, *, roles: frozenset[ServerRole], world: World) -> None:
+    """Raise `Refused` for a key folder that a start would refuse even after its renewals. Nothing is written."""
+    folder = _DryRunFolder(config.pki_path)
+    renew(folder, world=world)
+    check_files(config, folder, roles=roles, world=world)
+    if needs_service_keys(roles, config):
+        load_service_keys(folder)
+    if roles != {ServerRole.GATEWAY}:
+        try:
+            worker_signing(folder, world=world)
+        except Refused:
+            if asyncio.run(_signs(config)):
+                raise
+
+
+class _DryRunFolder(KeyFolder):
+    """A key folder that keeps renewed certificates in memory."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self._written: dict[str, bytes] = {}
+
+    def write_list(self, name: str, pem: bytes) -> None:
+        if os.access(self.folder, os.W_OK):
+            self._written[f"{name}.pem"] = pem
+
+    def _read(self, file_name: str) -> bytes:
+        return self._written.get(file_name) or super()._read(file_name)
+
+
+async def _signs(config: ServerConfig) -> bool:
+    """Return whether the installation signs commands. Without its database, assume the default: it does."""
+    dsn = config.database.dsn or embedded.find_running(config.state_path / "postgres")
+    if config.pki.command_signing != "auto" or not dsn:
+        return config.pki.command_signing is not False
+    try:
+        connection = await DedicatedConnection.open(dsn, application_name="better-compute serve --check")
+        try:
+            return await signs_commands(connection, "auto")
+        finally:
+            await connection.close()
+    except BetterComputeError:
+        return True
 
 
 def _check_ports(config: ServerConfig, roles: Collection[ServerRole]) -> None:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from collections.abc import Callable, Mapping
+from operator import attrgetter
+from pathlib import Path
 
 from cryptography import x509
 
 from bettercompute.capacity.backup_store import Store
 from bettercompute.errors import BetterComputeError
-from bettercompute.pki import certificates, keyfiles
+from bettercompute.pki import certificates, expiry
 from bettercompute.pki.certificates import names_of
+from bettercompute.pki.identity import UNREADABLE
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.server.config import ServerConfig
 from bettercompute.server.continuous.settings import read_status
@@ -18,6 +22,7 @@ from bettercompute.server.last_backup import unsaved
 from bettercompute.services.doctor.finding import DiskSpace, DoctorContext
 from bettercompute.services.doctor.service import DoctorService
 from bettercompute.services.store_client import StoreClient
+from bettercompute.store import dsn as database_address
 from bettercompute.store.database import Database
 from bettercompute.store.leases import HeldCertificates
 from bettercompute.transport.tls import ServerSecrets
@@ -89,13 +94,22 @@ def _describe(secrets: ServerSecrets) -> HeldCertificates:
 
 
 def held_authorities(config: ServerConfig, *, signs: bool) -> Mapping[str, x509.Certificate]:
-    """Return the issuing and signing certificates in this host's key folder, by file name."""
+    """Return this host's certificates, by their names in `pki.expiry`."""
     folder = KeyFolder(config.pki_path)
-    names = [keyfiles.SERVING_CA, keyfiles.NODE_CA]
-    if signs:
-        names += [keyfiles.COMMAND_ROOT, keyfiles.WORKER]
-    stems = [name + slot for name in names for slot in SLOTS]
-    return {stem: folder.certificate(stem) for stem in stems if folder.path(f"{stem}.pem").is_file()}
+    unused = set() if signs else {expiry.COMMAND_ROOT, expiry.WORKER}
+    if not config.internal.host:  # then only gateways serve it, and they report their own
+        unused.add(expiry.GATEWAY)
+    stems = [kind.name + slot for kind in expiry.IN_KEY_FOLDER if kind not in unused for slot in SLOTS]
+    held = {stem: folder.certificate(stem) for stem in stems if folder.path(f"{stem}.pem").is_file()}
+    in_dsn = database_address.read(config.database.dsn).files if config.database.dsn else {}
+    for kind in (*expiry.CONFIGURED, *expiry.IN_DSN):
+        if path := in_dsn.get(kind.name) if kind in expiry.IN_DSN else attrgetter(kind.name)(config):
+            # A worker may share a configuration whose files are kept from it. Their users report damaged ones.
+            with contextlib.suppress(OSError, *UNREADABLE):
+                found = x509.load_pem_x509_certificates(Path(path).read_bytes())
+                # A list of CAs often keeps expired ones beside their successors.
+                held[kind.name] = max(found, key=certificates.not_after_ms) if kind.lists_cas else found[0]
+    return held
 
 
 def _disk_space(config: ServerConfig) -> DiskSpace:

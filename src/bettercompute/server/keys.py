@@ -11,10 +11,9 @@ from pathlib import Path
 
 import structlog
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 
-from bettercompute.errors import Refused
-from bettercompute.pki import certificates, durable_files, keyfiles, lenient_certificates
+from bettercompute.errors import Refused, Unavailable
+from bettercompute.pki import certificates, durable_files, expiry, keyfiles, lenient_certificates
 from bettercompute.pki.certificates import Use, names_of
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.pki.identity import UNREADABLE
@@ -29,6 +28,7 @@ from bettercompute.services.keys import NEXT_SUFFIX, PREVIOUS_SUFFIX, authoritie
 from bettercompute.services.pki_setup import GATEWAY
 from bettercompute.store import api_tokens, audit
 from bettercompute.store.api_tokens import Login
+from bettercompute.store.clock import SteadyTime
 from bettercompute.store.database import Database, Queries
 from bettercompute.store.signing import Signing
 from bettercompute.transport.tls import ServerSecrets
@@ -55,6 +55,8 @@ ROOT_KEY_NAMES = (
 )
 # These keys are needed only to issue certificates, and may be stored offline.
 OFFLINE_KEYS = (keyfiles.SERVING_CA, keyfiles.COMMAND_ROOT)
+
+_REREAD_WORKER_MS = 60_000
 
 _log = structlog.get_logger("bettercompute.server.keys")
 
@@ -133,7 +135,7 @@ def check_installation(folder: KeyFolder, *, with_gateway: bool, options: str) -
     if not with_gateway:
         return
     leaf = folder.authority(GATEWAY).certificate
-    if not any(_is_issued(leaf, by=ca) for ca in _serving_cas(folder)):
+    if not any(certificates.is_issued(leaf, by=ca) for ca in _serving_cas(folder)):
         names = " ".join(f"--san {name}" for name in names_of(leaf)) or "--san NAME"
         raise refuse(
             Reason.INVALID_CONFIG,
@@ -184,14 +186,6 @@ def _serving_cas(folder: KeyFolder) -> list[x509.Certificate]:
     return [*folder.certificates(keyfiles.SERVING_CA), *held_certificates(folder, keyfiles.SERVING_CA)]
 
 
-def _is_issued(leaf: x509.Certificate, *, by: x509.Certificate) -> bool:
-    try:
-        leaf.verify_directly_issued_by(by)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
-
-
 def _user_name(user_id: int) -> str:
     try:
         return pwd.getpwuid(user_id).pw_name
@@ -217,7 +211,7 @@ def check_serving_files(folder: KeyFolder, *, files: tuple[str, ...], what: str,
         raise refuse(
             Reason.INVALID_CONFIG,
             f"{folder.path(SERVING_FILES[0])} cannot be used with the {SERVING_FILES[2]} beside it: {error.message}; "
-            f"issue a new one for {', '.join(names_of(leaf)) or 'the name that nodes dial'}",
+            f"issue a new one for {', '.join(names_of(leaf)) or 'the name that nodes dial'}: {expiry.GATEWAY.fix}",
         ) from error
     if f"{keyfiles.NODE_CA}.pem" in files:
         folder.certificate(keyfiles.NODE_CA)
@@ -262,8 +256,8 @@ def serving_secrets(folder: KeyFolder, *, peers_ca: str = keyfiles.NODE_CA) -> C
 def worker_signing(folder: KeyFolder, *, world: World) -> Signing:
     """Return a `Signing` that can sign under each command root whose worker key is in this folder.
 
-    A rotation adds keys while the process runs, so the files are read again when an unknown root is requested. Refuses
-    with INVALID_CONFIG if no worker key can sign.
+    Renewals and rotations change the files while the process runs. So they are read again after a minute, and when an
+    unknown root is requested. Refuses with INVALID_CONFIG if no worker key can sign.
     """
     missing = [name for name in SIGNING_FILES if not _has_with_any_suffix(folder, name)]
     if missing:
@@ -272,29 +266,47 @@ def worker_signing(folder: KeyFolder, *, world: World) -> Signing:
             f"this process signs commands and specs, but {folder.folder} lacks {', '.join(missing)}: copy "
             f"{', '.join(SIGNING_FILES)} there from the key folder of an API process",
         )
-    cached = _worker_signers(folder, now_ms=world.clock.now_ms())
+    time = SteadyTime(world.clock)
+    read_at_ms = time.now_ms()
+    cached = _worker_signers(folder, now_ms=read_at_ms)
 
     def signer_for(root_sha256: str) -> IntentSigner | None:
-        if root_sha256 not in cached:
-            cached.update(_worker_signers(folder, now_ms=world.clock.now_ms()))
-        return cached.get(root_sha256)
+        nonlocal read_at_ms
+        now_ms = time.now_ms()
+        signer, until_ms = cached.get(root_sha256, (None, 0))
+        if now_ms < until_ms and abs(now_ms - read_at_ms) < _REREAD_WORKER_MS:
+            return signer
+        read_at_ms = now_ms
+        try:
+            cached.update(_worker_signers(folder, now_ms=now_ms))
+        except (Refused, OSError):
+            if signer is None:  # otherwise the files may be half copied, and the key in memory still serves
+                raise
+        signer, until_ms = cached.get(root_sha256, (None, 0))
+        if signer is not None and now_ms >= until_ms:
+            raise Unavailable(f"nothing can be signed, because the worker certificate has expired: {expiry.WORKER.fix}")
+        return signer
 
     return Signing(signer_for)
 
 
-def _worker_signers(folder: KeyFolder, *, now_ms: int) -> dict[str, IntentSigner]:
-    signers: dict[str, IntentSigner] = {}
-    last_error: Refused | None = None
+def _worker_signers(folder: KeyFolder, *, now_ms: int) -> dict[str, tuple[IntentSigner, int]]:
+    """Return each root's signer, and the time at which its chain expires."""
+    signers = {}
+    problem = "the worker key cannot sign: the command root beside it has not issued its certificate"
     for worker in authorities(folder, keyfiles.WORKER):
         for root in held_certificates(folder, keyfiles.COMMAND_ROOT):
+            if not certificates.is_issued(worker.certificate, by=root):
+                continue
             try:
                 signer = make_signer(key=worker.key, leaf=worker.certificate, root=root, now_ms=now_ms)
             except Refused as refused:
-                last_error = refused
+                kind = expiry.COMMAND_ROOT if certificates.not_after_ms(root) < now_ms else expiry.WORKER
+                problem = f"{refused.message}; if this host's clock is right, {kind.fix}"
             else:
-                signers[signer.root_sha256] = signer
-    if not signers and last_error is not None:
-        raise last_error
+                signers[signer.root_sha256] = signer, min(map(certificates.not_after_ms, (worker.certificate, root)))
+    if not signers:
+        raise refuse(Reason.INVALID_CONFIG, problem)
     return signers
 
 

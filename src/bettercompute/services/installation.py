@@ -68,9 +68,33 @@ async def publish_trust(
         for group in keys.by_purpose():
             after = rotation.adopt(after, group)
         await stored_trust.store_keys(transaction, before=before, after=after, changed_by=STARTED_BY)
+        await stored_trust.replace_certificates(transaction, _renewed(after, keys))
         return await publish(transaction, keys=keys, installation=installation, now_ms=world.clock.now_ms())
 
     return await database.retrying(work)
+
+
+async def publish_renewed(database: Database, *, keys: ServiceKeys, installation: Installation, world: World) -> None:
+    """Publish the renewed certificates of trusted keys, if there are any. The set of trusted keys stays."""
+
+    async def work(transaction: Transaction) -> None:
+        await stored_trust.lock(transaction)
+        await stored_trust.replace_certificates(transaction, _renewed(await stored_trust.keys(transaction), keys))
+        await publish(transaction, keys=keys, installation=installation, now_ms=world.clock.now_ms())
+
+    if _renewed(await stored_trust.keys(database), keys):
+        await database.retrying(work)
+
+
+def _renewed(trusted: Sequence[TrustedKey], keys: ServiceKeys) -> list[TrustedKey]:
+    """Return the keys whose certificate in the folder outlasts the stored one. Each server renews its own copy."""
+
+    def not_after_ms(key: TrustedKey) -> int:
+        return certificates.not_after_ms(certificates.load_certificate(key.public_der))
+
+    stored_ms = {key.key_sha256: not_after_ms(key) for key in trusted if key.purpose is not Purpose.JOIN_SIGNING}
+    held = [key for group in keys.by_purpose() for key in group if key.key_sha256 in stored_ms]
+    return [key for key in held if not_after_ms(key) > stored_ms[key.key_sha256]]
 
 
 async def publish(

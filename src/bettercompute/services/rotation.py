@@ -28,6 +28,7 @@ from bettercompute.pki.rotation import (
     in_stage,
 )
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.services.attestors import x509pop
 from bettercompute.services.installation import Installation, publish
 from bettercompute.services.keys import ServiceKeys, of_certificate, of_pair
 from bettercompute.store import audit
@@ -37,8 +38,6 @@ from bettercompute.store.database import Database, Transaction
 from bettercompute.store.sessions import server_time_ms
 from bettercompute.store.signing import Signing
 from bettercompute.world import World
-
-RETURN_GRACE_MS = 72 * 60 * 60 * 1000  # how long a node may rejoin with an expired certificate
 
 
 class _NodeFilter(TypedDict):
@@ -249,6 +248,7 @@ async def _blocking_nodes(
 ) -> NodesBehind:
     """Return the nodes that block a step. Nodes in `excepted` are left out; `of_excepted` returns only those."""
     node_filter: _NodeFilter = {"excepted": excepted, "of_excepted": of_excepted}
+    grace_ms = await x509pop.grace_ms(transaction)
     if step is RotationStep.SWITCH:
         prepared = in_stage(keys, purpose, KeyStage.NEXT)
         if not prepared:
@@ -256,18 +256,16 @@ async def _blocking_nodes(
         version = prepared[0].first_version
         if not rotation.waits_for_absent(purpose):
             return await stored_trust.connected_behind(transaction, version=version, **node_filter)
-        return await stored_trust.returning_behind(
-            transaction, version=version, grace_ms=RETURN_GRACE_MS, **node_filter
-        )
+        return await stored_trust.returning_behind(transaction, version=version, grace_ms=grace_ms, **node_filter)
     replaced = in_stage(keys, purpose, KeyStage.PREVIOUS)
     if not replaced or purpose is Purpose.COMMAND_ROOT:
         return NONE_BEHIND
     if purpose is Purpose.NODE_CA:
         return await stored_trust.issued_before(
-            transaction, moment_ms=_switched_at_ms(replaced), grace_ms=RETURN_GRACE_MS, **node_filter
+            transaction, moment_ms=_switched_at_ms(replaced), grace_ms=grace_ms, **node_filter
         )
     version = _current_version(keys, purpose)
-    return await stored_trust.returning_behind(transaction, version=version, grace_ms=RETURN_GRACE_MS, **node_filter)
+    return await stored_trust.returning_behind(transaction, version=version, grace_ms=grace_ms, **node_filter)
 
 
 def _current_version(keys: Sequence[TrustedKey], purpose: Purpose) -> int:

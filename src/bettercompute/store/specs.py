@@ -191,6 +191,12 @@ async def unsigned(queries: Queries, *, since_ms: int, page_size: int) -> list[s
     return [row["node_id"] for row in rows]
 
 
+async def signatures(queries: Queries, *, after: str, page_size: int) -> list[tuple[str, bytes, int]]:
+    """Return the node id, the signature and the time of each current spec that is signed, by node id."""
+    rows = await queries.fetch("specs.signatures", after=after, page_size=page_size)
+    return [(row["node_id"], row["spec_signature"], row["signed_at_ms"]) for row in rows]
+
+
 def _generations(row: Row) -> NodeGenerations:
     return NodeGenerations(
         generation=row["spec_generation"],

@@ -118,6 +118,14 @@ async def store_keys(
     return bool(changed)
 
 
+async def replace_certificates(transaction: Transaction, renewed: Sequence[TrustedKey]) -> None:
+    """Store the new certificates of known keys. The caller holds `lock`."""
+    for key in renewed:
+        await transaction.execute(
+            "trust.replace_certificate", purpose=str(key.purpose), key_sha256=key.key_sha256, public_der=key.public_der
+        )
+
+
 async def connected_behind(
     queries: Queries, *, version: int, excepted: Sequence[str] = (), of_excepted: bool = False
 ) -> NodesBehind:

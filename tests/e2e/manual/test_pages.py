@@ -790,6 +790,14 @@ def test_upgrade_bcd(page):
     page.run("upgrade 0.9.1", exits=(1,))
 
 
+@plays("certificates.md", commands=2)
+def test_certificates(page):
+    stack = page.start_stack()
+    page.start_node("box-1")
+    page.play()
+    stack.run("run", "inventory.refresh", "--node", "box-1")
+
+
 @plays("rotation.md", commands=14)
 def test_rotation(page):
     stack = page.start_stack()

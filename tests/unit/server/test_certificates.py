@@ -17,8 +17,8 @@ from bettercompute.pki import certificates
 from bettercompute.pki.certificates import names_of
 from bettercompute.pki.keyfiles import KeyFolder
 from bettercompute.server.app import ServerRole, control_plane
+from bettercompute.server.certificate_renewal import CertificateRenewalController
 from bettercompute.server.config import validate
-from bettercompute.server.gateway_renewal import GatewayRenewalController
 from bettercompute.server.web_tls import configured_tls
 from bettercompute.services import pki_setup
 from bettercompute.system import system_world
@@ -111,7 +111,7 @@ def test_a_pair_that_cannot_be_used_is_refused_with_the_cause(tmp_path):
 async def test_the_gateway_s_certificate_is_renewed_at_two_thirds_of_its_life(tmp_path, day, renews):
     folder = key_folder(tmp_path / "pki")
     before, world = serial(folder), on_day(day)
-    await GatewayRenewalController(folder, world=world).reconcile()
+    await CertificateRenewalController(folder, world=world).reconcile()
     assert (serial(folder) != before) == renews
     assert names_of(folder.certificate("gateway")) == NAMES
     if renews:
@@ -123,7 +123,7 @@ async def test_the_gateway_s_certificate_is_renewed_at_two_thirds_of_its_life(tm
 async def test_a_certificate_from_a_clock_that_was_ahead_is_replaced(tmp_path):
     folder = key_folder(tmp_path / "pki")
     for day in (400, 0):
-        await GatewayRenewalController(folder, world=on_day(day)).reconcile()
+        await CertificateRenewalController(folder, world=on_day(day)).reconcile()
     assert certificates.not_before_ms(folder.certificate("gateway")) < WORLD.clock.now_ms()
 
 
@@ -131,7 +131,7 @@ async def test_of_several_renewers_one_writes_and_none_without_the_ca_s_key(tmp_
     folder, written = key_folder(tmp_path / "pki"), []
     write = folder.write_list
     monkeypatch.setattr(folder, "write_list", lambda name, pem: (write(name, pem), written.append(name)))
-    await asyncio.gather(*(GatewayRenewalController(folder, world=on_day(61)).reconcile() for _ in range(6)))
+    await asyncio.gather(*(CertificateRenewalController(folder, world=on_day(61)).reconcile() for _ in range(6)))
     folder.remove("serving-ca.key")
-    await GatewayRenewalController(folder, world=on_day(200)).reconcile()
+    await CertificateRenewalController(folder, world=on_day(200)).reconcile()
     assert written == ["gateway"]

@@ -8,15 +8,17 @@ from collections.abc import Callable
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from bettercompute.controllers.retention import RetentionController
 from bettercompute.errors import Refused
 from bettercompute.pki import certificates
 from bettercompute.pki.identity import NodeIdentity
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, Status
 from bettercompute.services.join import JoinService
-from bettercompute.store import audit, nodes
+from bettercompute.store import audit, nodes, uptime
 from bettercompute.store import certificates as stored_certificates
 from bettercompute.testing import postgres
+from tests.contract.gateway import seed
 from tests.unit.services.joining import INSTALLATION, Node, Plane, make_plane
 
 NOW_MS = 1_900_000_000_000
@@ -97,6 +99,55 @@ async def test_how_old_a_certificate_may_be(plane, late_ms, good):
         await rejoin(plane, request, following)
     else:
         await refused(plane, request, Reason.CERTIFICATE_EXPIRED, "limit .* 72 h: join again with a new token")
+
+
+async def was_up(plane, *periods_h):
+    for since_h, until_h in periods_h:
+        values = (NOW_MS + since_h * HOUR_MS, NOW_MS + until_h * HOUR_MS)
+        await plane.database.query("INSERT INTO uptime VALUES (at_ms($1), at_ms($2))", *values)
+
+
+@pytest.mark.parametrize(
+    ("periods_h", "good"),
+    [
+        ([(0, 1)], True),  # the node is faster than the first record after a start or a restore
+        ([(0, 1), (729, 801)], True),
+        ([(0, 1), (727, 801)], False),
+        ([(0, 97)], False),  # its grace was over before the outage
+        ([(0, 54), (300, 330), (789, 801)], True),
+        ([(0, 54), (300, 330), (787, 801)], False),
+        ([(0, 1), (740, 801), (750, 790), (900, 1000)], True),  # records of a wrong clock
+    ],
+)
+async def test_only_uptime_counts_against_the_grace(plane, periods_h, good):
+    node, following, now_ms = Node(), Node(), NOW_MS + 800 * HOUR_MS
+    body = await plane.joined(node, node_id="n1")
+    await was_up(plane, *periods_h)
+    await postgres.freeze_clock(plane.database, now_ms=now_ms)
+    request = node.rejoin_request(body, next_node=following, client_time_ms=now_ms)
+    if good:
+        await rejoin(plane, request, following)
+    else:
+        await refused(plane, request, Reason.CERTIFICATE_EXPIRED, "not counting outages")
+
+
+async def test_a_revocation_outlasts_an_outage(plane):
+    node, now_ms = Node(), NOW_MS + 800 * HOUR_MS
+    body = await plane.joined(node, node_id="n1")
+    await plane.database.query("UPDATE node_certs SET revoked_at = compute_now(), revocation_reason = 'stolen'")
+    await was_up(plane, (0, 1))
+    await postgres.freeze_clock(plane.database, now_ms=now_ms)
+    await RetentionController(plane.database).reconcile()
+    await refused(plane, node.rejoin_request(body, next_node=Node(), client_time_ms=now_ms), Reason.REVOKED, "stolen")
+
+
+async def test_uptime_is_recorded_while_a_gateway_is_live(plane):
+    await seed.add_lease(plane.database, left_s=3600)
+    for minute in (0, 1, 4, 30, 61):
+        await postgres.freeze_clock(plane.database, now_ms=NOW_MS + minute * 60_000)
+        await uptime.record(plane.database)
+    rows = await plane.database.query("SELECT to_ms(since), to_ms(until) FROM uptime ORDER BY since")
+    assert [[(at_ms - NOW_MS) // 60_000 for at_ms in row] for row in rows] == [[0, 9], [30, 35]]
 
 
 async def test_one_that_is_still_good_is_renewed_and_not_joined_anew(plane):

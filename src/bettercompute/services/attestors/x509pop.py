@@ -2,8 +2,9 @@
 
 The proof covers the new certificate request, the node id and the time. It is accepted once, within 60 s of the
 database's time. The certificate must belong to the node's current identity, and must be neither revoked nor superseded.
-It may be at most 72 h past its expiry, because an older key may have changed hands. A certificate that is still valid
-is refused and must be renewed instead, so that a gateway cannot force one re-join after another.
+It may be at most 72 h past its expiry, because an older key may have changed hands. Outages of the control plane do not
+count, since no node could renew then. A certificate that is still valid is refused and must be renewed instead, so that
+a gateway cannot force one re-join after another.
 
 A repeated request gets the same certificate, or a new one for the same key if the first expired unused. So a node that
 crashed before it stored the answer is not locked out. See docs/install/joining.md, "Renewal and return".
@@ -24,8 +25,9 @@ from bettercompute.services import certificate_lookup
 from bettercompute.services.attestors.port import Grant, JoinContext
 from bettercompute.services.issuing import REASON_REJOINED, IssuedIdentity, Issuer, Request, issued_before
 from bettercompute.store import certificates as stored_certificates
+from bettercompute.store import uptime
 from bettercompute.store.certificates import StoredCertificate
-from bettercompute.store.database import Transaction
+from bettercompute.store.database import Queries, Transaction
 
 NAME = "x509pop"
 # How long after its expiry a certificate still allows a re-join.
@@ -33,6 +35,11 @@ EXPIRED_MAX_MS = 72 * 3_600_000
 # How long before the expiry a re-join is accepted, to allow for clock skew. More would let a gateway force re-joins.
 EARLY_MS = 60_000
 _NEW_TOKEN = "join again with a new token"  # noqa: S105 - a hint, not a secret
+
+
+async def grace_ms(queries: Queries) -> int:
+    """Return how long ago a certificate may have expired for a re-join now."""
+    return await uptime.with_outages_ms(queries, EXPIRED_MAX_MS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +56,7 @@ class X509PopClaim:
 
     async def redeem(self, transaction: Transaction, context: JoinContext) -> Grant | IssuedIdentity:
         """Let the node rejoin, or refuse. Takes the same lock as Hello, Renew and revocation."""
-        self._check_times(context.now_ms)
+        await self._check_times(transaction, context.now_ms)
         found = await certificate_lookup.look_up(transaction, self.shown)
         node_id, generation = found.node.node_id, found.node.identity_generation
         certificate = found.certificate
@@ -74,7 +81,7 @@ class X509PopClaim:
             attestation_key_sha256=self.shown.identity.attestation_key_sha256,
         )
 
-    def _check_times(self, now_ms: int) -> None:
+    async def _check_times(self, transaction: Transaction, now_ms: int) -> None:
         possession.check_clock_skew(self.client_time_ms, now_ms=now_ms)
         if now_ms < self.shown.not_after_ms - EARLY_MS:
             raise refuse(
@@ -82,11 +89,12 @@ class X509PopClaim:
                 f"certificate {self.shown.serial} of node {self.shown.identity.node_id} is still valid: connect with "
                 "it, and renew it",
             )
-        if now_ms > self.shown.not_after_ms + EXPIRED_MAX_MS:
+        if now_ms > self.shown.not_after_ms + await grace_ms(transaction):
             hours = (now_ms - self.shown.not_after_ms) // 3_600_000
             raise self._refused(
                 Reason.CERTIFICATE_EXPIRED,
-                f"expired {hours} h ago, and the limit for rejoining with it is {EXPIRED_MAX_MS // 3_600_000} h",
+                f"expired {hours} h ago, and the limit for rejoining with it, not counting outages of the control "
+                f"plane, is {EXPIRED_MAX_MS // 3_600_000} h",
             )
 
     def _check_newest(self, certificate: StoredCertificate, *, identity_generation: int) -> None:

@@ -83,7 +83,7 @@ class DoctorContext:
     dsn: str
     world: World
     authorities: Callable[[], Mapping[str, x509.Certificate]]
-    """Returns the issuing and signing certificates that are on disk now, by file name."""
+    """Returns the certificates that are on disk now, by their names in `pki.expiry`."""
     disk: Callable[[], DiskSpace]
     """Returns the total and free space of the file system that holds this process's state."""
     gateway_urls: tuple[str, ...] = ()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from bettercompute import telemetry
-from bettercompute.services.attestors.x509pop import EXPIRED_MAX_MS
+from bettercompute.services.attestors.x509pop import grace_ms
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
 from bettercompute.store import doctor, rollouts
 from bettercompute.store.doctor import AffectedNode
@@ -56,7 +56,7 @@ def evaluate_certificates(expiring: Sequence[AffectedNode]) -> Finding:
 
 async def check_rejoin(context: DoctorContext) -> Finding:
     """Whether offline nodes can still rejoin by themselves."""
-    return evaluate_rejoin(await doctor.locked_out(context.database, comes_back_ms=EXPIRED_MAX_MS))
+    return evaluate_rejoin(await doctor.locked_out(context.database, comes_back_ms=await grace_ms(context.database)))
 
 
 def evaluate_rejoin(locked_out: Sequence[AffectedNode]) -> Finding:

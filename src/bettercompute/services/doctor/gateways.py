@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from bettercompute.pki import expiry
 from bettercompute.protocol.addresses import GATEWAY_LIST_MAX, is_named
 from bettercompute.services.doctor.dates import evaluate_lifetime
 from bettercompute.services.doctor.finding import DoctorContext, Finding, Level, count_of, failed, ok, warning
@@ -98,8 +99,7 @@ def evaluate_certificates(gateways: Sequence[GatewayHealth]) -> Finding:
         f"the serving certificate of {first.name}",
         left_ms=first.serving_left_ms or 0,
         life_ms=SERVING_LIFE_MS,
-        cure="a gateway renews it only if its key folder is writable and has serving-ca.key. Where that key is, run "
-        "`better-compute pki issue-gateway --san NAME --out DIR`, then copy DIR there: no restart is needed",
+        cure=f"{expiry.GATEWAY.fix}: no restart is needed",
     )
 
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from bettercompute.pki import certificates, trust
+from bettercompute.pki import certificates, expiry, trust
 from bettercompute.pki.quorum import ApproverSet
 from bettercompute.services.doctor.dates import evaluate_lifetime
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
+from bettercompute.services.keys import NEXT_SUFFIX
 from bettercompute.store import doctor
 from bettercompute.store import trust as stored_trust
 from bettercompute.store.doctor import AffectedNode
@@ -19,7 +20,7 @@ ROTATE = "rotate it: docs/operate/rotation.md has the steps for each key"
 
 
 async def check_authorities(context: DoctorContext) -> Finding:
-    """Whether the CAs, the command root and the worker certificate are valid for long enough."""
+    """Whether the CAs, the worker certificate and configured ones like the API's are valid for long enough."""
     now_ms = context.world.clock.now_ms()
     return evaluate_authorities(
         {
@@ -33,14 +34,19 @@ async def check_authorities(context: DoctorContext) -> Finding:
 
 
 def evaluate_authorities(lifetimes: Mapping[str, tuple[int, int]]) -> Finding:
-    """Judge each certificate by its remaining and its total lifetime, in ms. Report the worst."""
+    """Judge each certificate by its remaining and its total lifetime, in ms. Report the worst that expires first."""
     findings = [
-        evaluate_lifetime(name, left_ms=left_ms, life_ms=life_ms, cure=ROTATE)
-        for name, (left_ms, life_ms) in lifetimes.items()
+        evaluate_lifetime(name, left_ms=left_ms, life_ms=life_ms, cure=_fix(name))
+        for name, (left_ms, life_ms) in sorted(lifetimes.items(), key=lambda item: item[1])
     ]
     return max(
         findings, key=lambda finding: finding.level, default=ok("this process holds no CA or signing certificate")
     )
+
+
+def _fix(name: str) -> str:
+    kind = expiry.BY_NAME.get(name.removesuffix(NEXT_SUFFIX))
+    return ROTATE if kind is None else kind.fix
 
 
 async def check_trust_version(context: DoctorContext) -> Finding:

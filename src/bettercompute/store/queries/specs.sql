@@ -95,3 +95,10 @@ SELECT n.node_id FROM nodes n
 WHERE n.spec_updated_at >= at_ms(:since_ms::bigint) AND n.spec_signature IS NULL AND n.spec_generation > 0
 ORDER BY n.spec_updated_at, n.node_id
 LIMIT :page_size;
+
+-- name: specs.signatures
+-- other: read once by the node_spec controller, which looks for specs that an expired certificate has signed
+SELECT n.node_id, n.spec_signature, to_ms(n.spec_updated_at) AS signed_at_ms FROM nodes n
+WHERE n.node_id > :after AND n.spec_signature IS NOT NULL
+ORDER BY n.node_id
+LIMIT :page_size;

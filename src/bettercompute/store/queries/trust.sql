@@ -37,6 +37,10 @@ VALUES (:purpose, :key_sha256, :public_der, :companion_der, :stage, :first_versi
 ON CONFLICT (purpose, key_sha256) DO UPDATE
 SET stage = excluded.stage, changed_at = compute_now(), changed_by = excluded.changed_by;
 
+-- name: trust.replace_certificate
+-- other: a renewal; under trust.lock
+UPDATE trust_keys SET public_der = :public_der WHERE purpose = :purpose AND key_sha256 = :key_sha256;
+
 -- name: trust.listed_since
 -- other: records the keys that this bundle version lists for the first time
 UPDATE trust_keys SET first_version = :version

@@ -1,0 +1,30 @@
+"""The periodic work of a process that runs JoinService. A worker cannot do it, because it may lack the keys."""
+
+from __future__ import annotations
+
+from bettercompute.server.joining import JoinParts
+from bettercompute.services.installation import publish_renewed
+from bettercompute.store import uptime
+from bettercompute.world import World
+
+__all__: list[str] = []
+
+
+class JoinUpkeepController:
+    """Records that nodes can renew their certificates, and sends them the command root once it is renewed."""
+
+    name = "join-upkeep"
+    interval_ms = uptime.RECORD_EVERY_MS
+
+    def __init__(self, joining: JoinParts, *, world: World) -> None:
+        self._joining = joining
+        self._world = world
+
+    async def reconcile(self) -> bool:
+        """Run once."""
+        joining = self._joining
+        await uptime.record(joining.database)
+        await publish_renewed(
+            joining.database, keys=joining.keys.read(), installation=joining.installation, world=self._world
+        )
+        return False

@@ -1,0 +1,35 @@
+"""When the control plane was up, so that its outages do not count against nodes.
+
+Uptime is recorded, not outages. So a crash, and the time between a backup and its restore, are outages without anybody
+marking them. The time before the first record counts as uptime.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from bettercompute.store.database import Queries
+
+__all__: list[str] = []
+
+RECORD_EVERY_MS: Final = 60_000
+# Long enough that a restart begins no new period.
+_RECORD_LASTS_MS: Final = 5 * RECORD_EVERY_MS
+
+
+async def record(queries: Queries) -> None:
+    """Record that the caller renews nodes' certificates. It counts only while a gateway admits nodes."""
+    await queries.execute("uptime.record", lasts_ms=_RECORD_LASTS_MS)
+
+
+async def with_outages_ms(queries: Queries, uptime_ms: int) -> int:
+    """Return how long ago the last `uptime_ms` of uptime began."""
+    ago_ms, left_ms = 0, uptime_ms
+    for period in await queries.fetch("uptime.periods"):
+        # Periods overlap or lie in the future if a clock was wrong.
+        ago_ms = max(ago_ms, period["ended_ms_ago"])
+        length_ms = max(0, period["began_ms_ago"] - ago_ms)
+        if length_ms >= left_ms:
+            break
+        ago_ms, left_ms = ago_ms + length_ms, left_ms - length_ms
+    return ago_ms + left_ms
