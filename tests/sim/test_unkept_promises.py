@@ -18,6 +18,7 @@ from bettercompute.gateway.lease_row import LeaseRow
 from bettercompute.session import node_locks
 from bettercompute.session.node import authority, clock
 from bettercompute.testing.sim import scenario as scenarios
+from bettercompute.testing.sim.postgres import SimulatedServer
 from bettercompute.testing.sim.scenario import FaultPlan, Fleet, Phases, Scenario, Work
 from tests.sim import totals
 from tests.sim.conftest import Run, until_noticed
@@ -41,6 +42,7 @@ def about(*kinds: str, every_s: float, for_s: tuple[float, float] = (5, 20), fau
 
 def promotions_unnoticed(patch: Patch) -> Scenario:
     patch.setattr(LeaseRow, "_same_database", lambda _row, _timeline: True)
+    patch.setattr(SimulatedServer, "notice_lost_tail", lambda _server: None)
     return about("database-failover", every_s=20, for_s=(0.2, 2))
 
 
