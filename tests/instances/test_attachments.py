@@ -202,7 +202,7 @@ CASES = {
             "delete": "only quota bill",
             "transfer": "refused: --leave backend",
             "restore": "only spec",
-            "restore_after_migration": "only spec quota bill, copied",
+            "restore_after_migration": "kept, copied",
             "suspension": "kept",
             "quota": "refused: the quota networks",
         },
@@ -238,8 +238,7 @@ CASES = {
             "delete": "gone",
             "transfer": "kept",
             "restore": "kept",
-            # The copy holds the lease until an admin deletes it, as the new host's condition requests.
-            "restore_after_migration": "only spec quota bill, copied",
+            "restore_after_migration": "kept, copied",
             "suspension": "kept",
             "quota": "refused: the quota addresses",
         },

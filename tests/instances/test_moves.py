@@ -10,6 +10,7 @@ from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.errors import Unavailable
 from bettercompute.server.config import InstancesSection
 from bettercompute.services.instances import moves
+from bettercompute.store import capacity
 from bettercompute.store import instance_workflows as stored_workflows
 from tests.e2e.in_process import in_process_site as in_process_site  # noqa: PLC0414 - a fixture
 from tests.event_payloads import documented_events as documented_events  # noqa: PLC0414 - a fixture
@@ -247,9 +248,12 @@ async def test_a_drain_says_what_it_costs_and_moves_one_instance_after_another_u
     assert len(await moving.database.query("SELECT FROM audit_log WHERE action = 'capacity.drain'")) == 2
 
 
-async def test_a_restored_move_gives_up_a_reservation_that_was_sold_again(moving):
+@pytest.mark.parametrize("resource", ["root_disk_bytes", pytest.param("memory_bytes", marks=pytest.mark.long)])
+async def test_a_restored_move_gives_up_a_reservation_that_was_sold_again(moving, resource):
     await moving.add_hosts("h1", "h2")
-    web = await moving.create("web", node_id="h1", memory_bytes=40 * GIB)
+    [host] = await capacity.hosts(moving.database, node_ids=["h2"])
+    most = {resource: getattr(host.free, resource.removeprefix("root_")) // GIB * 2 // 3 * GIB}
+    web = await moving.create("web", node_id="h1", **most)
     moving.held_at = "stopping"
     await moving.move(web)
     await moving.in_phase(web, "stopping")
@@ -258,7 +262,7 @@ async def test_a_restored_move_gives_up_a_reservation_that_was_sold_again(moving
     await moving.ask("POST", "instances/web/move/cancel")
     moving.held_at = None
     await moving.ends(web, "cancelled", "starting")
-    big = await moving.create("big", node_id="h2", memory_bytes=40 * GIB)
+    big = await moving.create("big", node_id="h2", **most)
 
     await put_back(finish=True)
     await moving.ask("POST", "recovery/resume", {"kind": "move", "id": None})
@@ -291,6 +295,8 @@ async def test_a_restored_move_catches_up_with_a_switch_that_the_old_host_has_mi
 
     await put_back(finish=True)
     await moving.ask("POST", "recovery/resume", {"kind": "move", "id": None})
+    await until(lambda: moving.problem("h2"))
+    assert "too late to cancel" in (await moving.send("POST", "instances/web/move/cancel")).text
     moving.site.nodes[old_host].start()
     again = await moving.ends(web, "succeeded", "stopped")
     assert (again["allocation_id"], moving.disks(again)[""]) == (moved["allocation_id"], b"boot\nboot\norders\n")

@@ -422,19 +422,8 @@ async def test_a_restored_database_starts_no_second_copy_of_a_vm_that_has_failed
     await storage.database.query("UPDATE nodes SET state = 'disconnected' WHERE node_id = 'h1'")
     assert await fences.due(storage.database, offline_ms=0) == []
     await scan(storage)
-
-    async def waits():
-        return (await fence_is(storage, state="fenced"))["instances"]
-
-    assert (await until(waits))[0]["node_id"] is None
+    assert (await leaves(storage, web))["allocation_id"] == moved["allocation_id"]
     assert storage.write(moved, b"after\n") == "acknowledged"
-
-    async def is_taken():
-        path = f"instances/{web['instance_id']}/repair"
-        return (await storage.send("POST", path, {"node_id": moved["node_id"]})).is_success
-
-    await until(is_taken)
-    assert (await storage.becomes(web, "running"))["allocation_id"] == moved["allocation_id"]
     assert storage.content(moved).endswith(b"boot\nbefore\nboot\nafter\n")
 
 
@@ -489,9 +478,9 @@ async def test_deleting_what_a_restored_database_has_of_a_vm_that_has_failed_ove
     await storage.kill("h1")
     moved = await leaves(storage, web)
     await put_back(finish=True)
+    await storage.ask("DELETE", f"instances/{web['instance_id']}")
     await scan(storage)
     await storage.bring_back("h1")
-    await storage.ask("DELETE", f"instances/{web['instance_id']}")
     await storage.becomes(web, "deleted")
     assert [row["deleted"] for row in await storage.database.query("SELECT deleted FROM pool_disks")] == [False]
     assert storage.write(moved, b"after\n") == "acknowledged"

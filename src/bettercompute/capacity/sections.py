@@ -6,7 +6,7 @@ The newer entry wins on both sides, so a restored database undoes nothing. See d
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from typing import Final
 
@@ -37,6 +37,8 @@ class Held:
     entry: messages.InstanceSpec
     node_id: str
     ended: bool
+    awaits_host: bool = False
+    """Its host has reported that it has left, so another allocation may claim it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +74,7 @@ class Reading:
     departed: tuple[str, ...] = ()
     """Instances whose allocations have passed to others, by a move or repair that a restored database has forgotten.
 
-    Their rows go, so that their new hosts can bring them back.
+    Their new hosts may claim them from now on.
     """
 
 
@@ -101,12 +103,12 @@ def read_report(
     `is_restored` takes a host's word for a transfer to another owner, or for a change of address.
     """
     statuses = list({status.allocation_id: status for status in statuses}.values())
-    own = {row.entry.allocation_id: row for row in held.values() if row.node_id == node_id}
+    own = {row.entry.allocation_id: row for row in held.values() if row.node_id == node_id and not row.awaits_host}
     live = {row.entry.allocation_id: row.entry for row in own.values() if not row.ended}
     learned = {key: Learned(entry=entry) for key, entry in live.items()}
     used = weight(entries_bytes=sum(entry.ByteSize() for entry in live.values()), count=len(live))
     known = dict(held)
-    elsewhere = {row.entry.allocation_id for row in held.values() if row.node_id != node_id}
+    elsewhere = {row.entry.allocation_id for row in held.values()} - own.keys()
     refused, departed, complete = [], [], True
     # Known allocations come first: an instance may have left one of them for another on the same host.
     for status in sorted(statuses, key=lambda status: status.allocation_id not in own):
@@ -121,6 +123,7 @@ def read_report(
             own_secrets = secret_prefix.format(status.instance_id)
             entry = _winner(status, row, now_ms=now_ms, secret_prefix=own_secrets, is_restored=is_restored)
             if entry is not None and entry is not live.get(key):
+                _check_arrival(entry, known.get(entry.instance_id), is_restored=is_restored)
                 before = live[key].ByteSize() if key in live else -_STATUS_BYTES
                 if used + entry.ByteSize() - before > HOST_BYTES_MAX + _SLACK_BYTES:
                     raise _refuse("the host has more instances than its spec can hold")
@@ -132,7 +135,8 @@ def read_report(
         if entry is not None:
             learned[key] = _learn(entry, status, adopted=entry is not live.get(key))
             if row is not None and entry.instance_id != row.entry.instance_id:
-                departed.append(known.pop(row.entry.instance_id).entry.instance_id)
+                departed.append(row.entry.instance_id)
+                known[row.entry.instance_id] = replace(row, awaits_host=True)
             known[entry.instance_id] = Held(entry=entry, node_id=node_id, ended=False)
         if (entry is None and row is None) or (entry is not None and status.changed_at_ms > entry.changed_at_ms):
             # The host knows more, and sends its entry once it has the spec that the rows make.
@@ -147,7 +151,7 @@ def read_report(
 
 def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_id: str) -> None:
     """Refuse a status whose instance has another allocation. Only that one's host, or a person, can take it away."""
-    if row is not None and row.entry.allocation_id != status.allocation_id:
+    if row is not None and row.entry.allocation_id != status.allocation_id and not row.awaits_host:
         fix = f"`better-compute instances repair {row.entry.instance_id} --node {node_id}` takes this one"
         # No row stands for this copy, so nothing else would tell that its host answers for these.
         if status.spec.floating_addresses and floating.are_valid(status.spec):
@@ -157,6 +161,14 @@ def _check_unclaimed(row: Held | None, status: messages.InstanceStatus, *, node_
             f"it is {row.entry.name}, which the database has on node {row.node_id}; if that has forgotten a move or "
             f"repair, and that node does not report or you have deleted the instance there, {fix}"
         )
+
+
+def _check_arrival(entry: messages.InstanceSpec, row: Held | None, *, is_restored: bool) -> None:
+    """Refuse an entry that would take over the row of an instance that it is not. A recovery changes the address."""
+    if row is not None and row.awaits_host:
+        _check_identity(entry, row.entry, has_passed=True, is_restored=is_restored)
+        if entry.name != row.entry.name and entry.state != messages.INSTANCE_STATE_DELETED:
+            raise _refuse("its entry has another name")
 
 
 def _winner(

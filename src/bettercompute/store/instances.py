@@ -14,7 +14,7 @@ from bettercompute.billing.meters import holding_of
 from bettercompute.billing.quotas import Holding
 from bettercompute.capacity import hardware, labels, snapshots
 from bettercompute.capacity.sections import Learned, weight
-from bettercompute.capacity.states import State, settled, state_in
+from bettercompute.capacity.states import HOST_UNKNOWN, State, settled, state_in
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol import messages
 from bettercompute.store import transfers
@@ -91,6 +91,11 @@ class Instance:
     """Its host has not reported since the database was restored."""
 
     @property
+    def awaits_host(self) -> bool:
+        """Whether it has left `node_id` for a host that a restored database does not know yet."""
+        return self.given_up and self.state is State.LOST and self.reason == HOST_UNKNOWN
+
+    @property
     def steady_state(self) -> State:
         """Return its state, in which a change that restarts nothing is no start and no stop."""
         return self.state if self.steady_since_ms is None else settled(self.state)
@@ -140,6 +145,8 @@ class Host:
     cpu_model: str = ""
     reported_at_ms: int = 0
     """The time of the last report that was taken into the rows."""
+    unreported_after_ms: int | None = None
+    """The time of its last report before a restore. None: the rows account for all of a later one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -394,6 +401,7 @@ async def host(queries: Queries, node_id: str, *, condition: str) -> Host | None
         cpu_model=row["cpu_model"],
         now_ms=row["now_ms"],
         reported_at_ms=row["reported_at_ms"],
+        unreported_after_ms=row["unreported_after_ms"],
     )
 
 

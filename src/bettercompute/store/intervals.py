@@ -121,6 +121,11 @@ async def doubt(transaction: Transaction, adopted: Adopted) -> None:
     await transaction.execute("intervals.doubt", **adopted._asdict())
 
 
+async def withdraw_doubt(transaction: Transaction, resource_id: str) -> None:
+    """Remove an open doubt that only asks whether a resource still exists."""
+    await transaction.execute("intervals.withdraw_doubt", resource_id=resource_id)
+
+
 async def doubts(queries: Queries, resource_ids: Collection[str]) -> defaultdict[str, list[Doubt]]:
     """Return all doubts that there have been about these resources."""
     found = defaultdict(list)

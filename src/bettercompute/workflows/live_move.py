@@ -108,6 +108,14 @@ def next_step(facts: Facts, words: Words) -> Step:
     # Until a host has reported, the rows may be those of a restored database. A new entry would overrule both hosts.
     if not (facts.cancelled_by or any(side.is_present or side.is_lost for side in (facts.source, facts.target))):
         return None
+    step = _step_in_phase(facts, words)
+    # Either host may know that the guest has gone after all: by a cold migration, or when the old one was lost.
+    awaits_target = facts.target.is_outdated and not (facts.target.is_lost or facts.is_target_off)
+    may_overrule = not isinstance(step, Switch | Clean | LeaveOld | Undecided)
+    return None if may_overrule and (facts.source.is_outdated or awaits_target) else step
+
+
+def _step_in_phase(facts: Facts, words: Words) -> Step:
     if facts.phase is Phase.PREPARING:
         return _preparing(facts)
     if words.has_given_up:
@@ -182,6 +190,9 @@ def _trouble(facts: Facts) -> Withdraw | None:
         return Withdraw(facts.verdict.reason, facts.verdict.message)
     if target.is_lost or target.away_ms > _TARGET_AWAY_MS_MAX:
         return Withdraw("host-away", f"the new host {target.node_id} went offline")
+    if target.is_oversold and target.is_present:
+        refusal = move.oversold(target)
+        return Withdraw(refusal.reason, refusal.message)
     if source.state in (State.STOPPING, State.STOPPED):
         return Withdraw(CANCELLED, "the instance was stopped")
     for side in (source, target):

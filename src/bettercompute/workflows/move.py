@@ -81,7 +81,9 @@ class Side:
     is_fenced: bool = False
     """Ceph refuses the host, so this allocation writes no more. It implies `is_lost`."""
     is_oversold: bool = False
-    """More of its memory is sold than it has. A restored database may bring back a reservation that was sold again."""
+    """More is sold than it has. A restored database may bring back a reservation that was sold again."""
+    is_outdated: bool = False
+    """The database was restored, and has not learnt from the host what became of this allocation."""
 
     @property
     def is_declared_lost(self) -> bool:
@@ -114,6 +116,11 @@ class Facts:
     has_keys: bool = False
     """The new host's keys to those disks exist."""
     preparing_ms: int = 0
+
+    @property
+    def is_target_off(self) -> bool:
+        """Whether a fence or a person vouches that the new host runs nothing."""
+        return self.target.is_fenced or (self.host_is_off and not self.shares_disks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,15 +199,28 @@ def next_step(facts: Facts) -> Step:
         return Abandon(CANCELLED, "the instance was deleted", keep=False)
     if isinstance(facts.verdict, Wait) and facts.verdict.reason == RESTORED:
         return None
-    if phase is Phase.PREPARING:
-        return preparing(facts)
-    if phase is Phase.RETURNING:
-        return _returning(facts)
-    if phase is Phase.STARTING:
-        return _starting(facts)
-    if facts.is_switch_forgotten and facts.source.is_present and facts.source.state is State.STOPPED:
-        return Switch(is_repeated=True)  # the old host never heard of it, and turning back would start a second guest
-    return _trouble(facts) or _before_switch(facts)
+    if facts.is_switch_forgotten:  # turning back would start a second guest, from a stale disk
+        source = facts.source
+        is_off = source.is_lost or (source.is_present and source.state in (State.STOPPED, State.LOST))
+        return Switch(is_repeated=True) if is_off and not source.is_outdated else None
+    step = _step_in_phase(facts)
+    # The rows may lack a switch, and any new entry would overrule the host that knows of it.
+    if facts.target.is_outdated and not facts.is_target_off and phase is not Phase.RETURNING:
+        is_silent = facts.target.is_lost or facts.target.away_ms > 0
+        return AskIfOff() if is_silent and isinstance(step, TurnBack | Abandon) else None
+    return None if facts.source.is_outdated and not isinstance(step, Clean) else step
+
+
+def _step_in_phase(facts: Facts) -> Step:
+    match facts.phase:
+        case Phase.PREPARING:
+            return preparing(facts)
+        case Phase.RETURNING:
+            return _returning(facts)
+        case Phase.STARTING:
+            return _starting(facts)
+        case _:
+            return _trouble(facts) or _before_switch(facts)
 
 
 def preparing(facts: Facts) -> Proceed | Abandon | None:
@@ -224,6 +244,12 @@ def fenced(side: Side) -> Abandon:
     return Abandon(FENCED, f"{side.node_id} was fenced, so the VM boots on another host", keep=False)
 
 
+def oversold(target: Side) -> TurnBack:
+    """Return the end of a migration whose reservation was sold again."""
+    problem = f"more is sold on the new host {target.node_id} than it has"
+    return TurnBack("no-room", f"{problem}: see `better-compute capacity show {target.node_id}`")
+
+
 def _trouble(facts: Facts) -> TurnBack | None:
     source, target = facts.source, facts.target
     if facts.cancelled_by:
@@ -240,8 +266,7 @@ def _trouble(facts: Facts) -> TurnBack | None:
     if target.is_lost or target.away_ms > _TARGET_AWAY_MS_MAX:
         return TurnBack("host-away", f"the new host {target.node_id} went offline")
     if target.is_oversold and target.is_present and not (is_gone or source.state is State.LOST):
-        problem = f"more memory is sold on the new host {target.node_id} than it has"
-        return TurnBack("no-room", f"{problem}: see `better-compute capacity show {target.node_id}`")
+        return oversold(target)
     if facts.phase is not Phase.ARRIVING:
         # A guest that has failed before the move has touched it may well run on another host.
         has_failed = source.state is State.LOST or (source.state is State.FAILED and facts.phase is not Phase.PREPARING)
@@ -274,6 +299,8 @@ def _starting(facts: Facts) -> Step:
     has_started = is_paused(target.state, reason=target.reason) or target.state in (State.RUNNING, State.OFF)
     if (has_started or target.state is State.STOPPED) and target.is_present:
         return Clean()
+    if has_started and not (target.away_ms or facts.is_target_off):
+        return None  # it is too late to cancel, although the rest of that host's report is not accepted yet
     if target.state in (State.FAILED, State.LOST) and (target.is_present or target.is_lost):
         step = _failure(target, "the new host")
     elif facts.cancelled_by:
@@ -289,8 +316,7 @@ def _starting(facts: Facts) -> Step:
 def _returning(facts: Facts) -> Step:
     source, target = facts.source, facts.target
     is_quiet = target.state in (None, State.STOPPED, State.LOST, State.DELETED) and not target.is_declared_lost
-    is_vouched_for = target.is_fenced or (facts.host_is_off and not facts.shares_disks)
-    if facts.was_switched and not (is_quiet or is_vouched_for):
+    if facts.was_switched and not (is_quiet or facts.is_target_off):
         is_silent = target.away_ms > _CONFIRMATION_MS_MAX if facts.shares_disks else target.is_declared_lost
         return AskIfOff() if is_silent else None
     if facts.shares_disks:  # the other allocation has nothing of its own

@@ -94,3 +94,15 @@ def test_a_declaration_of_loss_does_not_confirm_that_the_new_guest_is_off(is_los
 def test_a_move_does_not_turn_back_to_disks_that_are_gone(state):
     found = step(Phase.STARTING, replace(OFF, state=state), replace(ARRIVED, state=State.FAILED, reason="no-kvm"))
     assert (type(found), found.reason) == (move.Abandon, "no-kvm")
+
+
+@pytest.mark.parametrize("phase", [*move.BEFORE_SWITCH, Phase.STARTING])
+def test_a_restored_move_turns_back_only_when_it_knows_that_there_was_no_switch(phase):
+    silent = replace(ARRIVED, is_present=False, away_ms=10**6, is_outdated=True)
+    assert step(phase, target=silent) in (None, move.AskIfOff())
+    assert step(phase, target=silent, cancelled_by="ann") == move.AskIfOff()
+    vouched = {"cancelled_by": "ann", "host_is_off": True}
+    assert step(phase, replace(OFF, is_outdated=True), silent, **vouched) is None
+    assert step(phase, target=silent, **vouched).reason == move.CANCELLED
+    assert step(phase, replace(OFF, is_present=False), silent, is_switch_forgotten=True, **vouched) is None
+    assert step(phase, target=silent, is_switch_forgotten=True, **vouched) == move.Switch(is_repeated=True)

@@ -66,7 +66,7 @@ class Records(NamedTuple):
     adopt: Callable[[Transaction, Sequence[InstanceSpec], str], Awaitable[list[str]]] | None
     """Records what a report has and a restored database lacks. Returns a sentence for each conflict."""
     forget: Callable[[Transaction, str], Awaitable[None]] | None
-    """Gets the id of an instance whose migration a restored database has forgotten. Its new host will report it."""
+    """Gets the id of a left-over copy whose row goes, because its host reports its allocation under another id."""
     delete: Callable[[Transaction, str], Awaitable[None]] | None
     """Gets the id of an instance whose host has confirmed its deletion."""
 

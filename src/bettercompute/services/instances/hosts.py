@@ -26,9 +26,9 @@ from bettercompute.services.instances import booked as booked_instances
 from bettercompute.services.instances import (
     contests,
     damage,
+    departures,
     live_moves,
     losses,
-    metering,
     private_networks,
     rebuilds,
     rows,
@@ -127,6 +127,8 @@ async def _take_report(
     if any(status.HasField("spec") for status in statuses):
         await instances.lock_adoptions(transaction)
     before = {one.instance_id: one for one in await instances.of_host(transaction, node_id, statuses=statuses)}
+    for key in [key for key, one in before.items() if one.awaits_host]:
+        before[key] = await rows.hold_hostless(transaction, key) or before[key]
     before |= await losses.take_back(transaction, [one for one in before.values() if one.node_id == node_id])
     if any(one.part_of is not None or one.entry.HasField("move") for one in before.values()):
         # A migration's stages and its hidden copy publish no event, so wake the workers as such an event would.
@@ -150,11 +152,7 @@ async def _take_report(
     for item in reading.learned:
         if (item.adopted or item.shrunk) and not await room.adopt(transaction, node_id, item.entry):
             raise Bug(f"allocation {item.entry.allocation_id} is another node's, although no instance has it")
-    if reading.departed:
-        departed = [one for key, one in before.items() if key in reading.departed]
-        await metering.doubt_departed(transaction, departed, reading.learned)
-        await _forget(transaction, reading.departed)
-        before = {key: one for key, one in before.items() if key not in reading.departed}
+    before = await departures.follow(context, transaction, reading, before)
     live = [item.entry for item in reading.learned if not _has_ended(item)]
     # A migration's copy shares the attachments of its instance, so it must not claim them.
     parts = {key for key, one in before.items() if one.part_of is not None}
@@ -196,23 +194,13 @@ async def _fill_in_disks(
 
 def _read(body: messages.AttestedReportBody, before: dict[str, Instance], *, now_ms: int, is_restored: bool) -> Reading:
     held = {
-        key: Held(entry=one.entry, node_id=one.node_id, ended=one.state is State.DELETED) for key, one in before.items()
+        key: Held(entry=one.entry, node_id=one.node_id, ended=one.state is State.DELETED, awaits_host=one.awaits_host)
+        for key, one in before.items()
     }
     secret_prefix = STORED_SCHEME + instance_prefix("{}")
     return sections.read_report(
         body.instances, held, node_id=body.node_id, now_ms=now_ms, secret_prefix=secret_prefix, is_restored=is_restored
     )
-
-
-async def _forget(transaction: Transaction, instance_ids: Sequence[str]) -> None:
-    """Remove instances that have left this host. Reports of their new hosts were refused, so read those again."""
-    await instances.remove(transaction, instance_ids)
-    await metering.forget(transaction, instance_ids)
-    for instance_id in instance_ids:
-        for kind in RECORDS:
-            if kind.forget:
-                await kind.forget(transaction, instance_id)
-    await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
 
 
 def _has_ended(item: Learned) -> bool:

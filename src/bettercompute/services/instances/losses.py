@@ -85,7 +85,7 @@ async def take(context: ServiceContext, transaction: Transaction, node_id: str) 
 
 async def take_back(transaction: Transaction, found: Sequence[Instance]) -> dict[str, Instance]:
     """Count the allocations of a host again that is not lost any more. Return their instances by id."""
-    returned = {one.instance_id: replace(one, given_up=False) for one in found if one.given_up}
+    returned = {one.instance_id: replace(one, given_up=False) for one in found if one.given_up and not one.awaits_host}
     if returned:
         allocation_ids = [one.entry.allocation_id for one in returned.values()]
         await instances.set_given_up(transaction, allocation_ids, given_up=False)

@@ -83,7 +83,7 @@ async def doubt_departed(transaction: Transaction, departed: Sequence[Instance],
 
 
 async def forget(transaction: Transaction, instance_ids: Sequence[str]) -> None:
-    """End the intervals of instances whose rows go."""
+    """End the intervals of instances that no host is known to have."""
     lasting = await intervals.open_of(transaction, instance_ids)
     await intervals.change(transaction, ended=[Change(one) for its in lasting.values() for one in its])
 
@@ -149,7 +149,10 @@ async def _costs_the_same(
 ) -> bool:
     if old is None or old.entry.owner != entry.owner:
         return False
-    return await _meters(queries, entry, has) == await _meters(queries, old.entry, has)
+    # The model of GPUs is stored with the allocation, which an instance without a host has left.
+    former = messages.InstanceSpec.FromString(old.entry.SerializeToString())
+    former.allocation_id = entry.allocation_id
+    return await _meters(queries, entry, has) == await _meters(queries, former, has)
 
 
 async def _meters(queries: Queries, entry: messages.InstanceSpec, has: Sequence[Interval]) -> set[Meter]:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from bettercompute.capacity import attachments, changes, handover, hardware, imports, pool_disks, snapshots
 from bettercompute.capacity.backup_store import Store
+from bettercompute.capacity.placement import share_of
 from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import POWER_CUT, State, is_paused
 from bettercompute.delivery.interruptions import CALLER_REVOKED, PAUSED, Verdict
@@ -28,7 +28,7 @@ from bettercompute.services.instances import (
     workflows,
 )
 from bettercompute.services.instances.relocation import Destination
-from bettercompute.store import capacity, controller_runs, instance_workflows, instances
+from bettercompute.store import capacity, controller_runs, instance_workflows, instances, lost_time
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
@@ -182,8 +182,8 @@ async def cancel(
 ) -> Workflow:
     """Ask a move to turn back. `host_is_off`: the old guest may start without the new host's word."""
     workflow = await workflows.cancel(context, transaction, instance, workflow_type=TYPE, asked_by=asked_by)
-    if workflow.restored:
-        await _check_reported(transaction, workflow.node_ids[:1] if host_is_off else workflow.node_ids)
+    facts = await (await Move.read(context, transaction, workflow)).facts(transaction, None)
+    _check_reported(facts, instance.entry.name, host_is_off=host_is_off)
     if not host_is_off:
         return workflow
     target = workflow.node_ids[1]
@@ -206,16 +206,21 @@ async def cancel(
     return await instance_workflows.update(transaction, workflow.with_data(data))
 
 
-async def _check_reported(transaction: Transaction, node_ids: Sequence[str]) -> None:
+def _check_reported(facts: Facts, name: str, *, host_is_off: bool) -> None:
     """Turning back overrules what a host knows, so a restored move must hear from its hosts first."""
-    for host in await capacity.hosts(transaction, node_ids=node_ids):
-        has_reported = host.away_since_ms is None and host.is_reported
-        if not (has_reported or await capacity.is_lost(transaction, node_id=host.node_id)):
-            raise conflict(
-                Code.DATABASE_RESTORED,
-                f"the database was restored, and {host.node_id} has not reported how far this move got",
-                "wait until it has, or, if it never will, run `better-compute recovery resume move ID` and cancel then",
-            )
+    source, target = facts.source, facts.target
+    if facts.is_overtaken or facts.phase is Phase.CLEANING:
+        return
+    if facts.is_switch_forgotten:
+        problem = f"it is too late to cancel: {target.node_id} has {name} already, which the database had forgotten"
+        fix = f"the migration ends when {source.node_id} has reported or is declared lost"
+        raise conflict(Code.DATABASE_RESTORED, problem, f"{fix}; resume it if `better-compute recovery list` shows it")
+    for side in (source,) if host_is_off or facts.is_target_off else (source, target):
+        if side.is_outdated:
+            problem = f"the database was restored, and {side.node_id} has not reported how far this move got"
+            can_vouch = side is target and not facts.shares_disks
+            fix = "add --host-is-off" if can_vouch else f"run `better-compute capacity lost {side.node_id}`"
+            raise conflict(Code.DATABASE_RESTORED, problem, f"wait until it has, or, if the machine is off, {fix}")
 
 
 def with_entry(workflow: Workflow, *, before: messages.InstanceSpec, after: messages.InstanceSpec) -> Workflow:
@@ -237,7 +242,8 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         uploads=is_uploading and uses_store and await copies.needs_dispatch(transaction, workflow),
     )
     under_way = await Move.read(context, transaction, workflow)
-    match move.next_step(await under_way.facts(transaction, verdict)):
+    facts = await under_way.facts(transaction, verdict)
+    match move.next_step(facts):
         case move.Proceed():
             await under_way.stop(transaction)
         case move.CopyDisks(may_deliver):
@@ -251,6 +257,8 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
         case move.Finish():
             await workflows.end(context, transaction, workflow, WorkflowState.SUCCEEDED, message=under_way.data.remark)
         case move.TurnBack(reason, message):
+            if facts.target.is_outdated:  # its disks may be the current ones, so they are kept
+                await under_way.enter(transaction, facts.phase, was_switched=True, may_have_run=True)
             await under_way.turn_back(transaction, reason, message)
             return True
         case move.AskIfOff():
@@ -305,17 +313,16 @@ class Move:
             and await instances.has_allocation(transaction, data.target_allocation_id)
         )
         allocation_id = data.target_allocation_id if has_moved else data.source_allocation_id
-        new_side = await self._side(transaction, workflow.node_ids[1], target, pool=data.target_pool)
-        # A host that claims an instance which the rows have elsewhere does not count as present.
-        may_claim = phase in move.BEFORE_SWITCH and not (new_side.is_present or data.live or data.target_pool)
+        may_claim = phase in move.BEFORE_SWITCH and not data.live
         return Facts(
             phase=phase,
-            source=await self._side(transaction, workflow.node_ids[0], source, pool=data.source_pool),
-            target=new_side,
+            source=await self._side(transaction, source, is_target=False),
+            target=await self._side(transaction, target, is_target=True),
             is_switch_forgotten=may_claim and await self._is_claimed(transaction),
             is_overtaken=(
                 instance is None
                 or is_room_taken
+                or (phase is Phase.ARRIVING and target is None)  # the instance may have gone on to a third host
                 or instance.entry.allocation_id != allocation_id
                 or (not (data.live or has_moved or phase is Phase.PREPARING) and self._was_changed(instance.entry))
             ),
@@ -377,6 +384,7 @@ class Move:
     async def switch(self, transaction: Transaction, *, is_repeated: bool = False) -> None:
         """Carry out `move.Switch`."""
         if is_repeated:
+            self.workflow = replace(self.workflow, cancelled_by="", reason="", message="")  # a cancel came too late
             await copies.stop(self.context, transaction, self.workflow)
         there = await self.reserved(transaction) if self.second is None else self.second.entry
         old_ports = [[one.protocol, one.guest_port, one.port] for one in self._instance.entry.ports]
@@ -509,17 +517,28 @@ class Move:
     def _wanted(self) -> messages.InstanceState.ValueType:
         return _RUNNING if self.data.runs and not self.workflow.stays_stopped else _STOPPED
 
-    async def _side(self, transaction: Transaction, node_id: str, row: Instance | None, *, pool: str) -> Side:
+    async def _side(self, transaction: Transaction, row: Instance | None, *, is_target: bool) -> Side:
+        data, (old, new) = self.data, self.workflow.node_ids
+        node_id, pool = (new, data.target_pool) if is_target else (old, data.source_pool)
         host = next(iter(await capacity.hosts(transaction, node_ids=[node_id])), None)
         away_since_ms = None if host is None else host.away_since_ms
         is_fenced = await pool_moves.is_fenced(transaction, pool=pool, node_id=node_id)
+        is_lost = host is None or is_fenced or await capacity.is_lost(transaction, node_id=node_id)
+        if is_lost:  # a declaration does not say whether the new host has run the guest
+            is_outdated = is_target and await self._has_met_restore(transaction)
+        else:
+            is_outdated = await _is_outdated(transaction, node_id, row)
+        is_reserved = is_target and self.workflow.step in move.BEFORE_SWITCH
         side = Side(
             node_id=node_id,
             state=None,
             is_present=host is not None and away_since_ms is None and host.is_reported and bool(host.room.runtimes),
             is_fenced=is_fenced,
-            is_oversold=host is not None and host.free.memory_bytes < 0,
-            is_lost=host is None or is_fenced or await capacity.is_lost(transaction, node_id=node_id),
+            is_oversold=is_reserved
+            and host is not None
+            and (bool(host.shortage()) or await self._is_resold(transaction)),
+            is_lost=is_lost,
+            is_outdated=is_outdated,
             away_ms=0 if away_since_ms is None else self.now_ms - away_since_ms,
         )
         if row is None:
@@ -527,6 +546,22 @@ class Move:
         # A host only fills the pooled disks of a stopped copy. It reports `made` when the instance is its own.
         is_filled = bool(row.entry.pool.disks) and all(disk.filled for disk in row.entry.pool.disks)
         return replace(side, state=row.state, made=row.entry.made or is_filled, reason=row.reason, message=row.message)
+
+    async def _has_met_restore(self, queries: Queries) -> bool:
+        lost = await lost_time.get(queries)
+        return lost is not None and (self.workflow.started_at_ms or 0) <= lost.until_ms
+
+    async def _is_resold(self, transaction: Transaction) -> bool:
+        """Return whether another instance has one of the reserved GPUs or dedicated CPUs, which no sum shows."""
+        data = self.data
+        held = await capacity.allocation(transaction, allocation_id=data.target_allocation_id)
+        gpus, cpus = set(data.device_ids or ()), set(held.share.cpus if held else ())
+        others = await instances.of_host(transaction, self.workflow.node_ids[1], statuses=()) if gpus or cpus else ()
+        return any(
+            gpus.intersection(one.entry.device_ids) or cpus.intersection(share_of(one.entry).cpus)
+            for one in others
+            if one.entry.allocation_id != data.target_allocation_id
+        )
 
     async def reserved(self, transaction: Transaction) -> messages.InstanceSpec:
         """Return the fields of an entry that say where the room is that was taken ahead, and its pooled disks."""
@@ -583,6 +618,19 @@ class Move:
     async def _end(self, transaction: Transaction, reason: str, message: str) -> None:
         state = WorkflowState.CANCELLED if reason in (move.CANCELLED, CALLER_REVOKED, PAUSED) else WorkflowState.FAILED
         await workflows.end(self.context, transaction, self.workflow, state, reason=reason, message=message)
+
+
+async def _is_outdated(queries: Queries, node_id: str, row: Instance | None) -> bool:
+    """See `Side.is_outdated`. A report counts even if its entries of other instances were refused."""
+    host = await instances.host(queries, node_id, condition="")
+    if host is None or host.unreported_after_ms is None:
+        return False
+    if host.statement is None or not host.statement.room.runtimes or host.reported_at_ms <= host.unreported_after_ms:
+        return True
+    return row is not None and any(
+        status.allocation_id == row.entry.allocation_id and status.changed_at_ms > row.entry.changed_at_ms
+        for status in host.statement.instances
+    )
 
 
 async def write(

@@ -199,7 +199,8 @@ async def carry_out(
     if planned.demand is not None:
         await contests.mark(transaction, entry, node_id=node_id)
     before = {entry.instance_id: held}
-    await rows.write(context, transaction, [Learned(entry=entry)], node_id=node_id, before=before, created_by=asked_by)
+    item = Learned(entry=entry, adopted=planned.demand is None)
+    await rows.write(context, transaction, [item], node_id=node_id, before=before, created_by=asked_by)
     await room.mark(transaction, [node_id])
     if planned.old_name:
         await relocation.set_aside(

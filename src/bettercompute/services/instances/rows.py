@@ -31,6 +31,8 @@ async def hold(transaction: Transaction, instance: Instance) -> Instance:
     if await room.lock_host(transaction, instance.node_id, mark=False) is None:
         await instances.lock(transaction, instance.instance_id)
     held = await instances.get(transaction, instance.instance_id)
+    if held is not None and held.awaits_host:
+        held = await hold_hostless(transaction, held.instance_id)
     if held is None or held.node_id != instance.node_id:
         name = instance.entry.name
         problem = f"instance {name} has just left {instance.node_id}"
@@ -39,6 +41,12 @@ async def hold(transaction: Transaction, instance: Instance) -> Instance:
     if held.entry.owner != instance.entry.owner:  # the request was admitted for the former owner
         raise conflict(Code.CHANGED_MEANWHILE, f"instance {held.entry.name} has just been transferred", "look again")
     return held
+
+
+async def hold_hostless(transaction: Transaction, instance_id: str) -> Instance | None:
+    """Lock and read an instance that awaits its host. Any host may claim it, so no host's lock protects it."""
+    await instances.lock(transaction, instance_id)
+    return await instances.get(transaction, instance_id)
 
 
 async def write(
@@ -56,7 +64,7 @@ async def write(
     For an allocation that passes to a new instance, `before` has the instance that had it, under the new id.
     With `part_of`, the items are the hidden copies that a migration of that instance has on its other host.
     """
-    items = [_as_lost(item) if _is_given_up(item, before.get(item.entry.instance_id)) else item for item in items]
+    items = [_lost_if_given_up(item, before.get(item.entry.instance_id)) for item in items]
     changed = [item for item in items if not _is_stored(item, before.get(item.entry.instance_id))]
     hidden = {key: old.part_of for key, old in before.items() if old.part_of is not None}
     copy_of = hidden if part_of is None else {item.entry.instance_id: part_of for item in changed}
@@ -139,12 +147,12 @@ def _steady_since_ms(item: Learned, old: Instance | None) -> int | None:
     return old.steady_since_ms or old.state_since_ms
 
 
-def _is_given_up(item: Learned, stored: Instance | None) -> bool:
-    return stored is not None and stored.given_up and stored.entry.allocation_id == item.entry.allocation_id
-
-
-def _as_lost(item: Learned) -> Learned:
-    """Return an instance as if its host had confirmed that it is gone, so that a delete finishes at once."""
+def _lost_if_given_up(item: Learned, stored: Instance | None) -> Learned:
+    """Return such an instance as if its host had confirmed that it is gone, so that a delete finishes at once."""
+    if stored is None or not stored.given_up or stored.entry.allocation_id != item.entry.allocation_id:
+        return item
+    if stored.awaits_host:
+        return replace(item, reported=stored.reported, reason=stored.reason, message=stored.message)
     return replace(item, reported=messages.INSTANCE_STATE_DELETED, reason=HOST_LOST, message=_LOST_MESSAGE)
 
 

@@ -31,10 +31,11 @@ async def release(transaction: Transaction, node_id: str, report: messages.Attes
 
 
 async def is_orphan(queries: Queries, disk: Disk) -> bool:
-    """Return whether a disk is part of an unknown instance, and no host has a key to it."""
+    """Return whether a disk is part of an instance without a known host, and no host has a key to it."""
     if disk.deleted or disk.volume_name or await pool_disks.attachments(queries, disk_ids=[disk.disk_id]):
         return False
-    return await instances.get(queries, disk.instance_id) is None
+    instance = await instances.get(queries, disk.instance_id)
+    return instance is None or instance.awaits_host
 
 
 async def rescue(transaction: Transaction, disk: Disk, *, agent: str) -> bool:

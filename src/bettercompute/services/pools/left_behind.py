@@ -1,6 +1,6 @@
 """The allocations that a failover leaves behind on a fenced host.
 
-Once that host has deleted one, a restored database gives the VM up, and waits for its new host to report it. So the old
+Once that host has deleted one, a restored database shows the VM as lost until its new host reports it. So the old
 host hears of the deletion only when the new one has the spec.
 """
 

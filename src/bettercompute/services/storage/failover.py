@@ -17,7 +17,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import chains, contests, image_urls, reassignments, relocation, rows
+from bettercompute.services.instances import chains, contests, image_urls, reassignments, relocation, repairs, rows
 from bettercompute.services.pools import disks, left_behind
 from bettercompute.services.pools.fences import ACTOR
 from bettercompute.store import capacity, controller_runs, fences, instance_workflows, instances, pool_disks, pools
@@ -109,6 +109,8 @@ async def attach_again(context: ServiceContext, transaction: Transaction, node_i
 async def _restart(context: ServiceContext, transaction: Transaction, instance: Instance) -> str:
     """Return why the VM stays. Empty: it has left."""
     pool, source = await disks.find(transaction, instance.entry.pool.name), instance.node_id
+    if not pool.unscanned and await _record_forgotten(context, transaction, instance):
+        return ""
     if not (pool.failover or await capacity.is_lost(transaction, node_id=source)):
         return f"pool {pool.name} has no failover: `better-compute capacity lost {source}` restarts it elsewhere"
     needed = await demand(transaction, instance)
@@ -161,6 +163,19 @@ async def _restart(context: ServiceContext, transaction: Transaction, instance: 
         node_ids=sorted({source, target}),
     )
     return ""
+
+
+async def _record_forgotten(context: ServiceContext, transaction: Transaction, instance: Instance) -> bool:
+    """Change the host of a VM that has left already, if the storage agents' records and its new host agree on that."""
+    if not (holder := await _other_holder(transaction, instance)):
+        return False
+    try:
+        planned = await repairs.plan(context, transaction, instance, Destination(node_id=holder))
+    except Refused:
+        return False
+    if planned.keeps_address:  # no failover changes it, so a person must look
+        await repairs.carry_out(context, transaction, instance, planned, asked_by=ACTOR)
+    return planned.keeps_address
 
 
 async def _other_holder(queries: Queries, instance: Instance) -> str:

@@ -5,7 +5,8 @@
 SELECT i.entry, a.node_id, i.reported, i.state, i.reason, i.message, to_ms(i.state_since) AS state_since_ms,
        to_ms(i.created_at) AS created_at_ms, i.created_by, i.part_of, a.given_up, coalesce(n.site, '') AS site,
        to_ms(i.steady_since) AS steady_since_ms, i.provisioning,
-       i.state <> 'deleted' AND a.node_id IN (SELECT node_id FROM capacity WHERE unreported_after_ms IS NOT NULL) AS outdated,
+       i.state <> 'deleted' AND (a.node_id IN (SELECT node_id FROM capacity WHERE unreported_after_ms IS NOT NULL)
+         OR i.reason = 'host-unknown' AND EXISTS (SELECT FROM capacity WHERE unreported_after_ms IS NOT NULL)) AS outdated,
        coalesce((SELECT max(d.model) FROM allocation_devices d WHERE d.allocation_id = a.allocation_id), '') AS gpu_model,
        CASE WHEN n.state <> 'connected' AND i.state <> 'deleted'
             THEN to_ms(coalesce(s.disconnected_at, s.last_seen, n.state_changed_at)) END AS host_away_since_ms
@@ -77,6 +78,7 @@ SELECT i.instance_id FROM allocations a JOIN instances i USING (allocation_id)
  WHERE a.node_id = :node_id AND a.state <> 'ended'
 UNION
 SELECT i.instance_id FROM allocations a JOIN instances i USING (allocation_id) WHERE a.node_id = :node_id AND a.given_up
+   AND i.reason <> 'host-unknown'
 UNION
 SELECT instance_id FROM instances WHERE instance_id = ANY (:instance_ids::text[])
 UNION
@@ -129,7 +131,7 @@ SELECT instance_id FROM instances WHERE counted_in IS DISTINCT FROM written_in
  ORDER BY instance_id LIMIT :page_size FOR NO KEY UPDATE SKIP LOCKED;
 
 -- name: instances.lock
--- other: stands in for the host's lock when the node was forgotten
+-- other: stands in for the host's lock when the node was forgotten, or the host is unknown
 SELECT instance_id FROM instances WHERE instance_id = :instance_id FOR NO KEY UPDATE;
 
 -- name: instances.remove
@@ -163,7 +165,7 @@ SELECT pg_advisory_xact_lock(hashtextextended('imports', 1)) AS locked;
 -- name: instances.host
 -- other: read under the host's lock
 SELECT c.enabled, c.cpu_model, t.attested_body, to_ms(compute_now()) AS now_ms,
-       coalesce(to_ms(c.reported_at), 0) AS reported_at_ms,
+       coalesce(to_ms(c.reported_at), 0) AS reported_at_ms, c.unreported_after_ms,
        (SELECT d.reason || ': ' || d.message FROM node_conditions d
          WHERE d.node_id = :node_id AND d.type = :condition AND d.status = 'true') AS problem
   FROM capacity c

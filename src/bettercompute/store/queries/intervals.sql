@@ -90,6 +90,13 @@ SELECT :resource_id::text,
   FROM ledger_state
 ON CONFLICT DO NOTHING;
 
+-- name: intervals.withdraw_doubt
+-- other: under the host's lock; it stays if it covers a change, or a closed day, which only its acceptance bills
+DELETE FROM ledger_doubts d
+ WHERE resource_id = :resource_id AND waived_at IS NULL AND accepted_on IS NULL
+   AND NOT EXISTS (SELECT FROM ledger_state WHERE open_day::timestamp AT TIME ZONE 'UTC' > d.since)
+   AND NOT EXISTS (SELECT FROM intervals i WHERE i.resource_id = d.resource_id AND i.kind <> 'backup' AND i.since >= d.since);
+
 -- name: intervals.doubts
 -- other: read
 SELECT resource_id, to_ms(since) AS since_ms, (noted_at AT TIME ZONE 'UTC')::date AS noted_on,

@@ -135,6 +135,8 @@ class InstanceRules:
             stays_empty = is_copy and row["reason"] == "secret-not-bound" and found == (False, False, True)
             # It has forgotten a live move. The guest runs on the other host, and a person must delete these disks.
             stays_left = row["reason"] == "moved-away" and row["instance_id"] in called_for and not found[1]
+            # It has forgotten a move, and the instance was deleted since, or its new host never heard of the switch.
+            stays_left |= row["reason"] == "host-unknown" and not self._is_on_a_host(row["instance_id"])
             if not (stays_deleted or stays_empty or stays_left) and found not in _SETTLED.get(row["state"], ()):
                 yield "rows and hosts agree", f"{row}: has a disk, runs, has room: {found}"
             if row["part_of"] and row["state"] != "deleted":
@@ -156,6 +158,10 @@ class InstanceRules:
                 # The database has forgotten a repair of which the old host never heard. A person must choose.
                 if host.records[allocation_id].entry.instance_id not in self.repaired:
                     yield "every guest is listed", f"{node_id} has {allocation_id}"
+
+    def _is_on_a_host(self, instance_id: str) -> bool:
+        records = (record for host in self.hosts.values() for record in host.records.values())
+        return any(record.entry.instance_id == instance_id and not record.deleted for record in records)
 
     def _is_oversold(self, node_id: str) -> bool:
         # What is booked for a later time takes no room yet.

@@ -1,0 +1,78 @@
+"""Change the host of an instance whose migration or recovery a restored database has forgotten.
+
+The old host reports that the instance has left, and the new one that it has it. Each report is taken under its own
+host's lock, perhaps days apart. In between, the instance is `lost` on an allocation that no host hears of, and keeps
+its addresses, memberships and plans.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from bettercompute.capacity import floating, handover
+from bettercompute.capacity.sections import Learned, Reading
+from bettercompute.capacity.states import HOST_UNKNOWN
+from bettercompute.protocol import messages
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import metering
+from bettercompute.services.instances.attachment_records import RECORDS
+from bettercompute.store import instances, intervals, networks
+from bettercompute.store.database import Transaction
+from bettercompute.store.instances import OUT_OF_STEP, Instance
+
+__all__: list[str] = []
+
+_MESSAGE: Final = "the database was restored: it has left this host, and no other host has reported it yet"
+
+
+async def follow(
+    context: ServiceContext, transaction: Transaction, reading: Reading, before: Mapping[str, Instance]
+) -> dict[str, Instance]:
+    """Prepare the rows of instances that have left a reporting host or reached it. Return `before` as it is then."""
+    found = dict(before)
+    if departed := [found.pop(key) for key in reading.departed]:
+        await metering.doubt_departed(transaction, departed, reading.learned)
+        await metering.forget(transaction, reading.departed)
+        for one in departed:
+            if one.entry.left_over or one.entry.state == messages.INSTANCE_STATE_DELETED:
+                await _remove(transaction, one.instance_id)
+            else:
+                await _detach(context, transaction, one)
+        found |= {one.instance_id: one for one in await instances.get_many(transaction, reading.departed)}
+    waiting = {key for key, one in found.items() if one.awaits_host}
+    arrived = [item.entry for item in reading.learned if item.entry.instance_id in waiting]
+    for entry in arrived:
+        await _arrive(transaction, found[entry.instance_id], entry)
+    if departed or arrived:  # other hosts' claims to these instances, or to their former addresses, were refused
+        await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
+    return found
+
+
+async def _detach(context: ServiceContext, transaction: Transaction, instance: Instance) -> None:
+    """Free the instance's allocation for what it has left behind. No event is sent, because its guest is unharmed."""
+    nowhere = messages.InstanceSpec(allocation_id=context.world.ids.uuid7())
+    await room.adopt(transaction, instance.node_id, handover.housed(instance.entry, like=nowhere))
+    await room.set_state(transaction, nowhere.allocation_id, "ended")
+    entry = messages.InstanceSpec.FromString(instance.entry.SerializeToString())
+    entry.allocation_id = nowhere.allocation_id
+    await instances.set_given_up(transaction, [entry.allocation_id], given_up=True)
+    item = Learned(entry=entry, reported=messages.INSTANCE_STATE_DELETED, reason=HOST_UNKNOWN, message=_MESSAGE)
+    await instances.put(transaction, [item], created_by=instance.created_by)
+
+
+async def _arrive(transaction: Transaction, instance: Instance, entry: messages.InstanceSpec) -> None:
+    await instances.set_given_up(transaction, [instance.entry.allocation_id], given_up=False)
+    await room.set_state(transaction, entry.allocation_id, "active")
+    await intervals.withdraw_doubt(transaction, instance.instance_id)
+    if entry.networks != instance.entry.networks:  # a recovery leaves the old addresses to NAME-old
+        await networks.release_others(transaction, instance_id=entry.instance_id, kept=floating.first_leases(entry))
+
+
+async def _remove(transaction: Transaction, instance_id: str) -> None:
+    """Remove a deleted instance, or a `NAME-new` or `NAME-old`, whose id only named its allocation."""
+    await instances.remove(transaction, [instance_id])
+    for kind in RECORDS:
+        if kind.forget:
+            await kind.forget(transaction, instance_id)
