@@ -276,6 +276,7 @@ async def test_an_uploaded_backup_outlives_its_host(begin, dsn):
 async def test_restored_rows_do_not_speak_for_a_host_that_has_not_reported(begin, dsn):
     work = await begin("move")
     await add_host(work.database, "empty")
+    await work.database.query("UPDATE node_status SET attested_at = compute_now()")
     await restore(work, dsn)
     await work.rack.disconnect("h1", "empty")
     with pytest.raises(Refused, match="h1 has not reported how far"):

@@ -81,15 +81,20 @@ async def test_a_paused_guest_calls_a_person_once_and_goes_on_when_its_old_host_
     assert (await shop.ask("GET", "instances/web-old"))["state"] == "lost", "the admin may be wrong about its host"
 
 
-async def test_a_move_that_a_restored_database_has_forgotten_stops_no_guest(shop, hosts):
+@pytest.mark.parametrize("order", [("h1", "h2"), ("h2", "h1")], ids="-".join)
+async def test_a_move_that_a_restored_database_has_forgotten_stops_no_guest(shop, hosts, order):
     put_back = await shop.copy_database()
     await hosts.begin()
     held = {node_id: await hosts.entries(node_id) for node_id in ("h1", "h2")}
     await put_back()
-    for node_id, stage in (("h1", RELEASED), ("h2", TAKEN)):
-        await hosts.sign(node_id, stage, entries=held[node_id])
-    found = [(one.name, one.state, one.HasField("move")) for host in held for one in await hosts.entries(host)]
-    assert found == [(name, messages.INSTANCE_STATE_RUNNING, False) for name in ("web", "web-new")]
+    for node_id in order:
+        await hosts.sign(node_id, RELEASED if node_id == "h1" else TAKEN, entries=held[node_id])
+    for node_id in ("h2", "h1"):
+        await hosts.sign(node_id)
+    assert await hosts.shown() == ("h2", "succeeded", "")
+    found = [(one.name, one.state) for host in held for one in await hosts.entries(host)]
+    assert found == [("web", messages.INSTANCE_STATE_RUNNING)]
+    assert {one["kind"] for one in (await shop.ask("GET", "recovery"))["decisions"]} == {"topic"}
 
 
 async def test_older_daemons_and_customers_are_refused_before_the_guest_is_touched(shop, hosts):

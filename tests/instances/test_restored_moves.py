@@ -2,9 +2,11 @@
 
 import pytest
 
+from bettercompute.capacity import handover
 from bettercompute.daemon.instances.handover import RELEASED, TAKEN
 from bettercompute.protocol import messages
 from bettercompute.store import instances
+from tests.instances.made_up_hosts import add_host
 from tests.instances.migrating_hosts import hosts  # noqa: F401 - a fixture
 from tests.instances.shop import api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
 from tests.instances.shop_restores import back_up, decisions
@@ -64,3 +66,14 @@ async def test_a_live_migration_that_times_out_overrules_no_host_that_has_not_re
     await hosts.sign("h1", messages.LIVE_MOVE_STAGE_SENDING)
     assert "h2 has not reported" in await shop.refused("POST", "instances/web/move/cancel")
     assert await hosts.entries("h1") == before
+
+
+async def test_a_cold_migration_starts_nothing_if_a_third_host_has_the_instance(shop, hosts):
+    await add_host(shop.database, "h3")
+    await shop.ask("POST", "instances/web/move", {"live": False, "node_id": "h2"}, skip_store_check=True)
+    before = await hosts.entries("h1")
+    await (await shop.copy_database())()
+    there = handover.later(before[0], now_ms=shop.now_ms, state=messages.INSTANCE_STATE_RUNNING)
+    there.allocation_id = shop.context.world.ids.uuid7()
+    await hosts.sign("h3", entries=[there])
+    assert (await hosts.shown(), await hosts.entries("h1")) == (("h1", "failed", "overtaken"), before)

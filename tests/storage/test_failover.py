@@ -592,21 +592,11 @@ async def test_a_database_from_before_a_live_migration_starts_no_second_guest(st
     await hand_over_unreported(storage, web)
     await put_back(finish=True)
     storage.held_at = None
-
-    async def is_left():
-        has_ended = await storage.database.query("SELECT FROM allocations WHERE node_id = 'h2' AND state = 'ended'")
-        return has_ended and (await storage.get(web))["reason"] == "moved-away"
-
-    await until(is_left)
+    moved = await leaves(storage, web)
     await scan(storage)
-    assert "--no-live" in (await storage.get(web))["message"]
-
-    async def is_moving():
-        return (await storage.send("POST", "instances/web/move", {"live": False})).is_success
-
-    await until(is_moving)
-    moved = await storage.ends(web, "succeeded")
-    assert storage.content(moved).endswith(b"moved\nboot\n")
+    await storage.ends(web, "succeeded")
+    assert storage.write(moved, b"after\n") == "acknowledged"
+    assert storage.content(moved).endswith(b"moved\nafter\n")
 
 
 @pytest.mark.long

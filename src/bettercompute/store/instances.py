@@ -405,6 +405,18 @@ async def host(queries: Queries, node_id: str, *, condition: str) -> Host | None
     )
 
 
+async def host_with_link(queries: Queries, public_key: bytes) -> str | None:
+    """Return the id of the host whose link has this key. None: no host has it, or several claim it."""
+    found = await queries.fetch("instances.hosts_with_link", public_key=public_key)
+    return str(found[0]["node_id"]) if len(found) == 1 else None
+
+
+async def refused_reports(queries: Queries, *, naming: str) -> list[messages.AttestedReportBody]:
+    """Return the reports that contain an id, of the hosts that are out of step."""
+    found = await queries.fetch("instances.refused_reports", condition=OUT_OF_STEP, text=naming.encode())
+    return [messages.AttestedReportBody.FromString(row["attested_body"]) for row in found]
+
+
 async def put_usage(transaction: Transaction, learned: Sequence[Learned], *, at_ms: int) -> list[Rise]:
     """Store the sums that a host signed at a time. Return the rises of those that have sent more."""
     rows = [

@@ -37,7 +37,7 @@ async def follow(
         await metering.forget(transaction, reading.departed)
         for one in departed:
             if one.entry.left_over or one.entry.state == messages.INSTANCE_STATE_DELETED:
-                await _remove(transaction, one.instance_id)
+                await remove(transaction, one.instance_id)
             else:
                 await _detach(context, transaction, one)
         found |= {one.instance_id: one for one in await instances.get_many(transaction, reading.departed)}
@@ -70,7 +70,7 @@ async def _arrive(transaction: Transaction, instance: Instance, entry: messages.
         await networks.release_others(transaction, instance_id=entry.instance_id, kept=floating.first_leases(entry))
 
 
-async def _remove(transaction: Transaction, instance_id: str) -> None:
+async def remove(transaction: Transaction, instance_id: str) -> None:
     """Remove a deleted instance, or a `NAME-new` or `NAME-old`, whose id only named its allocation."""
     await instances.remove(transaction, [instance_id])
     for kind in RECORDS:

@@ -27,6 +27,7 @@ from bettercompute.services.instances import (
     contests,
     damage,
     departures,
+    forgotten_moves,
     live_moves,
     losses,
     private_networks,
@@ -86,9 +87,11 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
         taken = await _take_report(context, transaction, node_id, host, knows_bookings=booked.complete)
     else:
         taken = _Taken(live=lost)
-    live = taken.live
+    live, awaited = taken.live, await forgotten_moves.take_up(context, transaction, node_id, taken.live)
     if taken.complete:
-        live = await live_moves.end_forgotten(context, transaction, node_id, live, now_ms=host.now_ms)
+        live = await live_moves.end_forgotten(context, transaction, node_id, live, now_ms=host.now_ms, spared=awaited)
+        if _is_first_since_restore(host):  # others may have waited for it
+            await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
     if booked.granted is not None and taken.complete:
         live = await booked_instances.follow(context, transaction, node_id, live, booked.granted, now_ms=host.now_ms)
     memberships = await pools.hosts(transaction, node_id=node_id)
@@ -101,6 +104,9 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
         await forgotten.release(transaction, node_id, host.statement)
     await _publish(context, transaction, node_id, host, section, booked, is_lost=lost is not None)
     refused = [*taken.refused, *booked.refused]
+    refused += [
+        f"instance {key} is in a live migration with {peer}: wait for its report" for key, peer in awaited.items()
+    ]
     more = f"; and {len(refused) - _SHOWN_MAX} more" if len(refused) > _SHOWN_MAX else ""
     message = "; ".join(refused[:_SHOWN_MAX]) + more
     if host.problem != (f"entry-refused: {message}" if message else ""):
@@ -201,6 +207,11 @@ def _read(body: messages.AttestedReportBody, before: dict[str, Instance], *, now
     return sections.read_report(
         body.instances, held, node_id=body.node_id, now_ms=now_ms, secret_prefix=secret_prefix, is_restored=is_restored
     )
+
+
+def _is_first_since_restore(host: Host) -> bool:
+    after_ms = host.unreported_after_ms
+    return after_ms is not None and host.statement is not None and host.statement.at_ms > after_ms
 
 
 def _has_ended(item: Learned) -> bool:

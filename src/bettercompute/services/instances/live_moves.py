@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -209,14 +209,19 @@ async def end_forgotten(
     live: Sequence[messages.InstanceSpec],
     *,
     now_ms: int,
+    spared: Collection[str] = (),
 ) -> Sequence[messages.InstanceSpec]:
     """Return a host's entries, with the moves taken out that have no workflow any more, as after a restore.
 
     The hosts still agree where the guest runs. Their reports then say so, and the other one's instance is `failed`.
     A forgotten copy with pooled disks is deleted, because it must never become a second instance on them.
+    `spared` has the ids of those whose workflow `forgotten_moves` may still take up.
     """
     kept = []
     for entry in live:
+        if entry.instance_id in spared:
+            kept.append(entry)
+            continue
         if entry.left_over and pool_disks.is_pooled(entry):
             kept.append(await _unless_forgotten(context, transaction, entry, now_ms=now_ms))
             continue

@@ -322,7 +322,8 @@ class Move:
             is_overtaken=(
                 instance is None
                 or is_room_taken
-                or (phase is Phase.ARRIVING and target is None)  # the instance may have gone on to a third host
+                or (phase is Phase.ARRIVING and target is None)  # the new host knows what became of its copy
+                or (may_claim and await self._is_on_third_host(transaction))
                 or instance.entry.allocation_id != allocation_id
                 or (not (data.live or has_moved or phase is Phase.PREPARING) and self._was_changed(instance.entry))
             ),
@@ -342,6 +343,18 @@ class Move:
         statuses = () if host is None or host.statement is None else host.statement.instances
         ids = (self.workflow.instance_id, self.data.target_allocation_id)
         return any((status.instance_id, status.allocation_id) == ids for status in statuses)
+
+    async def _is_on_third_host(self, queries: Queries) -> bool:
+        """After a second forgotten migration, neither of this one's hosts may know that the instance runs elsewhere."""
+        if not await self._has_met_restore(queries):
+            return False
+        entry = self._instance.entry
+        return any(
+            status.instance_id == entry.instance_id and status.changed_at_ms > entry.changed_at_ms
+            for report in await instances.refused_reports(queries, naming=entry.instance_id)
+            if report.node_id not in self.workflow.node_ids
+            for status in report.instances
+        )
 
     def _was_changed(self, entry: messages.InstanceSpec) -> bool:
         """No request changes a stopped entry meanwhile, except by deleting it."""

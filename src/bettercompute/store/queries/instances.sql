@@ -173,6 +173,15 @@ SELECT c.enabled, c.cpu_model, t.attested_body, to_ms(compute_now()) AS now_ms,
   LEFT JOIN node_status t ON t.node_id = :node_id
  WHERE c.node_id = :node_id;
 
+-- name: instances.hosts_with_link
+-- other: read only after a restore, so no column or index is kept for it
+SELECT node_id FROM capacity WHERE position(:public_key::bytea IN room) > 0;
+
+-- name: instances.refused_reports
+-- other: read for a migration that was running at a restore
+SELECT t.attested_body FROM node_conditions d JOIN node_status t ON t.node_id = d.node_id COLLATE "default"
+ WHERE d.type = :condition AND d.status = 'true' AND position(:text::bytea IN t.attested_body) > 0;
+
 -- name: instances.put_usage
 -- other: under the host's lock; sums and days never fall, so a repeated report changes nothing; a closed day gets none
 WITH reported AS MATERIALIZED (
