@@ -248,11 +248,11 @@ async def test_a_drain_says_what_it_costs_and_moves_one_instance_after_another_u
     assert len(await moving.database.query("SELECT FROM audit_log WHERE action = 'capacity.drain'")) == 2
 
 
-@pytest.mark.parametrize("resource", ["root_disk_bytes", pytest.param("memory_bytes", marks=pytest.mark.long)])
+@pytest.mark.parametrize("resource", ["disk_bytes", pytest.param("memory_bytes", marks=pytest.mark.long)])
 async def test_a_restored_move_gives_up_a_reservation_that_was_sold_again(moving, resource):
     await moving.add_hosts("h1", "h2")
     [host] = await capacity.hosts(moving.database, node_ids=["h2"])
-    most = {resource: getattr(host.free, resource.removeprefix("root_")) // GIB * 2 // 3 * GIB}
+    most = {resource: getattr(host.free, resource) // GIB * 2 // 3 * GIB}
     web = await moving.create("web", node_id="h1", **most)
     moving.held_at = "stopping"
     await moving.move(web)
@@ -293,8 +293,11 @@ async def test_a_restored_move_catches_up_with_a_switch_that_the_old_host_has_mi
     moving.disks(moved)[""] += b"orders\n"
     await moving.do(web, "stop", "stopped")
 
-    await put_back(finish=True)
-    await moving.ask("POST", "recovery/resume", {"kind": "move", "id": None})
+    if phase == "copying":  # nobody marks the restore, or resumes the move
+        await put_back(promoted=True)
+    else:
+        await put_back(finish=True)
+        await moving.ask("POST", "recovery/resume", {"kind": "move", "id": None})
     await until(lambda: moving.problem("h2"))
     assert "too late to cancel" in (await moving.send("POST", "instances/web/move/cancel")).text
     moving.site.nodes[old_host].start()

@@ -621,6 +621,8 @@ async def test_a_wiped_old_host_gets_no_key_from_a_database_that_has_forgotten_a
         await storage.cut_off(node_id)
     wipe(storage.hosts["h1"])
     await put_back(finish=not promoted, promoted=promoted)
+    # If the database knew the link of h2, h1 would wait for that host, and request no key.
+    await storage.database.query("UPDATE capacity SET room = '' WHERE node_id = 'h2'")
     storage.held_at = None
     await storage.bring_back("h1")
 

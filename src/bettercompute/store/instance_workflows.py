@@ -98,6 +98,11 @@ async def get(queries: Queries, workflow_id: str) -> Workflow | None:
     return None if row is None else from_row(row)
 
 
+async def predates_restore(queries: Queries, workflow: Workflow) -> bool:
+    """Return whether the database has lost commits since a workflow began, whether or not that was resumed."""
+    return bool(await queries.fetch("instance_workflows.restores_since", since_ms=workflow.started_at_ms or 0))
+
+
 async def lock(transaction: Transaction, workflow_id: str) -> None:
     """Lock the row of a workflow."""
     await transaction.execute("instance_workflows.lock", workflow_id=workflow_id)

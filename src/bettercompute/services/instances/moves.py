@@ -28,7 +28,7 @@ from bettercompute.services.instances import (
     workflows,
 )
 from bettercompute.services.instances.relocation import Destination
-from bettercompute.store import capacity, controller_runs, instance_workflows, instances, lost_time
+from bettercompute.store import capacity, controller_runs, instance_workflows, instances
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
@@ -346,7 +346,7 @@ class Move:
 
     async def _is_on_third_host(self, queries: Queries) -> bool:
         """After a second forgotten migration, neither of this one's hosts may know that the instance runs elsewhere."""
-        if not await self._has_met_restore(queries):
+        if not await instance_workflows.predates_restore(queries, self.workflow):
             return False
         entry = self._instance.entry
         return any(
@@ -538,7 +538,7 @@ class Move:
         is_fenced = await pool_moves.is_fenced(transaction, pool=pool, node_id=node_id)
         is_lost = host is None or is_fenced or await capacity.is_lost(transaction, node_id=node_id)
         if is_lost:  # a declaration does not say whether the new host has run the guest
-            is_outdated = is_target and await self._has_met_restore(transaction)
+            is_outdated = is_target and await instance_workflows.predates_restore(transaction, self.workflow)
         else:
             is_outdated = await _is_outdated(transaction, node_id, row)
         is_reserved = is_target and self.workflow.step in move.BEFORE_SWITCH
@@ -559,10 +559,6 @@ class Move:
         # A host only fills the pooled disks of a stopped copy. It reports `made` when the instance is its own.
         is_filled = bool(row.entry.pool.disks) and all(disk.filled for disk in row.entry.pool.disks)
         return replace(side, state=row.state, made=row.entry.made or is_filled, reason=row.reason, message=row.message)
-
-    async def _has_met_restore(self, queries: Queries) -> bool:
-        lost = await lost_time.get(queries)
-        return lost is not None and (self.workflow.started_at_ms or 0) <= lost.until_ms
 
     async def _is_resold(self, transaction: Transaction) -> bool:
         """Return whether another instance has one of the reserved GPUs or dedicated CPUs, which no sum shows."""

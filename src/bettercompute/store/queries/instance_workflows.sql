@@ -68,6 +68,11 @@ DELETE FROM workflows WHERE workflow_id = ANY (ARRAY (
    ORDER BY ended_at LIMIT :batch_size FOR UPDATE SKIP LOCKED))
 RETURNING workflow_id;
 
+-- name: instance_workflows.restores_since
+-- other: read
+SELECT lost_until FROM ledger_state WHERE lost_until >= at_ms(:since_ms)
+UNION ALL SELECT until FROM lost_tail WHERE until >= at_ms(:since_ms);
+
 -- name: instance_workflows.lock
 -- other: after the locks of its hosts
 SELECT workflow_id FROM workflows WHERE workflow_id = :workflow_id FOR NO KEY UPDATE;
