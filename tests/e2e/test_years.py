@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -153,3 +154,19 @@ def test_it_starts_after_its_certificate_expired_and_outlives_its_first_cas(site
     site.operator("doctor", "pki.authorities", "gateways.certificates", "nodes.rejoin")
     site.start("revoked")
     site.await_log("revoked", "was revoked")
+
+
+@pytest.mark.timeout(900)
+def test_a_node_returns_to_a_server_that_is_restored_30_days_after_its_loss(site):
+    site.on_server("db", "migrate")
+    site.serve()
+    site.join("old")
+    site.start("old")
+    assert refresh(site.api, "old") == {"succeeded"}
+    site.on_server("db", "backup", "fleet.backup")
+    site.kill("server")
+    shutil.rmtree(site.folder / "server")
+    site.on_server("db", "restore", "fleet.backup", "--replace")
+    site.go_to(day=30)
+    site.serve()
+    assert refresh(site.api, "old") == {"succeeded"}
