@@ -53,6 +53,10 @@ class Installation:
     def on_server(self, *arguments, old=False, exits=0):
         return self._run(*BETTER_COMPUTE, *arguments, "--config", "server.toml", exits=exits, **self._options(old=old))
 
+    def with_real_clock(self, *arguments):
+        """PostgreSQL's bundled programs do not run under libfaketime."""
+        self._run(*BETTER_COMPUTE, *arguments, "--config", "server.toml", cwd=self.folder)
+
     def operator(self, *arguments):
         variables = {"BETTER_COMPUTE_API": self.address, "BETTER_COMPUTE_TOKEN": self._token()}
         return self._run(*BETTER_COMPUTE, *arguments, env=os.environ | variables).stdout
@@ -163,10 +167,10 @@ def test_a_node_returns_to_a_server_that_is_restored_30_days_after_its_loss(site
     site.join("old")
     site.start("old")
     assert refresh(site.api, "old") == {"succeeded"}
-    site.on_server("db", "backup", "fleet.backup")
+    site.with_real_clock("db", "backup", "fleet.backup")
     site.kill("server")
     shutil.rmtree(site.folder / "server")
-    site.on_server("db", "restore", "fleet.backup", "--replace")
+    site.with_real_clock("db", "restore", "fleet.backup", "--replace")
     site.go_to(day=30)
     site.serve()
     assert refresh(site.api, "old") == {"succeeded"}

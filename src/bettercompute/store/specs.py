@@ -192,9 +192,9 @@ async def unsigned(queries: Queries, *, since_ms: int, page_size: int) -> list[s
 
 
 async def signatures(queries: Queries, *, after: str, page_size: int) -> list[tuple[str, bytes, int]]:
-    """Return the node id, the signature and the time of each current spec that is signed, by node id."""
+    """Return a page of node ids, each with its spec's signature and time. The signature is empty if there is none."""
     rows = await queries.fetch("specs.signatures", after=after, page_size=page_size)
-    return [(row["node_id"], row["spec_signature"], row["signed_at_ms"]) for row in rows]
+    return [(row["node_id"], row["spec_signature"] or b"", row["signed_at_ms"] or 0) for row in rows]
 
 
 def _generations(row: Row) -> NodeGenerations:

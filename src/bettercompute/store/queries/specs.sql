@@ -99,6 +99,6 @@ LIMIT :page_size;
 -- name: specs.signatures
 -- other: read once by the node_spec controller, which looks for specs that an expired certificate has signed
 SELECT n.node_id, n.spec_signature, to_ms(n.spec_updated_at) AS signed_at_ms FROM nodes n
-WHERE n.node_id > :after AND n.spec_signature IS NOT NULL
+WHERE n.node_id > :after
 ORDER BY n.node_id
 LIMIT :page_size;
