@@ -20,7 +20,7 @@ from bettercompute.server.continuous.catalog import Kind, head_name, time_text
 from bettercompute.server.continuous.target import open_target, read_catalog
 from bettercompute.services.doctor.database import evaluate_archive
 from bettercompute.services.doctor.finding import Level
-from bettercompute.store import embedded, embedded_binaries, migrations
+from bettercompute.store import connect, embedded, embedded_binaries, migrations
 from tests.e2e.conftest import run_here, until
 from tests.unit.server.restoring import ask
 
@@ -70,7 +70,8 @@ class Server:
         return at_ms
 
     def restored(self, *arguments):
-        self.said = self.run("restore", *arguments)
+        self.said = self.run("restore", *arguments, "--json")
+        assert json.loads(self.said.stdout)["keys"] == ["some.key"]
         with self.running():
             numbers = [number for (number,) in self.ask("SELECT n FROM numbers ORDER BY n")]
         assert (self.config.pki_path / "some.key").read_text() == str(numbers[-1])
@@ -159,7 +160,8 @@ def test_the_time_that_a_refusal_offers_restores_all_before_the_fault(history, c
     assert new.restored(copy, "--until", offered) == [1, 2]
 
 
-@pytest.mark.parametrize("state", ["damaged", pytest.param("missing", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("state", ["damaged", "missing"])
 def test_doctor_names_a_bad_piece_and_a_new_base_backup_heals_it(old, new, state):
     old.enable(old.target)
     piece = series_in(old.target)[0].log[-1]
@@ -212,7 +214,8 @@ def test_it_outlives_a_restart_of_the_database_and_removes_what_has_expired(old,
 
 
 @pytest.mark.long
-def test_a_drill_that_is_given_the_same_target_spoils_nothing(old, new, tmp_path):
+def test_a_drill_that_is_given_the_same_target_spoils_nothing(old, new, tmp_path, monkeypatch):
+    monkeypatch.setattr(connect._TIMELINES, "admit", lambda _: True)  # one process plays both servers
     old.enable(old.target)
     old.save(1)
     new.run("restore", old.target)
@@ -249,6 +252,7 @@ def test_bad_options_turn_nothing_on(new, tmp_path):
         ("give --login-file", "http://127.0.0.1/bucket"),
         ("always encrypted", "http://127.0.0.1/bucket", "--login-file", login),
         ("has a typo", tmp_path / "target", "--recovery-key", "age1x"),
+        ("give --interval 5 or more", tmp_path / "target", "--keep-days", 30, "--interval", 1),
         ("is empty", tmp_path / "target", "--recovery-key", ""),
         ("must stay offline", tmp_path / "target", "--recovery-key", pyrage.x25519.Identity.generate()),
     ):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import sys
 import time
 from datetime import datetime
 from pathlib import Path
@@ -150,19 +152,20 @@ def restore(
 
     interrupt_by_signals()
     now, loaded = datetime.now().astimezone(), output.run(lambda: load(config))
-    restored = output.run(
-        lambda: restoring.restore(
-            loaded,
-            open_target(_address(target), region=region, login=_login(login_file)),
-            identities=[identity for path in recovery_key or () for identity in recovery_keys.identities(path)],
-            until_ms=None if until is None else round(parse_past(until, now=now).timestamp() * 1000),
-            server=server or "",
-            replace=replace,
-            now_ms=round(now.timestamp() * 1000),
-            warn=lambda sentence: output.note(f"warning: {sentence}"),
+    with contextlib.redirect_stdout(sys.stderr):  # the database's code logs, which would spoil --json
+        restored = output.run(
+            lambda: restoring.restore(
+                loaded,
+                open_target(_address(target), region=region, login=_login(login_file)),
+                identities=[identity for path in recovery_key or () for identity in recovery_keys.identities(path)],
+                until_ms=None if until is None else round(parse_past(until, now=now).timestamp() * 1000),
+                server=server or "",
+                replace=replace,
+                now_ms=round(now.timestamp() * 1000),
+                warn=lambda sentence: output.note(f"warning: {sentence}"),
+            )
         )
-    )
-    print_restored(restored, config, json=json)
+    print_restored(restored, config, json=json, is_latest=until is None)
     saved = loaded.state_path / restoring.SAVED_CONFIGURATION
     if saved.exists() and (config is None or saved.read_bytes() != config.read_bytes()):
         output.note(f"the old server had another configuration, which is in {saved}")

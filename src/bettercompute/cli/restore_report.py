@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 __all__: list[str] = []
 
 
-def print_restored(restored: RestoreResult, config: Path | None, *, json: bool) -> None:
-    """Print the result of a restore."""
+def print_restored(restored: RestoreResult, config: Path | None, *, json: bool, is_latest: bool = False) -> None:
+    """Print the result of a restore. `is_latest`: it has reached the end of a continuous backup."""
     old_keys = restored.replaced_keys
     if json:
         output.print_json(
@@ -35,7 +35,11 @@ def print_restored(restored: RestoreResult, config: Path | None, *, json: bool) 
     )
     if old_keys is not None:
         output.note(f"the previous keys are in {old_keys}")
-    note_recovery(restored.waiting, config)
+    if is_latest:
+        output.note("changes after that time may be lost; sales resume by themselves when the hosts have reported")
+        _note_next(config)
+    else:
+        note_recovery(restored.waiting, config)
 
 
 def note_recovery(waiting: Mapping[str, int], config: Path | None) -> None:
@@ -44,4 +48,8 @@ def note_recovery(waiting: Mapping[str, int], config: Path | None) -> None:
     if waiting:
         output.note(f"open work waits: {', '.join(output.pluralize(count, kind) for kind, count in waiting.items())}")
     output.note("no machine counts as free until you confirm its tenant")
+    _note_next(config)
+
+
+def _note_next(config: Path | None) -> None:
     output.note(f"Next: {serve_command(config)}, and then better-compute recovery list")

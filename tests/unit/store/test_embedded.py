@@ -71,7 +71,7 @@ def test_the_server_runs_as_an_ordinary_user_behind_a_private_socket(shared_dir)
         assert ask(server.dsn, "current_setting('listen_addresses')") == ""
         rules = ask(server.dsn, "SELECT string_agg(type || ' ' || auth_method, ',' ORDER BY rule_number) "
                     "FROM pg_hba_file_rules")  # fmt: skip
-        assert rules == "local peer,host scram-sha-256"
+        assert rules == "local peer,local peer,host scram-sha-256"
     finally:
         server.stop()
 
@@ -354,3 +354,22 @@ def test_each_major_version_that_a_release_has_run_is_shipped(major):
     assert embedded_binaries.installed() == embedded_binaries.of_major("18"), "add the new version to the list"
     for program in ("postgres", "pg_controldata", "pg_ctl", "pg_resetwal", "pg_basebackup", "pg_receivewal"):
         assert f") {major}." in subprocess.check_output([embedded_binaries.of_major(major) / program, "-V"], text=True)
+
+
+def test_a_copy_by_pg_basebackup_is_writable_when_its_start_returns(shared_dir, tmp_path, monkeypatch):
+    cluster = tmp_path / "copy" / "cluster"
+    server = embedded.start(shared_dir, settings={"fsync": "off"})
+    try:
+        options = (f"--dbname={server.dsn}", f"--pgdata={cluster}", "--checkpoint=fast", "--no-sync")
+        subprocess.run(embedded.client_command("pg_basebackup", *options), check=True)
+    finally:
+        server.stop()
+    (cluster / "recovery.signal").touch()
+    monkeypatch.setattr(embedded, "READY_WAIT_MS", 0)
+    settings = {"fsync": "off", "restore_command": "sleep 0.05; false"}
+    copy = embedded.EmbeddedPostgres(cluster.parent, settings=settings, initdb_options=())
+    copy.start_copy()
+    try:
+        assert ask(copy.dsn, "pg_is_in_recovery()") is False
+    finally:
+        copy.stop()

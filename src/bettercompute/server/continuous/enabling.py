@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import time
 from pathlib import Path
@@ -20,6 +21,8 @@ from bettercompute.store import embedded
 __all__: list[str] = []
 
 _FIRST_BACKUP_S: Final = 120
+# A listing of a bucket ends at a million files, and each upload is one.
+_UPLOADS_MAX: Final = 7 * 86_400
 
 
 def require_embedded(config: ServerConfig) -> None:
@@ -38,6 +41,9 @@ def enable(config: ServerConfig, chosen: Settings) -> bool:
     if not config.pki_path.exists():
         problem = f"{config.state_path} holds no installation"
         raise refuse(Reason.INVALID_CONFIG, f"{problem}: name the configuration with --config")
+    if (shortest_s := math.ceil(chosen.keep_days * 86_400 / _UPLOADS_MAX)) > chosen.interval_s:
+        problem = f"--keep-days {chosen.keep_days} would keep more than {_UPLOADS_MAX:,} files"
+        raise refuse(Reason.BAD_REQUEST, f"{problem}: give --interval {shortest_s} or more")
     target = open_target(chosen.target, region=chosen.region, login=chosen.login)
     if chosen.recovery_key:
         check_recovery_key(chosen.recovery_key)

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import gzip
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,7 +25,8 @@ from bettercompute.server.continuous.catalog import Fault, Kind, Piece, Plan, ti
 from bettercompute.server.continuous.enabling import require_embedded
 from bettercompute.server.continuous.target import Target, fetch, read_catalog
 from bettercompute.services.doctor.finding import ArchiveStatus
-from bettercompute.store import embedded, embedded_keeper, embedded_replay
+from bettercompute.store import dumps, embedded, embedded_keeper, embedded_replay, lost_tail, migrations, recovery
+from bettercompute.store.database import DedicatedConnection
 
 __all__: list[str] = []
 
@@ -61,12 +63,14 @@ def restore(
             raise refuse(Reason.CONFLICT, f"{faults[0].sentence}, so nothing was restored: put it back, or {other}")
         for fault in faults:
             warn(f"{fault.sentence}: an older base backup is used, and nothing is lost")
+        if until_ms is None and every[-1].name != plan.base.series:
+            warn(f"the server finished no base backup after {time_text(every[-1].began_ms)}, so later changes are lost")
         with backup_file.open_backup(scratch / _KEYS) as saved:
             keys = backup.checked_keys(config, saved, source="the backup", replace=replace)
             last_commit_ms = embedded_replay.replay(scratch, end=plan.log[-1].end, until_ms=until_ms)
             last_commit_ms = last_commit_ms or plan.base.at_ms
             with embedded_keeper.running(scratch) as dsn:  # this start upgrades an older major version
-                waiting = asyncio.run(backup.mark_restored(dsn))
+                waiting = asyncio.run(_hold_lost_tail(dsn) if until_ms is None else backup.mark_restored(dsn))
             replaced_keys = backup.install_keys(config, saved, backup.stage_keys(config.pki_path, keys), now_ms=now_ms)
             if backup_file.CONFIGURATION in saved.names():
                 path = config.state_path / SAVED_CONFIGURATION
@@ -80,6 +84,17 @@ def restore(
         replaced_keys=replaced_keys,
         waiting=waiting,
     )
+
+
+async def _hold_lost_tail(dsn: str) -> Mapping[str, int]:
+    """Set only the holds that the last moments call for. Return the work that waits, by kind."""
+    await migrations.migrate(dsn)
+    connection = await DedicatedConnection.open(dsn, application_name=dumps.APPLICATION)
+    try:
+        await lost_tail.notice(connection, recovered=True)
+        return Counter(work.kind for work in await recovery.waiting_work(connection, at_most=None))
+    finally:
+        await connection.close()
 
 
 async def _download_any(

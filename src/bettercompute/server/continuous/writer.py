@@ -23,7 +23,14 @@ from bettercompute.server.config import ServerConfig
 from bettercompute.server.continuous import catalog, settings
 from bettercompute.server.continuous.catalog import Kind, Piece
 from bettercompute.server.continuous.settings import Settings
-from bettercompute.server.continuous.target import RESERVE_BYTES, fetch, open_target, read_catalog, write_head
+from bettercompute.server.continuous.target import (
+    RESERVE_BYTES,
+    faults_of,
+    fetch,
+    open_target,
+    read_catalog,
+    write_head,
+)
 from bettercompute.services.doctor.dates import DAY_MS
 from bettercompute.services.doctor.finding import ArchiveStatus
 from bettercompute.store import dumps, embedded_log
@@ -178,12 +185,12 @@ class SeriesWriter:
             _log.error("the continuous backup is damaged: making a new base backup", faults=faults[:10])
             self.report(fault=faults[0], fault_ms=_now_ms(), is_broken=True)
             return False, 0
-        expired = dict.fromkeys(catalog.expired(own, before_ms=_now_ms() - self._settings.keep_days * DAY_MS))
-        kept = (one.plan(older) for one in own for older in one.bases if older.name not in expired)
-        if gaps := [gap for older in kept for gap in older.gaps()]:
-            self.report(fault=gaps[-1].sentence, fault_ms=_now_ms())
-        for name in expired:
-            await self._target.delete(name)
+        if expired := catalog.expired(own, before_ms=_now_ms() - self._settings.keep_days * DAY_MS):
+            for name in expired:
+                await self._target.delete(name)
+            own = await read_catalog(self._target, server=self._server)
+        if older_faults := await faults_of(self._target, own, reads_all=False):
+            self.report(fault=older_faults[-1], fault_ms=_now_ms())
         return True, sum(len(one.pieces) + _PART_WEIGHT * len(one.of(Kind.PART)) for one in own)
 
     async def _guard_disk(self) -> None:
