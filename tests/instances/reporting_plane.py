@@ -6,7 +6,7 @@ from bettercompute.capacity.changes import Settings
 from bettercompute.controllers.instances import InstancesController
 from bettercompute.protocol import messages
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import hosts, lifecycle
+from bettercompute.services.instances import creation, hosts, lifecycle
 from bettercompute.store import capacity, conditions, images, specs
 from bettercompute.system import system_world
 from tests.instances.made_up_hosts import add_host, host_room
@@ -23,8 +23,8 @@ class Plane:
 
     async def create(self, name, node_id, **wishes):
         async with self.database.transaction() as transaction:
-            placing = lifecycle.Placing(node_id=node_id, **wishes)
-            return await lifecycle.create(
+            placing = creation.Placing(node_id=node_id, **wishes)
+            return await creation.create(
                 self.asker, transaction, name=name, image="demo", settings=Settings(), placing=placing
             )
 

@@ -13,8 +13,8 @@ from bettercompute.controllers.backup_plans import BackupPlansController
 from bettercompute.daemon.instances.backups import requests
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
+from bettercompute.services.instances import creation
 from bettercompute.services.instances import images as image_services
-from bettercompute.services.instances import lifecycle
 from bettercompute.store import backups
 from bettercompute.workflows.backup_plans import Plan
 from tests.instances.reporting_plane import status
@@ -188,6 +188,6 @@ async def test_a_scan_needs_the_recovery_key_for_a_forgotten_chain_and_adopts_no
     site.shelf.files[name] = original
     assert (await site.scan()).adopted == [made[2].image]
     assert await site.listed() == made
-    placing = lifecycle.Placing(node_id="old")
+    placing = creation.Placing(node_id="old")
     with pytest.raises(Refused, match="backup-chains"):
-        await site.do(lifecycle.create, name="clone", image=made[2].image, settings=Settings(), placing=placing)
+        await site.do(creation.create, name="clone", image=made[2].image, settings=Settings(), placing=placing)

@@ -12,7 +12,7 @@ from bettercompute.pki import certificates, jwe, signatures
 from bettercompute.pki.tickets import write_point
 from bettercompute.protocol import messages
 from bettercompute.protocol.envelopes import secret_request_input
-from bettercompute.services.instances import backups, lifecycle, workflows
+from bettercompute.services.instances import backups, creation, lifecycle, reinstalls, workflows
 from bettercompute.services.instances import images as image_services
 from bettercompute.services.secrets.broker import SecretBroker
 from bettercompute.store import commands, images, instance_workflows
@@ -39,9 +39,9 @@ async def site(context, database, store):  # noqa: F811
         name="demo", url="https://images.invalid/demo", sha256=bytes(32), format="raw", created_by=""
     )
     await images.insert(database, demo)
-    settings, placing = Settings(add_volumes=[GIB]), lifecycle.Placing(node_id="h1")
+    settings, placing = Settings(add_volumes=[GIB]), creation.Placing(node_id="h1")
     made.web = await made.runs(
-        await made.do(lifecycle.create, name="web", image="demo", settings=settings, placing=placing)
+        await made.do(creation.create, name="web", image="demo", settings=settings, placing=placing)
     )
     return made
 
@@ -89,8 +89,8 @@ async def test_the_controller_may_be_killed_at_every_step_and_a_lost_journal_cos
 
 async def test_no_file_is_deleted_while_something_is_being_made_from_it_or_uploaded(site):
     first, second = await site.back_up("first"), await site.back_up("second")
-    placing = lifecycle.Placing(node_id="h2")
-    clone = await site.do(lifecycle.create, name="clone", image="first", settings=Settings(), placing=placing)
+    placing = creation.Placing(node_id="h2")
+    clone = await site.do(creation.create, name="clone", image="first", settings=Settings(), placing=placing)
     await site.back_up("third", keep=1)
     assert await site.names() == ["third", "first"]
     assert await site.unwanted() == files(second)
@@ -99,11 +99,11 @@ async def test_no_file_is_deleted_while_something_is_being_made_from_it_or_uploa
     clone = await site.runs(clone)
     assert await site.unwanted() == files(first)
     with pytest.raises(Refused, match="made from first, which was removed: give --image"):
-        await site.do(lifecycle.rebuild, clone)
+        await site.do(reinstalls.rebuild, clone)
 
     await site.begin()
     await site.database.query("UPDATE commands SET state = 4 WHERE id = $1", site.copy.command_id)
-    for refused in (site.do(lifecycle.rebuild, site.web), site.begin()):
+    for refused in (site.do(reinstalls.rebuild, site.web), site.begin()):
         with pytest.raises(Refused, match=r"a backup of instance web is running: .* backup web --cancel"):
             await refused
     await site.do(lifecycle.change, site.web, "stop")
@@ -143,7 +143,7 @@ async def test_only_a_host_with_a_file_to_upload_or_download_gets_the_secret(sit
     allocation = {"allocation_id": site.web.entry.allocation_id}
     assert await secret("h1", **ids) == await secret("h1", **allocation) == "not-bound"
 
-    entry = (await site.do(lifecycle.rebuild, site.web, image="saved")).entry
+    entry = (await site.do(reinstalls.rebuild, site.web, image="saved")).entry
     await site.controller.reconcile()
     assert (await secret("h1", **allocation), await secret("h2", **allocation)) == (b"Bearer made-up", "not-bound")
 

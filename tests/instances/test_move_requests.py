@@ -10,7 +10,7 @@ from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.rollouts.workflows import WorkflowState
-from bettercompute.services.instances import drains, lifecycle, moves, repairs, workflows
+from bettercompute.services.instances import drains, moves, reinstalls, repairs, workflows
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.store import drains as stored_drains
 from bettercompute.store import images, instances, nodes
@@ -66,7 +66,7 @@ async def test_a_backup_from_before_a_rebuild_is_no_default_and_a_failed_rebuild
     await images.insert(plane.database, replace(backup, backup_of=web.instance_id))
     await plane.database.query("UPDATE images SET created_at = created_at - interval '1 hour'")
     async with plane.database.transaction() as transaction:
-        rebuilt = await lifecycle.rebuild(plane.asker, transaction, web, image="demo")
+        rebuilt = await reinstalls.rebuild(plane.asker, transaction, web, image="demo")
     failed = status(rebuilt.entry, messages.INSTANCE_STATE_FAILED, reason="image-hash")
     await plane.signs("h1", failed, knows_assignments=True)
     [left] = await drains.forecast(context, "h1")

@@ -9,8 +9,9 @@ from bettercompute.capacity.changes import Settings
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.models.instances import SettingsRequest
-from bettercompute.services.instances import address_changes, lifecycle, lookup, rights
-from bettercompute.services.instances.lifecycle import Asker, Placing
+from bettercompute.services.instances import address_changes, creation, lifecycle, lookup, rights
+from bettercompute.services.instances.creation import Placing
+from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.sales import Order
 from bettercompute.store import backup_plans
 from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
@@ -38,13 +39,13 @@ async def test_a_customer_orders_and_changes_only_what_it_may(shop):
         "addresses": {"chosen_addresses": ["192.0.2.7"]},
         "owner": {"owner": "zeta"},
     }.items():
-        said = await refusal(shop, lifecycle.create, acme, **ORDER | more)
+        said = await refusal(shop, creation.create, acme, **ORDER | more)
         assert said == f"provider-only: only your provider may give {field}"
-    assert "needs a plan" in await refusal(shop, lifecycle.create, acme, **ORDER | {"order": Order()})
+    assert "needs a plan" in await refusal(shop, creation.create, acme, **ORDER | {"order": Order()})
     with pytest.raises(Refused, match="may give over_quota"):
         replace(acme, over_quota=True)
 
-    made = await call(shop, lifecycle.create, acme, **ORDER)
+    made = await call(shop, creation.create, acme, **ORDER)
     assert made.entry.owner == "acme"
     assert "give deny_out" in await refusal(shop, lifecycle.update, acme, made, Settings(deny_out=[]))
     assert "give backup_plan" in await refusal(shop, lifecycle.update, acme, made, Settings(), backup_plan="")
@@ -56,14 +57,14 @@ async def test_a_customer_orders_and_changes_only_what_it_may(shop):
 async def test_the_providers_orders_keep_to_scope_selector_restore_and_backup_plan(shop):
     staff = Asker(context=shop.context, name="staff")
     scoped = replace(staff, labels=selectors.parse("rack=9"))
-    assert "no-free-capacity" in await refusal(shop, lifecycle.create, scoped, **ORDER)
+    assert "no-free-capacity" in await refusal(shop, creation.create, scoped, **ORDER)
     on_h1 = ORDER | {"placing": Placing(node_id="h1")}
-    assert "with rack=9 only, not for h1" in await refusal(shop, lifecycle.create, scoped, **on_h1)
+    assert "with rack=9 only, not for h1" in await refusal(shop, creation.create, scoped, **on_h1)
     by_column = ORDER | {"placing": Placing(selector=selectors.parse("tenant!=acme"))}
-    assert "is a column" in await refusal(shop, lifecycle.create, staff, **by_column)
+    assert "is a column" in await refusal(shop, creation.create, staff, **by_column)
 
     await shop.ask("POST", "backup-plans", {"name": "nightly"})
-    made = await call(shop, lifecycle.create, staff, **on_h1 | {"order": Order(backup_plan="nightly")})
+    made = await call(shop, creation.create, staff, **on_h1 | {"order": Order(backup_plan="nightly")})
     assert (await backup_plans.members(shop.database, [made.instance_id]))[made.instance_id].plan == "nightly"
     assert "not-found" in await refusal(shop, lifecycle.update, scoped, made, Settings(protected=True))
     await call(shop, lifecycle.update, staff, await lookup.find(shop.database, "new"), Settings(), backup_plan="none")
@@ -71,8 +72,8 @@ async def test_the_providers_orders_keep_to_scope_selector_restore_and_backup_pl
 
     await shop.database.query("INSERT INTO restore_doubts (topic) VALUES ('bookings')")
     with_gpu = ORDER | {"name": "gpu", "order": Order(), "placing": Placing(gpus=1)}
-    assert "may have forgotten bookings" in await refusal(shop, lifecycle.create, staff, **with_gpu)
-    assert "no-free-capacity" in await refusal(shop, lifecycle.create, replace(staff, is_admin=True), **with_gpu)
+    assert "may have forgotten bookings" in await refusal(shop, creation.create, staff, **with_gpu)
+    assert "no-free-capacity" in await refusal(shop, creation.create, replace(staff, is_admin=True), **with_gpu)
 
 
 @pytest.mark.parametrize("name", [field.name for field in fields(Settings)])

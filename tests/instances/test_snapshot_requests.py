@@ -4,7 +4,7 @@ import pytest
 
 from bettercompute.capacity.changes import Settings
 from bettercompute.errors import Refused
-from bettercompute.services.instances import lifecycle, moves
+from bettercompute.services.instances import creation, lifecycle, moves, reinstalls
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.store import instances
 from tests.instances.made_up_hosts import GIB
@@ -35,17 +35,17 @@ async def test_a_snapshot_reserves_its_disks_until_the_host_has_signed_its_remov
     assert await reserved_gib() == 40
     site.web = await site.runs(removing)
     assert await reserved_gib() == 30
-    await carry_out(site, lifecycle.rebuild)
+    await carry_out(site, reinstalls.rebuild)
     assert (await reserved_gib(), [one.deleted for one in site.web.entry.snapshots]) == (30, [True, True])
     site.web = await site.runs(site.web)
     assert (await reserved_gib(), list(site.web.entry.snapshots)) == (10, [])
 
     large = await site.do(
-        lifecycle.create,
+        creation.create,
         name="large",
         image="demo",
         settings=Settings(disk_bytes=600 * GIB),
-        placing=lifecycle.Placing(node_id="h2"),
+        placing=creation.Placing(node_id="h2"),
     )
     with pytest.raises(Refused, match="disk"):
         await site.do(lifecycle.snapshot, await site.runs(large), name="a")

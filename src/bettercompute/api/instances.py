@@ -101,8 +101,19 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_INSTANCE_LABELS
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.bookings import lifecycle as bookings
-from bettercompute.services.instances import backups, copies, labelling, lifecycle, lookup, passwords, sales
-from bettercompute.services.instances.lifecycle import Asker, Placing
+from bettercompute.services.instances import (
+    backups,
+    copies,
+    creation,
+    labelling,
+    lifecycle,
+    lookup,
+    passwords,
+    reinstalls,
+    sales,
+)
+from bettercompute.services.instances.creation import Placing
+from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.sales import Order
 from bettercompute.store import backup_plans, instance_workflows, instances, intervals, sites
 from bettercompute.store.backup_plans import Member
@@ -232,7 +243,7 @@ async def create_instance(request: InstanceRequest, context: Context, caller: _C
         placing = replace(placing, booking_id=booking.booking_id)
     password = request.password and chosen_password(request.password, context.world.ids.random_bytes)
     work = partial(
-        lifecycle.create,
+        creation.create,
         asker_of(context, caller, over_quota=request.over_quota),
         name=request.name,
         image=request.image,
@@ -368,7 +379,7 @@ async def rebuild_instance(
     asked = request or RebuildRequest()
     password = asked.password and chosen_password(asked.password, context.world.ids.random_bytes)
     work = partial(
-        lifecycle.rebuild,
+        reinstalls.rebuild,
         asker_of(context, caller),
         instance=instance,
         image=asked.image,
@@ -389,7 +400,7 @@ async def cancel_instance_rebuild(
     context: Context, caller: _Operator, instance: VisibleInstance, once: Once
 ) -> InstanceShape:
     """Ask the host to stop a rebuild. It has stopped when `rebuilding` is false and `rebuilds` has decreased."""
-    work = partial(lifecycle.cancel_rebuild, asker_of(context, caller), instance=instance)
+    work = partial(reinstalls.cancel_rebuild, asker_of(context, caller), instance=instance)
     return await once(InstanceShape, _shaped(work, caller))
 
 
@@ -740,7 +751,7 @@ async def instance_demand(
 ) -> Demand:
     """Return what the instance would need, for a preview."""
     placing = replace(placing_of(request), scope=tuple(scope_of(caller).labels), sites=(site,) if site else ())
-    return await lifecycle.demand_of_system(
+    return await creation.demand_of_system(
         asker_of(context, caller), context.database, settings_of(request), placing, options, image=image, owner=owner
     )
 

@@ -33,7 +33,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.bookings import quotes as booking_quotes
 from bettercompute.services.bookings.quotes import BookingQuote
 from bettercompute.services.instances import quotes, rights
-from bettercompute.services.instances.lifecycle import Placing
+from bettercompute.services.instances.creation import Placing
 from bettercompute.services.instances.quotes import Change
 from bettercompute.services.machines import servers
 from bettercompute.services.storage import volumes as standalone

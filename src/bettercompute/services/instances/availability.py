@@ -17,7 +17,7 @@ from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import lifecycle, networks
+from bettercompute.services.instances import creation, networks
 from bettercompute.services.pools import disks
 from bettercompute.store import capacity, catalog, sites
 from bettercompute.store.database import Database, Queries
@@ -62,7 +62,7 @@ class KeptOffers:
 
 async def offers(database: Database, plans: Sequence[Plan], *, scope: Sequence[Requirement] = ()) -> list[Offer]:
     """Return the sites that have a title or an enabled host within `scope`, by name, with what they sell of `plans`."""
-    demands = [(plan, await lifecycle.demand_of_plan(database, plan)) for plan in plans]
+    demands = [(plan, await creation.demand_of_plan(database, plan)) for plan in plans]
     exhausted = {name for name in {plan.network for plan in plans} if await networks.why_exhausted(database, name)}
     full = {plan.name for plan in plans if plan.pool and not await _has_space(database, plan)}
     by_site = await _hosts_by_site(database, [demand for _, demand in demands], scope)

@@ -23,9 +23,9 @@ from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners, specs
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import booked, lifecycle, metering, private_networks, rights
+from bettercompute.services.instances import booked, creation, lifecycle, metering, private_networks, rights
+from bettercompute.services.instances.creation import Placing
 from bettercompute.services.instances.editing import Asker
-from bettercompute.services.instances.lifecycle import Placing
 from bettercompute.services.instances.sales import Order
 from bettercompute.store import clusters, instances, lost_time
 from bettercompute.store import private_networks as stored_networks
@@ -92,7 +92,7 @@ async def create(
     instance_ids: list[str] = []
     for peer, allocation in zip(peers, allocations, strict=True):
         try:
-            instance = await lifecycle.create(
+            instance = await creation.create(
                 asker,
                 transaction,
                 name=peer.name,

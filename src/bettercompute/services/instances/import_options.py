@@ -24,8 +24,8 @@ from bettercompute.services.instances import (
     relocation,
     sales,
 )
+from bettercompute.services.instances.creation import Placing
 from bettercompute.services.instances.editing import Asker
-from bettercompute.services.instances.lifecycle import Placing
 from bettercompute.store import backup_plans, nodes
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance

@@ -22,9 +22,17 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners, recovery
-from bettercompute.services.instances import editing, floating_addresses, lifecycle, lookup, networks, old_gateways
+from bettercompute.services.instances import (
+    creation,
+    editing,
+    floating_addresses,
+    lifecycle,
+    lookup,
+    networks,
+    old_gateways,
+)
+from bettercompute.services.instances.creation import Placing
 from bettercompute.services.instances.editing import Asker
-from bettercompute.services.instances.lifecycle import Placing
 from bettercompute.services.instances.sales import NO_ORDER, Order
 from bettercompute.services.secrets.references import STORED_SCHEME
 from bettercompute.store import instances
@@ -90,7 +98,7 @@ async def begin(
     own, further = await _split_addresses(transaction, source.addresses, name=name)
     for network in sorted({one.network for one in further}):
         placing = replace(placing, selector=(*placing.selector, *await networks.requirements(transaction, network)))
-    instance = await lifecycle.create(
+    instance = await creation.create(
         asker,
         transaction,
         name=name,
@@ -136,7 +144,7 @@ async def finish(asker: Asker, transaction: Transaction, instance: Instance) -> 
 
 @dataclass(frozen=True, slots=True)
 class _Origin:
-    """A source as a `lifecycle.Origin`."""
+    """A source as a `creation.Origin`."""
 
     source: Source
     floating_addresses: Sequence[messages.FloatingAddress]

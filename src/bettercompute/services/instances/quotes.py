@@ -19,9 +19,9 @@ from bettercompute.capacity.states import State
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.customers import catalog
-from bettercompute.services.instances import guest_systems, images, lifecycle, networks, ports, rights, sales
+from bettercompute.services.instances import creation, guest_systems, images, networks, ports, rights, sales
+from bettercompute.services.instances.creation import Placing
 from bettercompute.services.instances.editing import Asker
-from bettercompute.services.instances.lifecycle import Placing
 from bettercompute.store import catalog as stored_catalog
 from bettercompute.store import controller_runs, customers
 from bettercompute.store.database import Queries
@@ -70,7 +70,7 @@ async def of_order(
         rights.check_fields(settings, placing)
     ordered_by = await customers.find(queries, owner) if asker.is_customer else None
     sold = await catalog.find_plan(queries, plan, ordered_by=ordered_by) if plan else None
-    entry, placing = lifecycle.outline(
+    entry, placing = creation.outline(
         settings,
         placing,
         sold,

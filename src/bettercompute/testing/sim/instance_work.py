@@ -8,7 +8,7 @@ from functools import partial
 
 from bettercompute.capacity.changes import Settings
 from bettercompute.services.capacity import hosts
-from bettercompute.services.instances import images, lifecycle, lookup
+from bettercompute.services.instances import creation, images, lifecycle, lookup, reinstalls
 from bettercompute.store.database import Transaction
 from bettercompute.store.images import NewImage
 from bettercompute.testing.sim.context import OPERATOR, SimulationContext
@@ -64,8 +64,8 @@ async def _request(
     size: Settings,
 ) -> None:
     if verb == "create":
-        await lifecycle.create(
-            asker, transaction, name=subject, image=IMAGE.name, settings=size, placing=lifecycle.Placing()
+        await creation.create(
+            asker, transaction, name=subject, image=IMAGE.name, settings=size, placing=creation.Placing()
         )
         return
     instance = await lookup.find(transaction, subject)
@@ -74,7 +74,7 @@ async def _request(
     if verb == "resize":
         await lifecycle.update(asker, transaction, instance, size)
     elif verb == "rebuild":
-        await lifecycle.rebuild(asker, transaction, instance)
+        await reinstalls.rebuild(asker, transaction, instance)
         context.instances.rebuilds[instance.entry.allocation_id] += 1
     else:
         await lifecycle.change(asker, transaction, instance, verb)

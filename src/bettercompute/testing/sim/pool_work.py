@@ -10,7 +10,7 @@ from typing import Final
 from bettercompute.capacity.changes import Settings
 from bettercompute.errors import BetterComputeError
 from bettercompute.services.capacity import hosts
-from bettercompute.services.instances import lifecycle, live_moves, lookup, losses, moves
+from bettercompute.services.instances import creation, lifecycle, live_moves, lookup, losses, moves, reinstalls
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.services.pools import settings
 from bettercompute.services.storage import scan, volumes
@@ -132,8 +132,8 @@ async def _request(
 ) -> None:
     services, asker = context.services, lifecycle.Asker(context=context.services, name=OPERATOR)
     if verb == "create":
-        placing = lifecycle.Placing(pool=_POOL, node_id=node_id)
-        await lifecycle.create(asker, transaction, name=subject, image=IMAGE.name, settings=Settings(), placing=placing)
+        placing = creation.Placing(pool=_POOL, node_id=node_id)
+        await creation.create(asker, transaction, name=subject, image=IMAGE.name, settings=Settings(), placing=placing)
         return
     if verb == "lost":
         await losses.declare(services, transaction, subject, asked_by=OPERATOR, why="it is silent")
@@ -149,7 +149,7 @@ async def _request(
     elif verb == "volume":
         await _pass_volume_on(asker, transaction, instance)
     elif verb == "rebuild":
-        await lifecycle.rebuild(asker, transaction, instance)
+        await reinstalls.rebuild(asker, transaction, instance)
     else:
         await lifecycle.change(asker, transaction, instance, verb)
 
