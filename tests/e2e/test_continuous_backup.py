@@ -123,7 +123,9 @@ def old(tmp_path):
 def test_keys_and_data_are_restored_to_the_end_or_to_a_time(history, new):
     target, times_ms = history
     files = set(target.rglob("*"))
-    assert new.restored(target) == [1, 2, 3]
+    assert "add /target" in new.refusal("restore", target.parent)
+    assert "last upload" in new.refusal("restore", target, "--failed-at", time_text(times_ms[0]))
+    assert new.restored(target, "--failed-at", time_text(now_ms())) == [1, 2, 3]
     assert "off since the restore" in new.finding().sentence
     assert "--replace" in new.refusal("restore", target)
     assert "the backup begins at" in new.refusal("restore", target, "--replace", "--until", "5d")
@@ -168,6 +170,19 @@ def test_doctor_names_a_bad_piece_and_a_new_base_backup_heals_it(old, new, state
     spoil(old.target / piece.name, state)
     until(lambda: old.finding().sentence, accept=lambda said: f"{piece.end:016X}" in said and "not need it" in said)
     assert f"{piece.end:016X}" in old.refusal("status", "--verify")
+    old.save(1)
+    assert new.restored(old.target) == [1]
+
+
+@pytest.mark.long
+def test_a_fault_that_status_finds_is_healed_before_the_servers_next_check(old, new, monkeypatch):
+    wait = writer.SeriesWriter._await_check
+    monkeypatch.setattr(writer.SeriesWriter, "_await_check", lambda self, due_s: wait(self, due_s + 3600))
+    old.enable(old.target)
+    piece = series_in(old.target)[0].log[-1]
+    spoil(old.target / piece.name, "damaged")
+    assert piece.name in old.refusal("status", "--verify")
+    until(lambda: old.finding().sentence, accept=lambda said: piece.name in said and "not need it" in said)
     old.save(1)
     assert new.restored(old.target) == [1]
 

@@ -106,20 +106,25 @@ def status(
         output.fail("the continuous backup is off: `better-compute db continuous enable TARGET` turns it on")
     finding = evaluate_archive(output.run(lambda: settings.read_status(loaded)), now_ms=time.time_ns() // 1_000_000)
     target, server = open_target(chosen.target, region=chosen.region, login=chosen.login), settings.server_name(loaded)
+    facts = {"target": chosen.target, "server": server, "state": finding.sentence}
+    if not json:  # first, because the target may be down
+        kept = output.pluralize(chosen.keep_days, "day")
+        output.print_facts({**facts, "recovery key": chosen.recovery_key or "none", "kept for": kept})
     own = output.run(lambda: asyncio.run(read_catalog(target, server=server)))
     faults = output.run(lambda: asyncio.run(faults_of(target, own, reads_all=verify)))
     spans = [{"from": time_text(one.bases[0].at_ms), "to": time_text(one.until_ms)} for one in own if one.bases]
-    facts = {"target": chosen.target, "server": server, "state": finding.sentence}
     if json:
         more = {"recovery_key": chosen.recovery_key, "keep_days": chosen.keep_days}
         output.print_json({**facts, **more, "restorable": spans, "faults": faults})
     else:
-        kept = output.pluralize(chosen.keep_days, "day")
-        output.print_facts({**facts, "recovery key": chosen.recovery_key or "none", "kept for": kept})
+        but = ", except for the times that need the files below" if faults else ""
         for span in spans:
-            output.console.print(f"covers {span['from']} to {span['to']}", markup=False)
+            output.console.print(f"covers {span['from']} to {span['to']}{but}", markup=False)
     for fault in faults:
         output.print_error(fault)
+    if faults:
+        output.run(lambda: settings.leave_fault(loaded, faults[-1]))
+        output.note("`serve` now makes a new base backup if the newest needs such a file: find out what changed it")
     if faults or finding.level is Level.FAILED:
         raise typer.Exit(output.EXIT_FAILED)
 
@@ -134,6 +139,9 @@ def restore(
     region: _Region = _REGION,
     until: Annotated[
         str | None, typer.Option(metavar="TIME", help="Drop what came after this time, such as 14:05 or 10m.")
+    ] = None,
+    failed_at: Annotated[
+        str | None, typer.Option(metavar="TIME", help="The old server was down by then, which leaves less to check.")
     ] = None,
     server: Annotated[str | None, typer.Option(metavar="ID", help="Which one, if several wrote there at once.")] = None,
     replace: Annotated[bool, typer.Option("--replace", help="Replace the existing database and keys.")] = False,
@@ -150,6 +158,8 @@ def restore(
     from bettercompute.server.continuous import restoring, settings
     from bettercompute.server.continuous.target import open_target
 
+    if until is not None and failed_at is not None:
+        raise typer.BadParameter("--failed-at is for a restore to the end: leave it or --until out")
     interrupt_by_signals()
     now, loaded = datetime.now().astimezone(), output.run(lambda: load(config))
     with contextlib.redirect_stdout(sys.stderr):  # the database's code logs, which would spoil --json
@@ -158,7 +168,8 @@ def restore(
                 loaded,
                 open_target(_address(target), region=region, login=_login(login_file)),
                 identities=[identity for path in recovery_key or () for identity in recovery_keys.identities(path)],
-                until_ms=None if until is None else round(parse_past(until, now=now).timestamp() * 1000),
+                until_ms=_time_ms(until, now=now),
+                failed_ms=_time_ms(failed_at, now=now),
                 server=server or "",
                 replace=replace,
                 now_ms=round(now.timestamp() * 1000),
@@ -171,6 +182,10 @@ def restore(
         output.note(f"the old server had another configuration, which is in {saved}")
     if output.run(lambda: settings.read(loaded)) is None:
         output.note("the continuous backup is off here: unless this is a drill, run `db continuous enable` again")
+
+
+def _time_ms(text: str | None, *, now: datetime) -> int | None:
+    return None if text is None else round(parse_past(text, now=now).timestamp() * 1000)
 
 
 def _address(target: str) -> str:

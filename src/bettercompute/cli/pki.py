@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shlex
 import socket
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -155,10 +157,13 @@ def renew(config: ConfigFile = None, folder: KeyDir = None, json: Json = False) 
         output.print_json({"dir": str(keys.folder), "not_after": renewed})
     else:
         output.print_table(("renewed", "valid until"), list(renewed.items()), empty="nothing was renewed")
+    problems = [outcome.message for outcome in outcomes.values() if isinstance(outcome, Refused)]
     for stem, kind in certificate_renewal.in_folder(keys).items():
         if stem not in outcomes:
             output.note(f"{stem}.pem was not renewed: {kind.fix}")
-    if problems := [outcome.message for outcome in outcomes.values() if isinstance(outcome, Refused)]:
+            if output.run(partial(keys.certificate, stem)).not_valid_after_utc < datetime.now(UTC):
+                problems.append(f"{stem}.pem has expired, and its issuer's key is not here")
+    if problems:
         output.fail(problems[0], code=output.EXIT_USAGE)
 
 

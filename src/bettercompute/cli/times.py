@@ -5,6 +5,7 @@ A time without a zone is local time.
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, time, timedelta
 from typing import Final
 
@@ -25,7 +26,7 @@ def parse_past(text: str, *, now: datetime) -> datetime:
 
     Raises `typer.BadParameter` with the accepted formats.
     """
-    text = text.strip()
+    text = re.sub(r"(?i)(?<=\d) ?(UTC|GMT)$", "Z", text.strip())
     if text.lower() in _DAYS_AGO:
         return datetime.combine(now.date() - timedelta(days=_DAYS_AGO[text.lower()]), time()).astimezone()
     try:

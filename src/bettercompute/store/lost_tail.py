@@ -44,10 +44,11 @@ class Holds:
     """Sales no longer wait for these."""
 
 
-async def notice(connection: DedicatedConnection, *, recovered: bool = False) -> None:
+async def notice(connection: DedicatedConnection, *, recovered: bool = False, failed_ms: int | None = None) -> None:
     """Set the holds if the data was last served on another timeline, or has been loaded into another cluster.
 
     `recovered`: the caller has replayed a log. A major upgrade after that would hide the new timeline.
+    `failed_ms`: when the old server failed. Without it, that server may have taken orders until now.
     """
     [seen] = await connection.fetch("lost_tail.identity")
     if not (recovered or seen["is_other_cluster"] or seen["is_other_timeline"]):
@@ -62,7 +63,8 @@ async def notice(connection: DedicatedConnection, *, recovered: bool = False) ->
             await recovery.retire_leases(transaction)
         elif recovered or (seen["is_other_timeline"] and not seen["is_other_cluster"]):
             _log.warning("the database is on a new timeline: see `better-compute recovery list`")
-            await _hold(transaction, LostTime(seen["known_until_ms"], seen["now_ms"]))
+            since_ms = seen["known_until_ms"]
+            await _hold(transaction, LostTime(since_ms, max(since_ms, failed_ms or seen["now_ms"])))
         await transaction.execute("lost_tail.store_identity")
 
 
@@ -71,7 +73,7 @@ async def _hold(transaction: Transaction, lost: LostTime) -> None:
     if is_short:
         rows = await transaction.fetch("lost_tail.offline_hosts", before_ms=lost.since_ms - _OFFLINE_BEFORE_MS)
         offline = [row["node_id"] for row in rows]
-    await transaction.execute("lost_tail.begin", since_ms=lost.since_ms, offline_hosts=offline)
+    await transaction.execute("lost_tail.begin", since_ms=lost.since_ms, failed_ms=lost.until_ms, offline_hosts=offline)
     await recovery.hold_for_hosts(transaction, automatic=True, except_hosts=offline)
     if is_short:
         await bmc_passwords.begin_searches(transaction, names=None)

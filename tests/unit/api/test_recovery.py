@@ -84,12 +84,12 @@ async def test_the_listed_commands_end_the_cost_of_a_network_that_came_back(bett
     assert "private network lan" not in (await bettercompute("recovery", "list")).stdout
 
 
-async def fail_over(database, *, span_s=30):
+async def fail_over(database, *, span_s=30, failed_ms=None):
     await controller_runs.record(database, name="liveness", holder="tests", grace_until_ms=0)
     await database.query("UPDATE controller_runs SET ran_at = ran_at - $1 * interval '1 second'", span_s)
     await database.query("UPDATE database_identity SET timeline = 'earlier'")
     connection = await database.dedicated(application_name="tests")
-    await lost_tail.notice(connection)
+    await lost_tail.notice(connection, failed_ms=failed_ms)
     await connection.close()
 
 
@@ -117,6 +117,14 @@ async def test_a_new_timeline_asks_only_about_what_its_span_can_have_changed(
     for one in listed:
         await bettercompute(*shlex.split(one["choices"][0]["command"])[1:])
     assert (await doctor(context)).level is Level.OK
+
+
+async def test_the_downtime_after_a_known_failure_is_not_in_the_span(two_nodes, bettercompute, database):
+    await bettercompute("run", "inventory.refresh", "--all", "--detach", token="secret-admin")
+    failed_ms = await controller_runs.now_ms(database) - 86_100_000
+    await fail_over(database, span_s=86_400, failed_ms=failed_ms)
+    assert (await lost_tail.span(database)).until_ms == failed_ms
+    assert not await recovery.waiting_work(database, at_most=None)
 
 
 async def test_only_its_own_confirmation_ends_the_wait_for_an_offline_host(context, clients, database):

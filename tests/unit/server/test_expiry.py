@@ -113,6 +113,8 @@ def test_what_a_start_cannot_renew_fails_the_check_until_it_is_renewed_by_hand(t
         folder.remove(offline)
     with pytest.raises(Refused, match=f"expired.*{fix}"):
         check_keys(config, roles=ALL_ROLES, world=WORLD)
+    if offline:
+        assert CliRunner().invoke(app, ["pki", "renew", "--dir", str(folder.folder)]).exit_code == 2
     assert CliRunner().invoke(app, ["pki", "renew", "--dir", str(safe)]).exit_code == 0
     for path in safe.glob("*.pem"):
         shutil.copy(path, folder.folder)

@@ -222,8 +222,9 @@ def choose(every: Sequence[Series], *, until_ms: int | None) -> list[Plan]:
                 problem = f"the log ends before {time_text(until_ms)}"
                 raise refuse(Reason.CONFLICT, f"{problem}: give --until {time_text(series.until_ms)}, or leave it out")
             return [series.plan(base, until_ms=until_ms) for base in reversed(bases)]
-    if times_ms := [base.at_ms for series in every for base in series.bases]:
-        raise refuse(Reason.CONFLICT, f"the backup begins at {time_text(min(times_ms))}: give a later --until")
+    if until_ms is not None and (times_ms := [base.at_ms for series in every for base in series.bases]):
+        problem = f"the backup begins at {time_text(min(times_ms))}, after {time_text(until_ms)}"
+        raise refuse(Reason.CONFLICT, f"{problem}: give a later --until")
     raise refuse(Reason.CONFLICT, "there is no continuous backup: give the target that `db continuous enable` had")
 
 

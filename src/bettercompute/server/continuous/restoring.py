@@ -40,6 +40,7 @@ def restore(
     *,
     identities: Sequence[Any],
     until_ms: int | None,
+    failed_ms: int | None,
     server: str,
     replace: bool,
     now_ms: int,
@@ -52,7 +53,13 @@ def restore(
     if embedded.exists(data_dir) and not replace:
         raise backup.would_replace("the database holds an installation")
     every = asyncio.run(read_catalog(target, server=server))
+    if not every and (folders := asyncio.run(_folders_with_backups(target))):
+        raise refuse(Reason.CONFLICT, f"the backup is in a folder below the target: add /{' or /'.join(folders)}")
     plans = catalog.choose(every, until_ms=until_ms)
+    saved_ms = plans[0].log[-1].at_ms - 1
+    if failed_ms is not None and not saved_ms <= failed_ms <= now_ms:
+        fix = f"give a time between the server's last upload, {time_text(saved_ms)}, and now"
+        raise refuse(Reason.BAD_REQUEST, f"--failed-at {time_text(failed_ms)} cannot be right: {fix}")
     durable_files.make_folders(LocalFiles(), data_dir)
     with embedded.replacing(data_dir) as scratch:
         plan, faults = asyncio.run(_download_any(target, plans, scratch, identities=identities))
@@ -68,9 +75,10 @@ def restore(
         with backup_file.open_backup(scratch / _KEYS) as saved:
             keys = backup.checked_keys(config, saved, source="the backup", replace=replace)
             last_commit_ms = embedded_replay.replay(scratch, end=plan.log[-1].end, until_ms=until_ms)
-            last_commit_ms = last_commit_ms or plan.base.at_ms
+            last_commit_ms = min(last_commit_ms or plan.base.at_ms, saved_ms)  # a time that --until takes
             with embedded_keeper.running(scratch) as dsn:  # this start upgrades an older major version
-                waiting = asyncio.run(_hold_lost_tail(dsn) if until_ms is None else backup.mark_restored(dsn))
+                hold = _hold_lost_tail(dsn, failed_ms) if until_ms is None else backup.mark_restored(dsn)
+                waiting = asyncio.run(hold)
             replaced_keys = backup.install_keys(config, saved, backup.stage_keys(config.pki_path, keys), now_ms=now_ms)
             if backup_file.CONFIGURATION in saved.names():
                 path = config.state_path / SAVED_CONFIGURATION
@@ -86,12 +94,17 @@ def restore(
     )
 
 
-async def _hold_lost_tail(dsn: str) -> Mapping[str, int]:
+async def _folders_with_backups(target: Target) -> list[str]:
+    found = ((name, catalog.HEAD_NAME.search(name)) for name in await target.names(""))
+    return sorted({name[: head.start() - 1] for name, head in found if head and head.start()})
+
+
+async def _hold_lost_tail(dsn: str, failed_ms: int | None) -> Mapping[str, int]:
     """Set only the holds that the last moments call for. Return the work that waits, by kind."""
     await migrations.migrate(dsn)
     connection = await DedicatedConnection.open(dsn, application_name=dumps.APPLICATION)
     try:
-        await lost_tail.notice(connection, recovered=True)
+        await lost_tail.notice(connection, recovered=True, failed_ms=failed_ms)
         return Counter(work.kind for work in await recovery.waiting_work(connection, at_most=None))
     finally:
         await connection.close()

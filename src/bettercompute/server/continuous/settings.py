@@ -22,6 +22,7 @@ __all__: list[str] = []
 _SETTINGS: Final = "settings.json"
 _STATUS: Final = "status.json"
 _SERVER: Final = "server"
+_FAULT: Final = "fault"
 
 T = TypeVar("T")
 
@@ -84,6 +85,20 @@ def read_status(config: ServerConfig) -> ArchiveStatus | None:
 def write_status(config: ServerConfig, status: ArchiveStatus) -> None:
     """Leave the status for `doctor`."""
     _write(folder_of(config) / _STATUS, json.dumps(asdict(status)))
+
+
+def leave_fault(config: ServerConfig, sentence: str) -> None:
+    """Tell the running server of a fault that a command has found."""
+    _write(folder_of(config) / _FAULT, sentence)
+
+
+def take_fault(config: ServerConfig) -> str:
+    """Return such a fault once, or nothing."""
+    path = folder_of(config) / _FAULT
+    if (content := LocalFiles().read(path)) is None:
+        return ""
+    LocalFiles().remove(path)
+    return content.decode(errors="replace")
 
 
 def _read(path: Path, kind: type[T]) -> T | None:

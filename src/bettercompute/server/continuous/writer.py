@@ -149,14 +149,22 @@ class SeriesWriter:
             while is_intact and time.monotonic() < due_s:
                 # A check costs requests and traffic for each piece, so a larger backup is checked less often.
                 pause_s = min(_CHECK_PAUSE_S_MAX, self._settings.interval_s * (3 + count / 10))
-                await asyncio.sleep(min(pause_s, due_s - time.monotonic()))
+                await self._await_check(min(time.monotonic() + pause_s, due_s))
                 try:
                     is_intact, count = await self._check_and_prune()
                 except (BetterComputeError, OSError) as error:
                     self.report(upkeep_problem=str(error))
-                    count = 2 * count + 1
+                    count = 0 if self._status.problem else 2 * count + 1  # an outage's warning must not outlast it
                 else:
                     self.report(upkeep_problem="")
+
+    async def _await_check(self, due_s: float) -> None:
+        """Wait until the next check is due, or `db continuous status` has found a fault."""
+        while time.monotonic() < due_s:
+            await asyncio.sleep(1)
+            if fault := settings.take_fault(self._config):
+                self.report(fault=fault, fault_ms=_now_ms(), is_broken=True)
+                return
 
     async def _save_base(self, receiver: Receiver) -> None:
         start, count = await receiver.mark(), 0
@@ -185,6 +193,7 @@ class SeriesWriter:
             _log.error("the continuous backup is damaged: making a new base backup", faults=faults[:10])
             self.report(fault=faults[0], fault_ms=_now_ms(), is_broken=True)
             return False, 0
+        self.report(is_broken=False)
         if expired := catalog.expired(own, before_ms=_now_ms() - self._settings.keep_days * DAY_MS):
             for name in expired:
                 await self._target.delete(name)

@@ -25,12 +25,13 @@ SELECT c.node_id FROM capacity c JOIN node_sessions s USING (node_id)
 WITH held AS (
   UPDATE workflows SET restored = true WHERE rollout_id IS NULL AND ended_at IS NULL AND type = 'move' AND NOT restored
   RETURNING workflow_id)
-INSERT INTO lost_tail AS t (since, until, offline_hosts, pools, moves)
-VALUES (at_ms(:since_ms), compute_now(), :offline_hosts::text[], ARRAY (SELECT name FROM pools ORDER BY name),
+INSERT INTO lost_tail AS t (since, failed_at, until, offline_hosts, pools, moves)
+VALUES (at_ms(:since_ms), at_ms(:failed_ms), compute_now(), :offline_hosts::text[], ARRAY (SELECT name FROM pools ORDER BY name),
         ARRAY (SELECT workflow_id FROM held ORDER BY workflow_id))
 ON CONFLICT (only_row) DO UPDATE
   SET since = CASE WHEN t.confirmed THEN excluded.since ELSE least(t.since, excluded.since) END, until = excluded.until,
-      confirmed = false, offline_hosts = excluded.offline_hosts, pools = excluded.pools, moves = t.moves || excluded.moves;
+      failed_at = excluded.failed_at, confirmed = false, offline_hosts = excluded.offline_hosts, pools = excluded.pools,
+      moves = t.moves || excluded.moves;
 
 -- name: lost_tail.clear
 -- other: at a restore, after which everything waits for a person
@@ -38,7 +39,7 @@ DELETE FROM lost_tail;
 
 -- name: lost_tail.span
 -- other: read
-SELECT to_ms(since) AS since_ms, to_ms(until) AS until_ms FROM lost_tail WHERE NOT confirmed;
+SELECT to_ms(since) AS since_ms, to_ms(coalesce(failed_at, until)) AS until_ms FROM lost_tail WHERE NOT confirmed;
 
 -- name: lost_tail.confirm
 -- other: an admin's decision
