@@ -365,6 +365,7 @@ NAMES = {
     "services.instances.lifecycle.create": "services.instances.creation.create",
     "services.instances.lifecycle.demand": "services.instances.creation.demand",
     "services.instances.lifecycle.rebuild": "services.instances.reinstalls.rebuild",
+    "services.instances.moves.with_entry": "services.instances.workflows.with_entry",
     "services.issuing.answered_before": "services.issuing.find_previous_identity",
     "services.issuing.check_still_good": "services.issuing.check_still_valid",
     "services.presented.Presented": "services.certificate_lookup.PresentedCertificate",

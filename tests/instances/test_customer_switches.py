@@ -73,8 +73,8 @@ async def test_a_customer_who_switches_backups_off_is_told_and_then_loses_the_sc
     )
     await shop.work()
     assert await shop.refused("PATCH", "instances/web", {"backups": False}, who="acme") == (
-        "conflict: switching backups off deletes the scheduled backups of web (1 now): agree to delete them, or leave "
-        "backups on"
+        "conflict: leaving its backup plan deletes the scheduled backups of web (1 now): agree to delete them, or "
+        "first remove them yourself"
     )
     assert "only when" in await shop.refused("PATCH", "instances/web", {"delete_backups": True}, who="acme")
     await shop.ask("PATCH", "instances/web", {"backups": False, "protected": True})

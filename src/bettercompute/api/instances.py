@@ -806,7 +806,8 @@ def _simply(
     verb: str, context: ApiContext, caller: Principal, instance: Instance, request: StartRequest | StopRequest | None
 ) -> Callable[[Transaction], Awaitable[InstanceShape]]:
     given = {} if request is None else request.model_dump(exclude_none=True)
-    return _shaped(partial(lifecycle.change, asker_of(context, caller), instance=instance, verb=verb, **given), caller)
+    asker = asker_of(context, caller, over_quota=given.pop("over_quota", False))
+    return _shaped(partial(lifecycle.change, asker, instance=instance, verb=verb, **given), caller)
 
 
 async def _with_password(

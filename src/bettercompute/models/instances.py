@@ -318,7 +318,7 @@ class SettingsRequest(GuestRequest):
     backups: bool | None = None
     """Switch the backups that its plan offers on or off. See `delete_backups`."""
     delete_backups: bool = False
-    """Beside `backups: false`: delete its scheduled backups. While it has any, a customer must agree to that."""
+    """Delete its scheduled backups if `backups` or `plan` takes it off its backup plan. A customer must agree."""
     ordered_site: LowerText | None = None
     """Where later migrations keep it. Empty: anywhere. This does not migrate it. Not for customers."""
 
@@ -360,6 +360,8 @@ class StartRequest(Body):
 
     boot_iso: Text | None = None
     """An ISO file for its first CD drive, which boots before the disk until the next stop or restart."""
+    over_quota: bool = False
+    """Start what a recovery has left over, although it then exceeds the owner's quota. Not for customers."""
 
 
 class RestartRequest(StartRequest, StopRequest):

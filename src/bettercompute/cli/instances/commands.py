@@ -282,7 +282,12 @@ def show(instance: Instances, api: Api = None, json: Json = False) -> None:
 
 @app.command()
 def start(
-    instance: Instances, wait: Wait = None, api: Api = None, json: Json = False, boot_iso: options.BootIso = None
+    instance: Instances,
+    wait: Wait = None,
+    api: Api = None,
+    json: Json = False,
+    boot_iso: options.BootIso = None,
+    over_quota: options.OverQuota = False,
 ) -> None:
     """Start instances that are stopped or have turned themselves off.
 
@@ -290,7 +295,7 @@ def start(
     Example:
       better-compute instances start web-1 web-2 --wait 1m
     """
-    client, request = ApiClient.from_environment(api), given({"boot_iso": boot_iso})
+    client, request = ApiClient.from_environment(api), given({"boot_iso": boot_iso, "over_quota": over_quota or None})
     _act(client, expand(instance), "start", request, wanted=["running"], wait_ms=wait, json=json)
 
 
@@ -319,6 +324,7 @@ def restart(
     json: Json = False,
     force: options.Force = False,
     boot_iso: options.BootIso = None,
+    over_quota: options.OverQuota = False,
 ) -> None:
     """Shut instances down and start them again.
 
@@ -327,7 +333,8 @@ def restart(
       better-compute instances restart web-1 --wait 2m
       better-compute instances restart web-1 --boot-iso rescue-cd
     """
-    client, request = ApiClient.from_environment(api), given({"force": force or None, "boot_iso": boot_iso})
+    client = ApiClient.from_environment(api)
+    request = given({"force": force or None, "boot_iso": boot_iso, "over_quota": over_quota or None})
     _act(client, expand(instance), "restart", request, wanted=["running"], wait_ms=wait, json=json)
 
 
@@ -483,7 +490,8 @@ def set_instance(
     backups: options.Backups = None,
     delete_protection: options.DeleteProtection = None,
     delete_backups: Annotated[
-        bool, typer.Option("--delete-backups", help="With --no-backups: delete the scheduled ones. A customer must.")
+        bool,
+        typer.Option("--delete-backups", help="Delete the backups of a backup plan that it leaves. A customer must."),
     ] = False,
     add_firewall: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="Attach a named firewall, and keep its others.")

@@ -113,9 +113,9 @@ async def _begin(context: ServiceContext, transaction: Transaction, *, instance_
     if instance is None or instance.state in _GONE:
         await backup_plans.leave(transaction, instance_id)
         return
-    # Without disks there is nothing to lose yet. Copies of a suspended customer's guest would push the others out.
+    # Without disks there is nothing to lose yet.
     has_disks = instance.entry.made and instance.state is not State.IMPORTING
-    if not has_disks or await customers.is_suspended(transaction, instance.entry.owner):
+    if not has_disks or await _is_paused(transaction, instance):
         due_at_ms = rules.next_due_ms(plan, instance_id, after_ms=now_ms)
         await backup_plans.set_member(
             transaction, replace(member, due_at_ms=due_at_ms, overdue=False), try_at_ms=due_at_ms
@@ -149,9 +149,8 @@ async def _keep_and_verify(
         Made(name=name, asked_at_ms=one.order.asked_at_ms, is_damaged=not verdicts[name].is_restorable)
         for name, one in own.items()
     ]
-    owners = {image.owner for image in listed}
-    is_paused = any([await customers.is_suspended(transaction, owner) for owner in owners])
-    surplus = [] if is_paused else rules.surplus(plan, made)
+    instance = await instances.get(transaction, workflow.instance_id)
+    surplus = [] if instance is None or await _is_paused(transaction, instance) else rules.surplus(plan, made)
     verify = image if plan.verify_every_ms else None
     spared = await last_verified.spare(transaction, workflow.instance_id, surplus, verify=verify)
     surplus = [name for name in surplus if name not in spared]
@@ -159,6 +158,11 @@ async def _keep_and_verify(
     if plan.verify_every_ms and now_ms - verified_at_ms >= plan.verify_every_ms - _VERIFY_SLACK_MS:
         with contextlib.suppress(Refused):  # the backup or its instance has just been removed
             await verification.begin(context, transaction, image, asked_by=_actor(plan), plan=plan)
+
+
+async def _is_paused(transaction: Transaction, instance: instances.Instance) -> bool:
+    """Copies of a suspended disk would push the earlier ones out. An account's suspension reaches specs later."""
+    return instance.entry.suspended or await customers.is_suspended(transaction, instance.entry.owner)
 
 
 def _actor(plan: Plan) -> str:

@@ -16,8 +16,8 @@ from bettercompute.capacity.placement import Demand, Fit, Outcome
 from bettercompute.capacity.room import CAPACITY_SHORT, Host
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Bug
-from bettercompute.protocol import messages
-from bettercompute.protocol.statuses import Code, conflict
+from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol.statuses import ASK_PROVIDER, Code, conflict
 from bettercompute.services.unknown_node import no_node
 from bettercompute.store import capacity, capacity_gpus, conditions, nodes
 from bettercompute.store.capacity import Locked
@@ -120,13 +120,25 @@ async def resize(
     await lock_host(transaction, node_id)
     held = await capacity.allocation(transaction, allocation_id=allocation_id)
     hosts = await capacity.hosts(transaction, node_ids=[node_id], label_keys=demand.label_keys)
-    if held is None or not hosts or held.node_id != node_id or held.state == "ended":
+    if not hosts or (held is not None and held.state == "ended"):
+        problem, fix = (
+            "the instance's host is lost",
+            "first recover the instance with `better-compute instances repair`",
+        )
+        raise conflict(Code.WRONG_STATE, problem, fix, customer_fix=f"{ASK_PROVIDER} to recover it")
+    if held is None or held.node_id != node_id:
         raise Bug(f"allocation {allocation_id} is resized, but it does not count on {node_id}")
     share = placement.refit(hosts[0], held.share, demand, before)
     if (kept := share.covering(held.share) if may_run else share) != held.share:
         await capacity.put_allocation(transaction, allocation_id=allocation_id, node_id=node_id, share=kept)
         await settle(transaction, [node_id])
     return Placed(node_id=node_id, runtime=demand.runtime, placement=share.placement)
+
+
+async def claims(queries: Queries, node_id: str, capability: str) -> bool:
+    """Return whether a host's daemon had a capability when it last connected."""
+    hosts = await capacity.hosts(queries, node_ids=[node_id], label_keys=[capabilities.LABEL_PREFIX + capability])
+    return any(not placement.missing_capability(host, [capability]) for host in hosts)
 
 
 async def check_firmware(queries: Queries, *, node_id: str, runtime: str, image: messages.InstanceImage) -> None:

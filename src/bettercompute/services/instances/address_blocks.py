@@ -11,15 +11,13 @@ from typing import Final
 from bettercompute import telemetry
 from bettercompute.capacity import addresses, blocks, handover
 from bettercompute.capacity.addresses import Lease
-from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.limits import MAX_ADDRESS_BLOCKS
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
-from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import editing, moves, networks, relocation, rows, sales
+from bettercompute.services.instances import editing, guards, networks, relocation
 from bettercompute.services.instances.editing import Asker
 from bettercompute.store import address_blocks as stored
 from bettercompute.store import (
@@ -303,25 +301,12 @@ async def _rewrite(asker: Asker, transaction: Transaction, held: Instance, prese
     # `rows.write` puts in the blocks as they are. It cannot know of an address that the host has yet to release.
     if present is not None and present.prefix not in blocks.carried(entry):
         entry.blocks.append(present.message)
-    if (workflow := await instance_workflows.running(transaction, held.instance_id)) is not None:
-        informed = moves.with_entry(workflow, before=held.entry, after=entry)
-        if entry.HasField("move"):  # the cancelled live migration must not be followed by a cold one
-            informed = replace(informed, data={**informed.data, "may_restart": False})
-        await instance_workflows.update(transaction, informed)
-    context, node_id, before = asker.context, held.node_id, {held.instance_id: held}
-    await rows.write(
-        context, transaction, [Learned(entry=entry)], node_id=node_id, before=before, created_by=asker.name
-    )
-    await room.mark(transaction, [node_id])
-    if held.part_of is None:
-        # The instance's timeline shows customers the event, and the provider the audit entry.
-        by = asker.name
-        if changed := await sales.announce(
-            context, transaction, entry, before=held.entry, node_id=node_id, by=by, why=""
-        ):
-            await editing.record(
-                replace(asker, why=""), transaction, entry, node_id=node_id, verb="set", details=changed
-            )
+    if entry.HasField("move") and (workflow := await instance_workflows.running(transaction, held.instance_id)):
+        # The cancelled live migration must not be followed by a cold one.
+        await instance_workflows.update(transaction, replace(workflow, data={**workflow.data, "may_restart": False}))
+    asker = editing.system(asker.context, asker.name, overrules=guards.CANNOT_WAIT)
+    if changed := await editing.write(asker, transaction, entry, before=held):
+        await editing.record(asker, transaction, entry, node_id=held.node_id, verb="set", details=changed)
 
 
 async def _record(asker: Asker, transaction: Transaction, block: Block, verb: str, event_type: str) -> None:

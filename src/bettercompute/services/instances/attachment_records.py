@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from bettercompute.capacity import firewalls, imports, licences, pool_disks
+from bettercompute.capacity import firewalls, imports, pool_disks
 from bettercompute.capacity.attachments import KINDS
 from bettercompute.capacity.placement import Demand, Destination
 from bettercompute.capacity.sections import Learned
@@ -98,13 +98,6 @@ async def _mark_contested(transaction: Transaction, write: Write) -> None:
         if is_newer and is_routed and not item.adopted:
             had = None if old is None or imports.is_unfinished(old.entry) else old.entry
             await contests.mark(transaction, item.entry, node_id=write.node_id, had=had)
-
-
-async def _collect_licences(_: Transaction, write: Write) -> None:
-    """Every write passes here, so no request can give an instance an image without its licence."""
-    for item in write.items:
-        old = write.before.get(item.entry.instance_id)
-        licences.collect(item.entry, before=None if old is None or item.adopted else old.entry)
 
 
 async def _record_firewalls(transaction: Transaction, write: Write) -> None:
@@ -243,16 +236,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         delete=None,  # it has left them when its deletion was requested
     ),
     "images": None,
-    "licences": Records(
-        steer=None,
-        reserve=None,
-        arrive=None,
-        before_write=_collect_licences,
-        after_write=None,
-        adopt=None,
-        forget=None,
-        delete=None,
-    ),
+    "licences": None,  # `editing` derives them from the images
     "kept devices": None,
     "CD drives": None,  # the copy of an ISO file is kept while any spec names it
     "profile": None,
@@ -269,7 +253,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         delete=None,
     ),
     "delete protection": None,
-    "optional backups": None,  # `sales.follow_backup_plan` joins the backup plan again after a restore
+    "optional backups": None,  # `editing` derives the backup plan from them
     "labels": None,  # `instances.put` copies them for searches
     "saved keys": None,  # the spec has the keys themselves
     "secrets": Records(

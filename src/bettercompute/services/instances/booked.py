@@ -11,14 +11,13 @@ from dataclasses import replace
 from bettercompute.capacity import changes, handover, placement, topology
 from bettercompute.capacity.booking_states import Allocation, State
 from bettercompute.capacity.room import Share
-from bettercompute.capacity.sections import Learned
 from bettercompute.protocol import messages
 from bettercompute.protocol.assignments import KUBERNETES
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import specs
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import rows
+from bettercompute.services.instances import editing, guards
 from bettercompute.services.instances.booked_hosts import live_allocations
 from bettercompute.store import bookings, capacity, capacity_gpus, instance_workflows, instances
 from bettercompute.store.bookings import Booking
@@ -114,18 +113,9 @@ async def _give(
     changes.give_gpus(changed, device_ids)
     if workflow is not None and not device_ids:
         await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
-    before = {entry.instance_id: held}
-    await rows.write(
-        context, transaction, [Learned(entry=changed)], node_id=held.node_id, before=before, created_by=specs.CONTROLLER
-    )
-    await context.record(
-        transaction,
-        actor=specs.CONTROLLER,
-        action="instance.restart" if device_ids else "instance.stop",
-        target=f"instance/{entry.name}",
-        details={"instance_id": entry.instance_id, "owner": entry.owner, "booking_id": entry.booking_id},
-        node_ids=[held.node_id],
-    )
+    asker = editing.system(context, specs.CONTROLLER, overrules=guards.CANNOT_WAIT)
+    verb, details = "restart" if device_ids else "stop", {"booking_id": entry.booking_id}
+    await editing.store(asker, transaction, changed, node_id=held.node_id, before=held, verb=verb, details=details)
     return changed
 
 

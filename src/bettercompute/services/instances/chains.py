@@ -12,8 +12,9 @@ from bettercompute.capacity.backup_store import CONFIGURED, Store, origin_of
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
+from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import relocation, restorable
+from bettercompute.services.instances import restorable
 from bettercompute.services.pools import snapshots as pool_snapshots
 from bettercompute.store import backups, images, stores
 from bettercompute.store.database import Queries, Transaction
@@ -68,7 +69,7 @@ async def choose_store(
 
 async def check_streams(queries: Queries, node_id: str) -> None:
     """Refuse a host that can neither make nor read a streamed backup."""
-    if not await relocation.claims(queries, node_id, capabilities.INSTANCE_BACKUP_CHAINS):
+    if not await room.claims(queries, node_id, capabilities.INSTANCE_BACKUP_CHAINS):
         fix = "install age, zstd and libnbd-bin on it, and upgrade or restart its bcd"
         raise conflict(Code.HOST_UNSUITABLE, f"{node_id} lacks {capabilities.INSTANCE_BACKUP_CHAINS}", fix)
 

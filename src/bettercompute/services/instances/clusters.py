@@ -23,7 +23,15 @@ from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners, specs
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import booked, creation, lifecycle, metering, private_networks, rights
+from bettercompute.services.instances import (
+    booked,
+    creation,
+    editing,
+    lifecycle,
+    metering,
+    private_networks,
+    rights,
+)
 from bettercompute.services.instances.creation import Placing
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.sales import Order
@@ -171,7 +179,7 @@ async def settle(context: ServiceContext, transaction: Transaction, booking_id: 
     if outcome.state is State.READY:
         await _begin_billing(transaction, cluster, held)
     else:
-        asker = Asker(context=context, name=specs.CONTROLLER, why=f"cluster {cluster.name} could not be created")
+        asker = editing.system(context, specs.CONTROLLER, why=f"cluster {cluster.name} could not be created")
         await _tear_down(asker, transaction, cluster, held)
     await _announce(context, transaction, cluster)
 

@@ -41,6 +41,4 @@ async def end(context: ServiceContext, transaction: Transaction, instance_id: st
 
     instance = await instances.get(transaction, instance_id)
     if instance is not None and await instance_workflows.running(transaction, instance_id) is None:
-        await editing.change(
-            editing.Asker(context=context, name=_ACTOR, why=_WHY), transaction, instance, edit, verb="set"
-        )
+        await editing.change(editing.system(context, _ACTOR, why=_WHY), transaction, instance, edit, verb="set")

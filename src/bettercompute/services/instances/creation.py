@@ -47,6 +47,7 @@ from bettercompute.services.instances import (
     locations,
     networks,
     passwords,
+    planned_backups,
     ports,
     private_networks,
     rights,
@@ -288,8 +289,6 @@ async def create(
     entry.runtime = placed.runtime
     if placing.pool:
         await disks.provide(asker.context, transaction, entry, pool=placing.pool, node_id=placed.node_id)
-        if asker.acts_for_customer:
-            await disks.check_few_deleted(transaction, placing.pool, customer)
     await chains.admit(transaction, entry.image, node_id=placed.node_id)
     entry.device_ids.extend(placed.device_ids)
     lifecycle.set_placement(entry, placed)
@@ -340,7 +339,7 @@ async def create(
     created = await editing.store(
         asker, transaction, entry, node_id=placed.node_id, before=None, verb=verb, details=details
     )
-    await lifecycle.set_backup_plan(asker, transaction, created, order.backup_plan)
+    await planned_backups.follow(asker, transaction, created, order.backup_plan)
     return created
 
 

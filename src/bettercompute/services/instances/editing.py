@@ -1,77 +1,44 @@
-"""What every request that changes an instance goes through: locks, workflows, quotas, the event and the audit log."""
+"""The one path of every write of an instance's spec: guards, the row, and what follows from it.
+
+See docs/internals/changing-a-vm.md.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, Final
+from dataclasses import replace
+from typing import Any
 
-from bettercompute.billing.meters import grows_uncounted, growth
-from bettercompute.capacity import attachments, imports, pool_disks, sections
+from bettercompute.capacity import entries, licences, pool_disks
 from bettercompute.capacity.sections import Learned
-from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Bug
 from bettercompute.protocol import messages
-from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import lookup, moves, rebuilds, rights, rows, sales, workflows
-from bettercompute.services.pools import disks, instance_disks
-from bettercompute.services.secrets.stored import SecretStore
-from bettercompute.store import clusters, controller_runs, instance_workflows, instances
+from bettercompute.services.instances import (
+    guards,
+    lookup,
+    planned_backups,
+    rebuilds,
+    rows,
+    sales,
+    workflows,
+)
+from bettercompute.services.instances.rights import Asker
+from bettercompute.services.pools import instance_disks
+from bettercompute.store import controller_runs, instance_workflows, instances
 from bettercompute.store.database import Queries, Transaction
-from bettercompute.store.instances import Instance, Scope
-from bettercompute.workflows import sharing
+from bettercompute.store.instances import Instance
 
 __all__ = ["Asker", "change", "record", "store"]
-
-CHANGE_IMPORT: Final = "import-change"
-FINISH_IMPORT: Final = "import-finish"
-LABEL: Final = "label"
-_NEVER_TOO_LARGE: Final = (FINISH_IMPORT, "start", "stop", "restart", "delete", "throttle")
-# A full spec must not keep anybody from starting, protecting or suspending an instance, which adds a few bytes.
-_GROWTH_BYTES_FREE: Final = 8
-# Creates, keys and rules leave this much of it, so that every customer of the host can still get into an instance.
-KEPT_FOR_ACCESS_BYTES: Final = 128 << 10
 
 _Edit = Callable[[Transaction, messages.InstanceSpec, Instance], Awaitable[None]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Asker:
-    """The caller of a request with its rights, and the context that serves it."""
-
-    context: ServiceContext
-    name: str
-    is_customer: bool = False
-    secrets: SecretStore | None = None
-    labels: Sequence[Requirement] = ()
-    """The labels to which a token of the provider is limited."""
-    why: str = ""
-    """The reason, for the audit log."""
-    over_quota: bool = False
-    owner: str | None = None
-    """The customer who calls. None: the provider, or a controller."""
-    is_admin: bool = False
-    owner_prefix: str | None = None
-    """A shop calls, and reaches the customers whose names begin with this."""
-
-    def __post_init__(self) -> None:
-        if self.owner is not None:
-            object.__setattr__(self, "is_customer", True)
-        if self.is_customer and self.over_quota:
-            raise rights.provider_only(["over_quota"])
-
-    @property
-    def acts_for_customer(self) -> bool:
-        """Return whether a customer can cause this request at will: with its own token, or through a shop."""
-        return self.is_customer or self.owner_prefix is not None
-
-    @property
-    def scope(self) -> Scope:
-        """Return which instances the caller may see."""
-        return Scope(owner=self.owner, labels=self.labels, owner_prefix=self.owner_prefix)
+def system(context: ServiceContext, name: str, *, why: str = "", overrules: Sequence[guards.Guard] = ()) -> Asker:
+    """Return the asker of a change that the control plane makes by itself, or as a step of `name`'s request."""
+    return Asker(context=context, name=name, why=why, overrules=overrules)
 
 
 async def change(
@@ -86,63 +53,34 @@ async def change(
 ) -> Instance:
     """Edit the entry under its host's lock. If nothing differs, nothing is written.
 
-    A running workflow judges the request by `counts_as`, if that is given, and else by its verb.
+    Guards know the request by `counts_as`, if that is given, and else by its verb.
     """
     customer = await owners.hold(transaction, instance.entry.owner)
     held = await rows.hold(transaction, instance)
     await lookup.check_visible(transaction, held, asker.scope)
-    if asker.is_customer:
-        rights.check_not_suspended(held.entry)
-        owners.check_active(customer)
-    if asker.is_customer or verb not in {"delete", CHANGE_IMPORT, FINISH_IMPORT}:
-        imports.check_finished(held.entry)
-    # A cluster's instances are free until it is ready, so a customer must not be able to delay that.
-    if asker.is_customer and await clusters.is_creating(transaction, held.entry):
-        fix = f"wait, or run `better-compute bookings delete-cluster {held.entry.booking_id}`"
-        problem = f"the cluster of instance {held.entry.name} is still being created"
-        raise conflict(Code.INSTANCE_BUSY, problem, fix, customer_fix="wait, or delete the cluster")
     workflow = await instance_workflows.running(transaction, held.instance_id)
-    if workflow is not None and not sharing.admits(workflow.type, counts_as or verb):
-        raise workflows.busy(held, workflow)
+    # The guards also run before the edit, which may act without changing the spec, as a new password does.
+    asked = guards.Change(asker, held, held.entry, held.node_id, workflow, counts_as or verb)
+    await guards.check(transaction, asked)
+    if asker.is_customer:
+        owners.check_active(customer)
     entry = messages.InstanceSpec()
     entry.CopyFrom(held.entry)
     entry.changed_at_ms = max(await controller_runs.now_ms(transaction), held.entry.changed_at_ms + 1)
     unchanged = entry.SerializeToString(deterministic=True)
     await edit(transaction, entry, held)
-    if workflow is not None and sharing.changes_disks(held.entry, entry):
-        raise workflows.busy(held, workflow)
     is_unchanged = entry.SerializeToString(deterministic=True) == unchanged
     if workflow is not None and verb == "stop" and not workflow.stays_stopped:
-        await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
+        workflow = await instance_workflows.update(transaction, replace(workflow, stays_stopped=True))
         if is_unchanged:  # a move has stopped the guest already, and would have started it
             await record(asker, transaction, entry, node_id=held.node_id, verb=verb, details={})
     if is_unchanged:
         return held
-    if asker.is_customer and entry.state == messages.INSTANCE_STATE_DELETED:
-        attachments.check_request(held.entry, "delete")
-    if asker.is_customer and grows_uncounted(held.entry, entry):
-        problem = f"instance {entry.name} is left over from a recovery, costs nothing, and cannot grow"
-        fix = "first start it, after which it counts against your quotas and is billed"
-        raise conflict(Code.WRONG_STATE, problem, fix)
-    if not asker.over_quota:
-        await owners.check_quota(transaction, customer, growth(held.entry, entry))
     if pool_disks.is_pooled(entry):
         await instance_disks.follow_request(asker.context, transaction, entry, before=held.entry, node_id=held.node_id)
-        has_new_disk = pool_disks.has_new_disk(entry, before=held.entry)
-        if has_new_disk and asker.acts_for_customer:
-            await disks.check_few_deleted(transaction, entry.pool.name, customer)
-    is_forced_stop = verb == "stop" and entry.forced_at_ms != held.entry.forced_at_ms
-    if workflow is not None and (is_forced_stop or entry.suspended != held.entry.suspended):
-        informed = moves.with_entry(workflow, before=held.entry, after=entry)
-        await instance_workflows.update(transaction, replace(informed, stays_stopped=True))
-    if (entry.user_data_ref, entry.password_ref) != (held.entry.user_data_ref, held.entry.password_ref):
-        await rebuilds.delete_unused_secrets(transaction, entry)
-    await room.mark(transaction, [held.node_id])
-    changed = await sales.announce(
-        asker.context, transaction, entry, before=held.entry, node_id=held.node_id, by=asker.name, why=asker.why
-    )
-    details = {**(details or {}), **changed}
-    return await store(asker, transaction, entry, node_id=held.node_id, before=held, verb=verb, details=details)
+    changed = await _carry_out(transaction, asked._replace(after=entry, workflow=workflow))
+    await record(asker, transaction, entry, node_id=held.node_id, verb=verb, details={**(details or {}), **changed})
+    return await _read(transaction, entry.instance_id)
 
 
 async def store(
@@ -155,32 +93,50 @@ async def store(
     verb: str,
     details: Mapping[str, Any],
 ) -> Instance:
-    """Write an instance's spec and its audit entry. Refuses if the host's spec would become too large."""
-    item = Learned(entry=entry)
-    if before is not None and before.entry.changed_at_ms == entry.changed_at_ms:  # the host has nothing new to confirm
-        item = replace(item, reported=before.reported, reason=before.reason, message=before.message)
-    await rows.write(
-        asker.context,
-        transaction,
-        [item],
-        node_id=node_id,
-        before={} if before is None else {entry.instance_id: before},
-        created_by=asker.name,
-    )
-    # A customer could add keys or labels a few bytes at a time.
-    free_bytes = 0 if verb in {"rebuild", LABEL} else _GROWTH_BYTES_FREE
-    grows = before is None or (verb not in _NEVER_TOO_LARGE and entry.ByteSize() > before.entry.ByteSize() + free_bytes)
-    bytes_max = sections.HOST_BYTES_MAX - (
-        0 if verb in {"password", "rescue", "rebuild-cancel", "revert", "snapshot-remove"} else KEPT_FOR_ACCESS_BYTES
-    )
-    if grows and await instances.weight_of_host(transaction, node_id) > bytes_max:
-        raise refuse(
-            Reason.NO_ROOM,
-            f"the spec of node {node_id} holds no more instances, keys or rules: use fewer keys or rules, or let new "
-            f"instances go elsewhere with `better-compute capacity disable {node_id}`",
-        )
-    await record(asker, transaction, entry, node_id=node_id, verb=verb, details=details)
+    """Like `write`, with an audit entry. Return the instance."""
+    changed = await write(asker, transaction, entry, before=before, node_id=node_id)
+    await record(asker, transaction, entry, node_id=node_id, verb=verb, details={**details, **changed})
     return await _read(transaction, entry.instance_id)
+
+
+async def write(
+    asker: Asker,
+    transaction: Transaction,
+    entry: messages.InstanceSpec,
+    *,
+    before: Instance | None,
+    node_id: str = "",
+    part_of: str | None = None,
+) -> Mapping[str, Any]:
+    """Store a finished spec on a locked host, by default that of `before`. Return the terms that have changed.
+
+    If an allocation passes to a new instance, `before` is the instance that had it. With `part_of`, the spec is the
+    hidden copy that a migration of that instance has on its other host.
+    """
+    workflow = None
+    if before is not None:
+        node_id, workflow = node_id or before.node_id, await instance_workflows.running(transaction, entry.instance_id)
+    return await _carry_out(transaction, guards.Change(asker, before, entry, node_id, workflow, ""), part_of=part_of)
+
+
+async def observe(
+    context: ServiceContext,
+    transaction: Transaction,
+    items: Sequence[Learned],
+    *,
+    node_id: str,
+    before: Mapping[str, Instance],
+    by: str,
+    part_of: str | None = None,
+) -> None:
+    """Store what a locked host has, or has lost. No guard applies, because a refusal would not change that."""
+    for item in items:
+        if (old := before.get(item.entry.instance_id)) is None or old.entry != item.entry:
+            licences.collect(item.entry, before=None if old is None or item.adopted else old.entry)
+    await rows.write(context, transaction, items, node_id=node_id, before=before, created_by=by, part_of=part_of)
+    for item in items:
+        if item.adopted and item.entry.state != messages.INSTANCE_STATE_DELETED:
+            await planned_backups.follow_adopted(transaction, item.entry)
 
 
 async def record(
@@ -201,6 +157,34 @@ async def record(
         why=asker.why,
         details={"instance_id": entry.instance_id, "owner": entry.owner, **details},
         node_ids=[node_id],
+    )
+
+
+async def _carry_out(
+    transaction: Transaction, change: guards.Change, *, part_of: str | None = None
+) -> Mapping[str, Any]:
+    asker, held, entry, node_id, workflow, _ = change
+    context, before, item = asker.context, change.before, Learned(entry=entry)
+    licences.collect(entry, before=before)  # first, so that the guards see all that the change costs
+    await guards.check(transaction, change)
+    if held is not None and before.changed_at_ms == entry.changed_at_ms:  # the host has nothing new to confirm
+        item = replace(item, reported=held.reported, reason=held.reason, message=held.message)
+    had = {} if held is None else {entry.instance_id: held}
+    await rows.write(context, transaction, [item], node_id=node_id, before=had, created_by=asker.name, part_of=part_of)
+    await room.mark(transaction, [node_id])
+    if (backup_plan := await planned_backups.changed_to(transaction, entry, before=before)) is not None:
+        await planned_backups.follow(asker, transaction, await _read(transaction, entry.instance_id), backup_plan)
+    if held is None or held.instance_id != entry.instance_id or held.part_of is not None:
+        return {}
+    if workflow is not None:
+        stays_stopped = workflow.stays_stopped or entry.suspended != before.suspended
+        informed = replace(workflows.with_entry(workflow, before=before, after=entry), stays_stopped=stays_stopped)
+        if informed != workflow:
+            await instance_workflows.update(transaction, informed)
+    if entries.secret_refs(entry) != entries.secret_refs(before):
+        await rebuilds.delete_unused_secrets(transaction, entry)
+    return await sales.announce(
+        context, transaction, entry, before=before, node_id=node_id, by=asker.name, why=asker.why
     )
 
 

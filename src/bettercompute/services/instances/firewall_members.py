@@ -5,7 +5,6 @@ Locks are taken in this order: the customer, its firewalls, and the hosts by id.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -14,15 +13,12 @@ from bettercompute.capacity import changes, firewalls, handover, inbound, sectio
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.firewalls import Firewall
 from bettercompute.capacity.inbound import InboundChange
-from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
-from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services import owners
-from bettercompute.services.capacity import room
-from bettercompute.services.instances import editing, moves, rows, sales
+from bettercompute.services.instances import editing, guards
 from bettercompute.services.instances.editing import Asker
 from bettercompute.store import capacity, instance_workflows, instances
 from bettercompute.store import firewalls as stored
@@ -135,36 +131,20 @@ def edits_for(members: Sequence[Instance], firewall: Firewall, *, now_ms: int) -
 
 
 async def write(asker: Asker, transaction: Transaction, edits: Sequence[Edit], *, firewall: Firewall) -> None:
-    """Store the specs of locked members, host by host.
-
-    Unlike `editing.change`, it takes a member that is suspended, in a cold migration or being imported: one such
-    instance must not keep a port open on all the others.
-    """
-    by_host: dict[str, list[Edit]] = defaultdict(list)
-    for edit in edits:
-        by_host[edit.held.node_id].append(edit)
-    for node_id, of_host in by_host.items():
-        before = {held.instance_id: held for held, _ in of_host}
-        items = [Learned(entry=entry) for _, entry in of_host]
-        await rows.write(asker.context, transaction, items, node_id=node_id, before=before, created_by=asker.name)
-        if grown := next((entry for held, entry in of_host if entry.ByteSize() > held.entry.ByteSize()), None):
-            await _check_fits(transaction, grown, node_id=node_id)
-    await room.mark(transaction, sorted(by_host))
-    workflows = await instance_workflows.latest(transaction, [held.instance_id for held, _ in edits])
+    """Store the specs of locked members. A suspended or busy one must not keep a port open on all the others."""
+    asker = editing.system(asker.context, asker.name, why=asker.why, overrules=guards.CANNOT_WAIT)
     for held, entry in edits:
-        workflow = workflows.get(held.instance_id)
-        if workflow is not None and workflow.state is WorkflowState.RUNNING and workflow.type == moves.TYPE:
-            workflow = moves.with_entry(workflow, before=held.entry, after=entry)
-            if entry.move.cancelled and not held.entry.move.cancelled:
-                message = f"{asker.name} has removed a rule of firewall {firewall.name}, which cancels a live migration"
-                workflow = workflow.with_data(replace(MoveData.of(workflow.data), reason=CANCELLED, message=message))
-            await instance_workflows.update(transaction, workflow)
-        changed = await sales.announce(
-            asker.context, transaction, entry, before=held.entry, node_id=held.node_id, by=asker.name, why=asker.why
-        )
-        if changed:
+        cancels = entry.move.cancelled and not held.entry.move.cancelled
+        if cancels and (workflow := await instance_workflows.running(transaction, held.instance_id)):
+            message = f"{asker.name} has removed a rule of firewall {firewall.name}, which cancels a live migration"
+            data = replace(MoveData.of(workflow.data), reason=CANCELLED, message=message)
+            await instance_workflows.update(transaction, workflow.with_data(data))
+        if changed := await editing.write(asker, transaction, entry, before=held):
             details = {"firewall": firewall.name, **changed}
             await editing.record(asker, transaction, entry, node_id=held.node_id, verb="firewall", details=details)
+    grown = {held.node_id: entry for held, entry in edits if entry.ByteSize() > held.entry.ByteSize()}
+    for node_id, entry in grown.items():
+        await _check_fits(transaction, entry, node_id=node_id)
 
 
 def not_found(name: str, *, owner: str | None) -> Refused:
@@ -194,7 +174,7 @@ def _check_may_abort_migration(held: Instance, firewall: Firewall) -> None:
 
 
 async def _check_fits(queries: Queries, entry: messages.InstanceSpec, *, node_id: str) -> None:
-    if await instances.weight_of_host(queries, node_id) > sections.HOST_BYTES_MAX - editing.KEPT_FOR_ACCESS_BYTES:
+    if await instances.weight_of_host(queries, node_id) > sections.HOST_BYTES_MAX - guards.KEPT_FOR_ACCESS_BYTES:
         raise conflict(
             Code.LIMIT_REACHED,
             f"the spec of node {node_id}, which has instance {entry.name}, holds no more rules",

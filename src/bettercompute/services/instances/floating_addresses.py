@@ -151,7 +151,7 @@ async def resume(context: ServiceContext, transaction: Transaction, workflow: Wo
     if (address := await lock(transaction, workflow)) is None or not address.follows(workflow):
         await instance_workflows.supersede(transaction, workflow.subject)
     else:
-        resource = _Address(Asker(context=context, name=workflow.asked_by), address)
+        resource = _Address(editing.system(context, workflow.asked_by), address)
         await _after_step(transaction, address, await reassignments.resume(transaction, workflow, resource))
     return False
 

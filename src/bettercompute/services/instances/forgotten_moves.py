@@ -14,7 +14,7 @@ from bettercompute.protocol import messages
 from bettercompute.services import specs
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import departures, metering, moves, rows
+from bettercompute.services.instances import departures, editing, metering, moves
 from bettercompute.store import instance_workflows, instances, intervals
 from bettercompute.store.database import Transaction
 from bettercompute.store.instance_workflows import Workflow
@@ -87,13 +87,14 @@ async def _begin(context: ServiceContext, transaction: Transaction, instance: In
     await metering.forget(transaction, [copy.instance_id])
     await intervals.decide_doubts(transaction, [copy.instance_id], accepted_on=None)
     await departures.remove(transaction, copy.instance_id)
-    await rows.write(
+    item = Learned(entry=copy.entry, reported=copy.reported, reason=copy.reason, message=copy.message)
+    await editing.observe(
         context,
         transaction,
-        [Learned(entry=copy.entry, reported=copy.reported, reason=copy.reason, message=copy.message)],
+        [item],
         node_id=copy.node_id,
         before={},
-        created_by=workflow.asked_by,
+        by=workflow.asked_by,
         part_of=instance.instance_id,
     )
     await room.mark(transaction, sorted(workflow.node_ids))

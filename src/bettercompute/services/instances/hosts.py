@@ -27,13 +27,14 @@ from bettercompute.services.instances import (
     contests,
     damage,
     departures,
+    editing,
     forgotten_moves,
+    guards,
     live_moves,
     losses,
     private_networks,
     rebuilds,
     rows,
-    sales,
 )
 from bettercompute.services.instances.attachment_records import RECORDS
 from bettercompute.services.instances.rows import OUT_OF_STEP
@@ -166,14 +167,9 @@ async def _take_report(
     for kind in RECORDS:
         if kind.adopt:
             refused += await kind.adopt(transaction, whole, node_id)
-    await rows.write(
-        context, transaction, reading.learned, node_id=node_id, before=before, created_by=f"node/{node_id}"
-    )
+    await editing.observe(context, transaction, reading.learned, node_id=node_id, before=before, by=f"node/{node_id}")
     await pool_snapshots.take_report(transaction, statuses, reading.learned, before=before)
     await contests.take_report(transaction, node_id, statuses, reading.learned)
-    for item in reading.learned:
-        if item.adopted and item.entry in whole:
-            await sales.follow_backup_plan(transaction, item.entry)
     await traffic.record(transaction, await instances.put_usage(transaction, reading.learned, at_ms=body.at_ms), host)
     await instance_samples.put(transaction, reading.learned, at_ms=body.at_ms)
     # Without its session the host counts as `not-reported`: room that the rows cannot account for is not sold.
@@ -190,11 +186,11 @@ async def _fill_in_disks(
     filled = await disks.filled_in(transaction, pooled) if pooled else []
     newer = {new.instance_id: new for old, new in zip(pooled, filled, strict=True) if new != old}
     if newer:
-        for entry in newer.values():
+        asker = editing.system(context, specs.CONTROLLER, overrules=guards.CANNOT_WAIT)
+        for held in await instances.get_many(transaction, list(newer)):
+            entry = newer[held.instance_id]
             entry.changed_at_ms += 1  # the earliest later time, so that a restored database overtakes no request
-        before = {one.instance_id: one for one in await instances.of_host(transaction, node_id, statuses=())}
-        items = [Learned(entry=entry) for entry in newer.values()]
-        await rows.write(context, transaction, items, node_id=node_id, before=before, created_by=specs.CONTROLLER)
+            await editing.write(asker, transaction, entry, before=held, node_id=node_id)
     return [newer.get(entry.instance_id, entry) for entry in live]
 
 

@@ -18,7 +18,7 @@ __all__: list[str] = []
 
 async def retry_failed(context: ServiceContext, sha256: bytes, *, asked_by: str) -> None:
     """Change each instance in a transaction of its own, so that only one host is locked at a time."""
-    asker = editing.Asker(context=context, name=asked_by)
+    asker = editing.system(context, asked_by)
     for instance in filter(image_urls.has_failed, await instances.failed_with_image(context.database, sha256)):
         # A busy instance gets the URL at its next restart or rebuild.
         with contextlib.suppress(Refused):

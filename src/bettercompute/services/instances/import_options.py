@@ -98,13 +98,8 @@ async def _change(asker: Asker, transaction: Transaction, instance: Instance, va
         entry.reference = values.get("reference", entry.reference)
         entries.check_order(entry)
 
-    changed = await editing.change(
-        asker, transaction, instance, edit, verb=editing.CHANGE_IMPORT, details={"values": values}
-    )
-    if backup_plan is not None:
-        await planned_backups.assign(
-            asker.context, transaction, changed, backup_plan, asked_by=asker.name, why=asker.why
-        )
+    changed = await editing.change(asker, transaction, instance, edit, verb="import-change", details={"values": values})
+    await planned_backups.follow(asker, transaction, changed, backup_plan)
     return changed
 
 

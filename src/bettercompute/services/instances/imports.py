@@ -139,7 +139,7 @@ async def finish(asker: Asker, transaction: Transaction, instance: Instance) -> 
         changes.start(entry, State.STOPPED)
         await _announce(asker, transaction, held, telemetry.EVENT_INSTANCE_IMPORT_FINISHED)
 
-    return await editing.change(asker, transaction, instance, edit, verb=editing.FINISH_IMPORT)
+    return await editing.change(asker, transaction, instance, edit, verb="import-finish")
 
 
 @dataclass(frozen=True, slots=True)

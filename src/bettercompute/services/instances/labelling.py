@@ -35,7 +35,7 @@ async def label_instance(asker: Asker, transaction: Transaction, instance: Insta
             if await _is_disturbed_by_newer_spec(transaction, held):
                 entry.changed_at_ms = held.entry.changed_at_ms  # so a database restore may forget this change
 
-    return await editing.change(asker, transaction, instance, edit, verb=editing.LABEL)
+    return await editing.change(asker, transaction, instance, edit, verb="label")
 
 
 async def label_backup(asker: Asker, transaction: Transaction, name: str, change: LabelChange) -> None:

@@ -21,21 +21,19 @@ from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.guest_options import NO_OPTIONS, GuestOptions
 from bettercompute.capacity.placement import Demand, demand_of
 from bettercompute.capacity.states import State, is_paused
-from bettercompute.errors import ToldToCustomers, Unavailable
+from bettercompute.errors import Unavailable
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
 from bettercompute.services import owners
 from bettercompute.services.capacity import room
 from bettercompute.services.customers import catalog
 from bettercompute.services.instances import (
-    backup_rights,
     connections,
     editing,
     firewall_members,
     guest_systems,
     image_urls,
     images,
-    optional_backups,
     planned_backups,
     relocation,
     rights,
@@ -205,10 +203,10 @@ async def update(
     With `restart`, a running guest gets another size by a restart, once its host is known to have the capacity.
     `from_plan` names settings that follow the plan again. With `start`, a stopped guest is started afterwards.
     `site` is where later migrations keep it, and an empty one lets them choose.
-    With `delete_backups`, switching the optional backups off deletes the scheduled ones.
+    With `delete_backups`, a change that leaves the backup plan deletes the scheduled backups.
     """
-    if delete_backups and settings.backups is not False:
-        problem = "scheduled backups are deleted only when backups are switched off"
+    if delete_backups and settings.backups is not False and not plan:
+        problem = "scheduled backups are deleted only when the instance leaves its backup plan"
         raise refuse(Reason.BAD_REQUEST, problem, fix="add --no-backups", customer_fix="switch them off too")
     if asker.is_customer:
         rights.check_fields(
@@ -241,8 +239,8 @@ async def update(
         await sales.settle_backups(
             transaction, entry, held.entry, is_asked=bool(settings.backups), is_customer=asker.is_customer
         )
-        if held.entry.backups and settings.backups is False:
-            await optional_backups.switch_off(asker, transaction, entry, delete=delete_backups)
+        if delete_backups:
+            await planned_backups.delete_left_behind(asker, transaction, entry, held.entry)
         if site not in (None, entry.site):
             await catalog.check_sites(transaction, [site] if site else [])
             changes.rewire(entry, held.state)
@@ -252,6 +250,8 @@ async def update(
         if (entry.plan, entry.overrides) != (held.entry.plan, held.entry.overrides) and held.state is State.OFF:
             changes.rewire(entry, held.state)
         await resize(transaction, entry, held)
+        # The spec of an instance that has never had a plan does not name its backup plan.
+        await planned_backups.follow(asker, transaction, replace(held, entry=entry), backup_plan)
 
     values = {name: value for name, value in asdict(settings).items() if value is not None}
     # No volumes to add, grow or remove is no change, whereas an empty list of rules is one.
@@ -269,8 +269,6 @@ async def update(
         changed = await connections.publish(asker, transaction, changed, add=publish, remove=unpublish)
     if start:
         changed = await change(asker, transaction, changed, "start")
-    if plan or settings.backups is not None or backup_plan is not None or "backup_plan" in from_plan:
-        await set_backup_plan(asker, transaction, changed, backup_plan)
     return changed
 
 
@@ -292,20 +290,10 @@ async def follow_owner(asker: Asker, transaction: Transaction, instance: Instanc
     )
 
 
-async def set_backup_plan(asker: Asker, transaction: Transaction, instance: Instance, requested: str | None) -> None:
-    """Put an instance on the requested backup plan, or else on the one that its plan includes."""
-    name = await sales.backup_plan_of(transaction, instance.entry) if requested is None else requested
-    if name is not None:
-        with ToldToCustomers(f"the backups of this plan cannot be made at the moment: {ASK_PROVIDER}"):
-            await planned_backups.assign(asker.context, transaction, instance, name, asked_by=asker.name, why=asker.why)
-
-
 async def usable_image(asker: Asker, transaction: Transaction, name: str, *, owner: str) -> Image:
     """Return an image or a backup, or refuse one that the caller may not use for `owner`."""
     store = asker.context.backup_store
     image = await images.usable(transaction, name, owner=owner, store=store, labels=asker.labels)
-    if asker.is_customer:
-        await backup_rights.check_use(transaction, image)
     if image.backup_of and not backup_chains.id_in(image.url):
         workflows.store_of(asker.context)
     return image

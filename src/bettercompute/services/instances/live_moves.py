@@ -9,14 +9,13 @@ from typing import Final
 from bettercompute.capacity import attachments, handover, hardware, imports, pool_disks, snapshots
 from bettercompute.capacity.attachments import KeptBy
 from bettercompute.capacity.placement import Demand
-from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Code, conflict
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import image_urls, moves, pool_moves, relocation, rows, workflows
+from bettercompute.services.instances import editing, guards, image_urls, moves, pool_moves, relocation, workflows
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.store import capacity, instance_workflows, instances
 from bettercompute.store.database import Queries, Transaction
@@ -217,13 +216,13 @@ async def end_forgotten(
     A forgotten copy with pooled disks is deleted, because it must never become a second instance on them.
     `spared` has the ids of those whose workflow `forgotten_moves` may still take up.
     """
-    kept = []
+    kept, asker = [], editing.system(context, "", overrules=guards.RELOCATION)
     for entry in live:
         if entry.instance_id in spared:
             kept.append(entry)
             continue
         if entry.left_over and pool_disks.is_pooled(entry):
-            kept.append(await _unless_forgotten(context, transaction, entry, now_ms=now_ms))
+            kept.append(await _unless_forgotten(asker, transaction, entry, now_ms=now_ms))
             continue
         workflow = await instance_workflows.get(transaction, entry.move.move_id) if entry.HasField("move") else None
         is_known = not entry.HasField("move") or (workflow is not None and workflow.state is WorkflowState.RUNNING)
@@ -233,13 +232,13 @@ async def end_forgotten(
         state = messages.INSTANCE_STATE_RUNNING if entry.move.incoming else entry.state
         kept.append(ended := handover.later(entry, now_ms=now_ms, state=state))
         ended.ClearField("move")
-        before = {one.instance_id: one for one in await instances.get_many(transaction, [entry.instance_id])}
-        await rows.write(context, transaction, [Learned(entry=ended)], node_id=node_id, before=before, created_by="")
+        before = await instances.get(transaction, entry.instance_id)
+        await editing.write(asker, transaction, ended, before=before, node_id=node_id)
     return kept
 
 
 async def _unless_forgotten(
-    context: ServiceContext, transaction: Transaction, copy: messages.InstanceSpec, *, now_ms: int
+    asker: editing.Asker, transaction: Transaction, copy: messages.InstanceSpec, *, now_ms: int
 ) -> messages.InstanceSpec:
     """Return the spec of a migration's copy, deleted if that migration does not run."""
     if copy.state == messages.INSTANCE_STATE_DELETED:
@@ -248,8 +247,7 @@ async def _unless_forgotten(
     if row is None or (row.part_of is not None and await instance_workflows.running(transaction, row.part_of)):
         return copy
     ended = handover.later(copy, now_ms=now_ms, state=messages.INSTANCE_STATE_DELETED)
-    before = {row.instance_id: row}
-    await rows.write(context, transaction, [Learned(entry=ended)], node_id=row.node_id, before=before, created_by="")
+    await editing.write(asker, transaction, ended, before=row)
     return ended
 
 

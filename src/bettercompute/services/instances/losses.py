@@ -18,7 +18,7 @@ from bettercompute.services import identities
 from bettercompute.services.bookings import hosts as bookings
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import rows
+from bettercompute.services.instances import editing
 from bettercompute.services.pools import fences
 from bettercompute.services.unknown_node import no_node
 from bettercompute.session.liveness import GRACE_MS
@@ -79,7 +79,7 @@ async def take(context: ServiceContext, transaction: Transaction, node_id: str) 
     await contests.mark_unreleased(transaction, counted)
     before = {one.instance_id: replace(one, given_up=True) for one in found}
     items = [Learned(entry=one.entry) for one in found]
-    await rows.write(context, transaction, items, node_id=node_id, before=before, created_by=f"node/{node_id}")
+    await editing.observe(context, transaction, items, node_id=node_id, before=before, by=f"node/{node_id}")
     return [*pooled, *(one.entry for one in found if one.entry.state != messages.INSTANCE_STATE_DELETED)]
 
 

@@ -8,7 +8,6 @@ from typing import Any, Final
 from bettercompute.capacity import attachments, changes, handover, hardware, imports, pool_disks, snapshots
 from bettercompute.capacity.backup_store import Store
 from bettercompute.capacity.placement import share_of
-from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import POWER_CUT, State, is_paused
 from bettercompute.delivery.interruptions import CALLER_REVOKED, PAUSED, Verdict
 from bettercompute.protocol import messages
@@ -21,10 +20,11 @@ from bettercompute.services.instances import (
     chains,
     contests,
     copies,
+    editing,
+    guards,
     image_urls,
     pool_moves,
     relocation,
-    rows,
     workflows,
 )
 from bettercompute.services.instances.relocation import Destination
@@ -38,7 +38,7 @@ from bettercompute.workflows.copying import Copied, Failed
 from bettercompute.workflows.data import MoveData
 from bettercompute.workflows.move import Facts, Phase, Side
 
-__all__ = ["TYPE", "Move", "begin", "cancel", "check_movable", "take_step", "with_entry", "write"]
+__all__ = ["TYPE", "Move", "begin", "cancel", "check_movable", "take_step", "write"]
 
 TYPE: Final = "move"
 UNDECIDED: Final = "move-undecided"
@@ -221,13 +221,6 @@ def _check_reported(facts: Facts, name: str, *, host_is_off: bool) -> None:
             can_vouch = side is target and not facts.shares_disks
             fix = "add --host-is-off" if can_vouch else f"run `better-compute capacity lost {side.node_id}`"
             raise conflict(Code.DATABASE_RESTORED, problem, f"wait until it has, or, if the machine is off, {fix}")
-
-
-def with_entry(workflow: Workflow, *, before: messages.InstanceSpec, after: messages.InstanceSpec) -> Workflow:
-    """Return a workflow that knows of a request's change. A move takes any other change for the sign of a restore."""
-    if (data := MoveData.of(workflow.data)).changed_at_ms != before.changed_at_ms:
-        return workflow
-    return workflow.with_data(replace(data, changed_at_ms=after.changed_at_ms))
 
 
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
@@ -652,13 +645,6 @@ async def write(
     before: Instance | None,
 ) -> None:
     """Store an entry of the instance or of its second row."""
-    await rows.write(
-        context,
-        transaction,
-        [Learned(entry=entry)],
-        node_id=node_id,
-        before={} if before is None else {entry.instance_id: before},
-        created_by=workflow.asked_by,
-        part_of=None if entry.instance_id == workflow.instance_id else workflow.instance_id,
-    )
-    await room.mark(transaction, [node_id])
+    asker = editing.system(context, workflow.asked_by, overrules=guards.RELOCATION)
+    part_of = None if entry.instance_id == workflow.instance_id else workflow.instance_id
+    await editing.write(asker, transaction, entry, before=before, node_id=node_id, part_of=part_of)

@@ -8,14 +8,14 @@ from itertools import count
 
 from bettercompute.capacity import handover, sections
 from bettercompute.capacity.attachments import KeptBy
-from bettercompute.capacity.placement import Demand, Destination, missing_capability
-from bettercompute.capacity.sections import Learned
+from bettercompute.capacity.placement import Demand, Destination
 from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
 from bettercompute.services.capacity import room
+from bettercompute.services.capacity.room import claims
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import networks, rows
+from bettercompute.services.instances import editing, guards, networks, rows
 from bettercompute.services.instances.attachment_records import RECORDS
 from bettercompute.store import capacity, catalog, instances
 from bettercompute.store.database import Queries, Transaction
@@ -92,12 +92,6 @@ def needs_fence(instance: Instance) -> Refused:
     return conflict(Code.HOST_OFFLINE, problem, fix)
 
 
-async def claims(queries: Queries, node_id: str, capability: str) -> bool:
-    """Return whether a host's daemon had a capability when it last connected."""
-    hosts = await capacity.hosts(queries, node_ids=[node_id], label_keys=[capabilities.LABEL_PREFIX + capability])
-    return any(not missing_capability(host, [capability]) for host in hosts)
-
-
 async def check_claims(queries: Queries, held: Instance, capability: str, lack: str, *, package: str = "") -> None:
     """Refuse a request for which an instance's host lacks a capability. `lack` says so, as in `serves no DHCP`."""
     if not await claims(queries, held.node_id, capability):
@@ -162,16 +156,8 @@ async def discard(
     name = handover.suffixed(held.entry.name, "old")
     entry = handover.aside(held.entry, instance_id=context.world.ids.uuid7(), name=name, now_ms=now_ms)
     entry.state = messages.INSTANCE_STATE_DELETED
-    await rows.write(
-        context,
-        transaction,
-        [Learned(entry=entry)],
-        node_id=held.node_id,
-        before={entry.instance_id: held},
-        created_by=created_by,
-        part_of=held.instance_id,
-    )
-    await room.mark(transaction, [held.node_id])
+    asker = editing.system(context, created_by, overrules=guards.RELOCATION)
+    await editing.write(asker, transaction, entry, before=held, part_of=held.instance_id)
 
 
 async def set_aside(
@@ -196,8 +182,5 @@ async def set_aside(
         await networks.adopt(transaction, entry)
     else:
         entry.networks[0].CopyFrom(await networks.lease_spare(transaction, entry))
-    before = {entry.instance_id: replace(held, part_of=None)}
-    await rows.write(
-        context, transaction, [Learned(entry=entry)], node_id=held.node_id, before=before, created_by=created_by
-    )
-    await room.mark(transaction, [held.node_id])
+    asker = editing.system(context, created_by, overrules=guards.RELOCATION)
+    await editing.write(asker, transaction, entry, before=replace(held, part_of=None))

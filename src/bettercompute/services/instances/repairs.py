@@ -34,6 +34,8 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import (
     chains,
     contests,
+    editing,
+    guards,
     guest_systems,
     image_urls,
     images,
@@ -42,7 +44,6 @@ from bettercompute.services.instances import (
     networks,
     pool_moves,
     relocation,
-    rows,
     workflows,
 )
 from bettercompute.services.instances.relocation import Destination
@@ -198,10 +199,12 @@ async def carry_out(
         await networks.adopt(transaction, entry)
     if planned.demand is not None:
         await contests.mark(transaction, entry, node_id=node_id)
-    before = {entry.instance_id: held}
-    item = Learned(entry=entry, adopted=planned.demand is None)
-    await rows.write(context, transaction, [item], node_id=node_id, before=before, created_by=asked_by)
-    await room.mark(transaction, [node_id])
+        asker = editing.system(context, asked_by, overrules=guards.RELOCATION)
+        await editing.write(asker, transaction, entry, before=held, node_id=node_id)
+    else:
+        item, before = Learned(entry=entry, adopted=True), {entry.instance_id: held}
+        await editing.observe(context, transaction, [item], node_id=node_id, before=before, by=asked_by)
+        await room.mark(transaction, [node_id])
     if planned.old_name:
         await relocation.set_aside(
             context,

@@ -1,17 +1,22 @@
-"""What a customer may order or change, whichever API it uses. See docs/customers/self-service.md.
+"""Who asks, and what a customer may order or change through any API. See docs/customers/self-service.md.
 
 A field that is not listed here is only for the provider, so a new one is safe until somebody decides otherwise.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import fields
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, fields
+from enum import Flag, auto
 from typing import Any, Final
 
+from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, refuse
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.store.instances import Scope
 
 __all__: list[str] = []
 
@@ -34,6 +39,61 @@ _CUSTOMERS_FIELDS: Final = {
     "Placing": {"booking_id"},
     "Order": {"plan", "hostname", "shadow_hash", "password", "ssh_password", "site"},
 }
+
+
+class Actor(Flag):
+    """Who changes an instance."""
+
+    CUSTOMER = auto()
+    SHOP = auto()
+    PROVIDER = auto()
+    SYSTEM = auto()
+    ANYBODY = CUSTOMER | SHOP | PROVIDER | SYSTEM
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Asker:
+    """The caller of a request with its rights, and the context that serves it."""
+
+    context: ServiceContext
+    name: str
+    is_customer: bool = False
+    secrets: SecretStore | None = None
+    labels: Sequence[Requirement] = ()
+    """The labels to which a token of the provider is limited."""
+    why: str = ""
+    """The reason, for the audit log."""
+    over_quota: bool = False
+    owner: str | None = None
+    """The customer who calls. None: the provider, or a controller."""
+    is_admin: bool = False
+    owner_prefix: str | None = None
+    """A shop calls, and reaches the customers whose names begin with this."""
+    overrules: Collection[Callable[..., object]] | None = None
+    """The system acts, in spite of these guards. None: somebody's request."""
+
+    def __post_init__(self) -> None:
+        if self.owner is not None:
+            object.__setattr__(self, "is_customer", True)
+        if self.is_customer and self.over_quota:
+            raise provider_only(["over_quota"])
+
+    @property
+    def actor(self) -> Actor:
+        """Return who acts."""
+        if self.acts_for_customer:
+            return Actor.CUSTOMER if self.is_customer else Actor.SHOP
+        return Actor.PROVIDER if self.overrules is None else Actor.SYSTEM
+
+    @property
+    def acts_for_customer(self) -> bool:
+        """Return whether a customer can cause this request at will: with its own token, or through a shop."""
+        return self.is_customer or self.owner_prefix is not None
+
+    @property
+    def scope(self) -> Scope:
+        """Return which instances the caller may see."""
+        return Scope(owner=self.owner, labels=self.labels, owner_prefix=self.owner_prefix)
 
 
 def check_fields(*records: Any, **is_given: bool) -> None:

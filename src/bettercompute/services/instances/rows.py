@@ -59,11 +59,7 @@ async def write(
     created_by: str,
     part_of: str | None = None,
 ) -> None:
-    """Store those of a host's instances that differ from `before`. The caller holds the host's lock.
-
-    For an allocation that passes to a new instance, `before` has the instance that had it, under the new id.
-    With `part_of`, the items are the hidden copies that a migration of that instance has on its other host.
-    """
+    """Store those of a host's instances that differ from `before`. Only `editing` calls this."""
     items = [_lost_if_given_up(item, before.get(item.entry.instance_id)) for item in items]
     changed = [item for item in items if not _is_stored(item, before.get(item.entry.instance_id))]
     hidden = {key: old.part_of for key, old in before.items() if old.part_of is not None}

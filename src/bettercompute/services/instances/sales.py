@@ -19,12 +19,11 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.customers import catalog
 from bettercompute.services.instances import locations
 from bettercompute.services.ledger.traffic import throttle_for
-from bettercompute.store import backup_plans, capacity, controller_runs, instances, recovery
+from bettercompute.store import backup_plans, capacity, instances
 from bettercompute.store import catalog as stored_catalog
 from bettercompute.store.customers import Customer
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
-from bettercompute.workflows.backup_plans import next_due_ms
 
 __all__ = ["NO_ORDER", "Order", "enter", "switch_plan", "terms_of"]
 
@@ -85,31 +84,6 @@ async def overrides_of(queries: Queries, entry: messages.InstanceSpec) -> messag
     """Return the provider's part of an instance's settings, also if it is not recorded."""
     member = (await backup_plans.members(queries, [entry.instance_id])).get(entry.instance_id)
     return overrides.found_in(entry, await plan_of(queries, entry), backup_plan=member.plan if member else "")
-
-
-async def backup_plan_of(queries: Queries, entry: messages.InstanceSpec) -> str | None:
-    """Return the backup plan that an instance must follow. Empty: none. None: its entry does not say."""
-    if not entry.HasField("overrides"):
-        return None
-    if (plan := await plan_of(queries, entry)) is not None:
-        return overrides.backup_plan_of(entry, plan)
-    return entry.overrides.backup_plan if entry.overrides.HasField("backup_plan") else None
-
-
-async def follow_backup_plan(transaction: Transaction, entry: messages.InstanceSpec) -> None:
-    """Let an instance follow the backup plan that its entry names, which a restored database may have forgotten.
-
-    At any other time a host's entry counts for nothing here, or a host could stop the backups of its instances.
-    """
-    name = None if entry.left_over else await backup_plan_of(transaction, entry)
-    if name is None or recovery.Topic.CHANGES not in await recovery.doubts(transaction):
-        return
-    member = (await backup_plans.members(transaction, [entry.instance_id])).get(entry.instance_id)
-    if not name:
-        await backup_plans.leave(transaction, entry.instance_id)
-    elif (member is None or member.plan != name) and (plan := (await backup_plans.every(transaction)).get(name)):
-        due_at_ms = next_due_ms(plan, entry.instance_id, after_ms=await controller_runs.now_ms(transaction))
-        await backup_plans.join(transaction, entry.instance_id, plan=name, due_at_ms=due_at_ms)
 
 
 async def switch_plan(

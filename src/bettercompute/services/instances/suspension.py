@@ -6,7 +6,7 @@ from typing import Final
 
 from bettercompute.services import owners
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import lifecycle
+from bettercompute.services.instances import editing, guards, lifecycle
 from bettercompute.store import capacity, customers, instances
 from bettercompute.store.customers import CustomerState
 from bettercompute.store.database import Transaction
@@ -26,7 +26,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, *, name: 
     due = await customers.out_of_step(transaction, name, suspended=suspended, page_size=_INSTANCES_MAX)
     found = await instances.get_many(transaction, [key for key, is_moving in due.items() if suspended or not is_moving])
     await capacity.lock(transaction, node_ids=sorted({one.node_id for one in found}))
-    asker = lifecycle.Asker(context=context, name=customer.state_by, why=customer.why)
+    asker = editing.system(context, customer.state_by, why=customer.why, overrules=[guards.spec_size])
     for instance in found:
         await lifecycle.follow_owner(asker, transaction, instance, suspended=suspended)
     if len(found) == len(due) < _INSTANCES_MAX:

@@ -17,7 +17,7 @@ from bettercompute.capacity import changes
 from bettercompute.capacity.changes import Settings
 from bettercompute.protocol import messages
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import editing, sales
+from bettercompute.services.instances import editing, guards, sales
 from bettercompute.services.ledger.traffic import months_of
 from bettercompute.store import catalog, controller_runs, instances, recovery, traffic
 from bettercompute.store.database import Transaction
@@ -83,7 +83,7 @@ async def follow(context: ServiceContext, transaction: Transaction, instance_id:
     ):
         return False
     why = "the month's traffic allowance is used up" if is_used_up else "there is traffic allowance again"
-    asker = editing.Asker(context=context, name=_ACTOR, why=why)
+    asker = editing.system(context, _ACTOR, why=why, overrules=[guards.spec_size])
     changed = await editing.change(asker, transaction, instance, edit, verb="throttle", counts_as="set")
     return changed.entry.throttle_bits_per_second != instance.entry.throttle_bits_per_second
 

@@ -13,6 +13,7 @@ from bettercompute import telemetry
 from bettercompute.capacity.backup_store import Store
 from bettercompute.delivery.interruptions import Verdict
 from bettercompute.errors import Refused
+from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import SNAPSHOT_KIND
 from bettercompute.protocol.statuses import Code, conflict
 from bettercompute.rollouts.workflows import WorkflowState
@@ -24,7 +25,7 @@ from bettercompute.store import capacity, instance_workflows, instances, outbox
 from bettercompute.store.database import Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
-from bettercompute.workflows.data import CopyingData
+from bettercompute.workflows.data import CopyingData, MoveData
 
 __all__ = ["TakeStep", "ask", "begin", "busy", "call_person", "cancel", "end", "note_failure", "store_of", "take_step"]
 
@@ -172,3 +173,10 @@ async def _announce(context: ServiceContext, transaction: Transaction, workflow:
         payload=payload,
     )
     await outbox.publish(transaction, [event])
+
+
+def with_entry(workflow: Workflow, *, before: messages.InstanceSpec, after: messages.InstanceSpec) -> Workflow:
+    """Return a workflow that knows of a change of the spec. A move takes any other change for the sign of a restore."""
+    if (data := MoveData.of(workflow.data)).changed_at_ms != before.changed_at_ms:
+        return workflow
+    return workflow.with_data(replace(data, changed_at_ms=after.changed_at_ms))

@@ -11,13 +11,21 @@ from dataclasses import replace
 from bettercompute.capacity import handover, hardware
 from bettercompute.capacity import pool_disks as pooled
 from bettercompute.capacity.placement import NO_PORTS, Demand, Destination
-from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import State
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import chains, contests, image_urls, reassignments, relocation, repairs, rows
+from bettercompute.services.instances import (
+    chains,
+    contests,
+    editing,
+    guards,
+    image_urls,
+    reassignments,
+    relocation,
+    repairs,
+)
 from bettercompute.services.pools import disks, left_behind
 from bettercompute.services.pools.fences import ACTOR
 from bettercompute.store import capacity, controller_runs, fences, instance_workflows, instances, pool_disks, pools
@@ -103,7 +111,8 @@ async def attach_again(context: ServiceContext, transaction: Transaction, node_i
         with suppress(Refused):
             await disks.attach(context, transaction, entry, node_id=node_id)
         if entry.pool != instance.entry.pool:
-            await _write(context, transaction, entry, node_id=node_id, before=instance)
+            asker = editing.system(context, ACTOR, overrules=guards.CANNOT_WAIT)
+            await editing.write(asker, transaction, entry, before=instance)
 
 
 async def _restart(context: ServiceContext, transaction: Transaction, instance: Instance) -> str:
@@ -151,7 +160,8 @@ async def _restart(context: ServiceContext, transaction: Transaction, instance: 
     if not all(disk.filled for disk in entry.pool.disks):  # the new host copies the image in
         await chains.admit_like(transaction, entry.image, node_id=target, like=source)
     await contests.mark(transaction, entry, node_id=target)
-    await _write(context, transaction, entry, node_id=target, before=held)
+    asker = editing.system(context, ACTOR, overrules=guards.RELOCATION)
+    await editing.write(asker, transaction, entry, before=held, node_id=target)
     await relocation.discard(context, transaction, held, now_ms=now_ms, created_by=ACTOR)
     await context.record(
         transaction,
@@ -181,11 +191,3 @@ async def _record_forgotten(context: ServiceContext, transaction: Transaction, i
 async def _other_holder(queries: Queries, instance: Instance) -> str:
     found = await pool_disks.attachments(queries, disk_ids=[disk.disk_id for disk in instance.entry.pool.disks])
     return next((one.node_id for one in disks.live(found) if one.allocation_id != instance.entry.allocation_id), "")
-
-
-async def _write(
-    context: ServiceContext, transaction: Transaction, entry: messages.InstanceSpec, *, node_id: str, before: Instance
-) -> None:
-    had = {entry.instance_id: before}
-    await rows.write(context, transaction, [Learned(entry=entry)], node_id=node_id, before=had, created_by=ACTOR)
-    await room.mark(transaction, [node_id])

@@ -39,6 +39,11 @@ const isRelated = (server, plan, present) =>
 /** A plan that offers no automatic backups ends them. @param {Server} server @param {Plan} plan */
 const endsBackups = (server, plan) => server.backups && !plan.optional_backup_plan;
 
+/** Leaving a backup plan deletes its backups. @param {Server} server @param {Plan} plan */
+const losesBackups = (server, plan) =>
+  Boolean(server.backup_plan) && server.backup_plan !== plan.backup_plan &&
+  !(server.backups && plan.optional_backup_plan);
+
 /** @param {Server} server @param {Plan} plan */
 const quoteOf = (server, plan) =>
   quotePath(`${pathOf(server)}/quote`, { plan: plan.name, ...endsBackups(server, plan) && { backups: false } });
@@ -96,21 +101,20 @@ function effects(server, plan) {
     plan.disk_bytes > server.disk_bytes &&
     `Its disk grows to ${size(plan.disk_bytes)}, so there is no way back to a plan with a smaller one.`,
     plan.disk_bytes > server.disk_bytes && server.from_iso && "Extend the partition in the system afterwards.",
-    endsBackups(server, plan) &&
-    h("b", null, "This plan offers no optional backups, so its automatic ones are deleted."),
+    losesBackups(server, plan) && h("b", null, "The automatic backups of its present plan are deleted."),
   ];
   return h("ul", { class: "points" }, lines.filter(Boolean).map((line) => h("li", null, line)));
 }
 
 /** @param {Server} server @param {Plan} plan */
 function changeDialog(server, plan) {
-  const ends = endsBackups(server, plan);
-  const body = { plan: plan.name, restart: true, ...ends && { backups: false, delete_backups: true } };
+  const delete_backups = losesBackups(server, plan);
+  const body = { plan: plan.name, restart: true, delete_backups, ...endsBackups(server, plan) && { backups: false } };
   chargeDialog(`Change ${nameOf(server)} to the plan ${plan.name}`, {
     button: "Change the plan",
     content: () => effects(server, plan),
     quote: () => quoteOf(server, plan),
-    destroys: () => ends,
+    destroys: () => delete_backups,
     submit: (key) => ask(pathOf(server), { method: "PATCH", body, key }),
   });
 }

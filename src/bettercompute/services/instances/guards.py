@@ -1,0 +1,181 @@
+"""The rules that every change of an instance's spec must pass. See docs/internals/changing-a-vm.md.
+
+A guard raises a refusal or returns. It may read the database, and writes nothing. It first compares the two specs, so
+that other changes cost no statement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, NamedTuple
+
+from bettercompute.billing.meters import grows_uncounted, growth, holding_of
+from bettercompute.capacity import attachments, imports, pool_disks, sections
+from bettercompute.errors import ToldToCustomers
+from bettercompute.protocol.messages import INSTANCE_STATE_DELETED, InstanceSpec
+from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
+from bettercompute.services import owners
+from bettercompute.services.instances import backup_rights, planned_backups, rights, workflows
+from bettercompute.services.instances.rights import Actor, Asker
+from bettercompute.services.pools import disks
+from bettercompute.store import clusters, images, instances
+from bettercompute.store.database import Transaction
+from bettercompute.store.instance_workflows import Workflow
+from bettercompute.store.instances import Instance
+from bettercompute.workflows import sharing
+
+__all__: list[str] = []
+
+# Creates, keys and rules leave this much of a host's spec, so that its customers can still get into their instances.
+KEPT_FOR_ACCESS_BYTES: Final = 128 << 10
+_FOR_ACCESS: Final = ("password", "rescue", "rebuild-cancel", "revert", "snapshot-remove")
+_NEVER_TOO_LARGE: Final = ("import-finish", "start", "stop", "restart", "delete")
+# A full spec must not keep anybody from protecting or suspending an instance, which adds a few bytes.
+_GROWTH_BYTES_FREE: Final = 8
+
+
+class Change(NamedTuple):
+    """Who gives an instance which spec, on which host."""
+
+    asker: Asker
+    held: Instance | None
+    """None: the instance is new."""
+    after: InstanceSpec
+    node_id: str
+    workflow: Workflow | None
+    """The backup or migration that is running."""
+    verb: str
+    """A guard may use it to exempt a request, never to find the changes that it applies to."""
+
+    @property
+    def before(self) -> InstanceSpec:
+        """Return the stored spec, which is empty for a new instance."""
+        return InstanceSpec() if self.held is None else self.held.entry
+
+
+async def check(transaction: Transaction, change: Change) -> None:
+    """Raise the refusal of the first guard that binds the asker and objects."""
+    actor, overruled = change.asker.actor, change.asker.overrules or ()
+    for guard, binds in GUARDS.items():
+        if actor in binds and guard not in overruled:
+            await guard(transaction, change)
+
+
+async def suspension(_: Transaction, change: Change) -> None:
+    """Refuse any request for a suspended instance."""
+    rights.check_not_suspended(change.before)
+
+
+async def suspended_backup(transaction: Transaction, change: Change) -> None:
+    """Refuse a disk that is made from the backup of a suspended instance."""
+    if change.held is None or change.after.rebuilds > change.before.rebuilds:
+        image = await images.get(transaction, change.after.image.name)
+        if image is not None and image.sha256 == change.after.image.sha256:
+            await backup_rights.check_use(transaction, image)
+
+
+async def unfinished_import(_: Transaction, change: Change) -> None:
+    """Refuse all but the import's own requests, and the provider's deletion."""
+    if change.asker.is_customer or change.verb not in {"delete", "import-change", "import-finish"}:
+        imports.check_finished(change.before)
+
+
+async def unfinished_cluster(transaction: Transaction, change: Change) -> None:
+    """Refuse what could delay a cluster, whose instances are free until it is ready."""
+    if await clusters.is_creating(transaction, entry := change.before):
+        fix = f"wait, or run `better-compute bookings delete-cluster {entry.booking_id}`"
+        problem = f"the cluster of instance {entry.name} is still being created"
+        raise conflict(Code.INSTANCE_BUSY, problem, fix, customer_fix="wait, or delete the cluster")
+
+
+async def running_workflow(_: Transaction, change: Change) -> None:
+    """Refuse what would disturb a backup or a migration."""
+    if change.held is None or change.workflow is None:
+        return
+    if not sharing.admits(change.workflow.type, change.verb) or sharing.changes_disks(change.before, change.after):
+        raise workflows.busy(change.held, change.workflow)
+
+
+async def deletion(_: Transaction, change: Change) -> None:
+    """Refuse a deletion that an attachment prevents."""
+    if change.after.state == INSTANCE_STATE_DELETED != change.before.state:
+        attachments.check_request(change.before, "delete")
+
+
+async def unbilled_growth(_: Transaction, change: Change) -> None:
+    """Refuse to give more to an instance that nobody pays for."""
+    if grows_uncounted(change.before, change.after):
+        problem = f"instance {change.after.name} is left over from a recovery, costs nothing, and cannot grow"
+        raise conflict(
+            Code.WRONG_STATE, problem, "first start it, after which it counts against your quotas and is billed"
+        )
+
+
+async def quota(transaction: Transaction, change: Change) -> None:
+    """Refuse to let the owner hold more than its quotas, unless the provider allows that."""
+    before, after = change.before, change.after
+    if after != before and not change.asker.over_quota:
+        more = growth(before, after) if after.owner == before.owner else holding_of(after)
+        if max(more) > 0:
+            await owners.check_quota(transaction, await owners.hold(transaction, after.owner), more)
+
+
+async def deleted_disks(transaction: Transaction, change: Change) -> None:
+    """Refuse a new pooled disk while too many deleted ones fill the pool."""
+    if pool_disks.has_new_disk(after := change.after, before=change.before):
+        await disks.check_few_deleted(transaction, after.pool.name, await owners.hold(transaction, after.owner))
+
+
+async def backups_possible(transaction: Transaction, change: Change) -> None:
+    """Refuse a TPM with which the instance's backup plan could make no more backups."""
+    if (after := change.after).tpm and not change.before.tpm:
+        told = f"the scheduled backups of {after.name} cannot be made with a TPM: leave it out, or {ASK_PROVIDER}"
+        if name := await planned_backups.followed_by(transaction, after):
+            with ToldToCustomers(told):
+                await planned_backups.check_encrypts(change.asker.context, transaction, after, name)
+
+
+async def unpaid_backups(transaction: Transaction, change: Change) -> None:
+    """Refuse to leave a backup plan and keep its backups. Fees count by the second, so an hour a night would do."""
+    if change.held and (kept := await planned_backups.left_behind(transaction, change.after, before=change.before)):
+        await backup_rights.check_removal(transaction, kept[0])
+        problem = f"leaving its backup plan deletes the scheduled backups of {change.after.name} ({len(kept)} now)"
+        raise conflict(Code.IN_USE, problem, "agree to delete them, or first remove them yourself")
+
+
+async def spec_size(transaction: Transaction, change: Change) -> None:
+    """Refuse what would make the host's spec too large to send."""
+    verb, node_id, more_bytes = change.verb, change.node_id, change.after.ByteSize() - change.before.ByteSize()
+    # A customer could add keys or labels a few bytes at a time.
+    if verb in _NEVER_TOO_LARGE or more_bytes <= (0 if verb in {"rebuild", "label"} else _GROWTH_BYTES_FREE):
+        return
+    bytes_max = sections.HOST_BYTES_MAX - (0 if verb in _FOR_ACCESS else KEPT_FOR_ACCESS_BYTES)
+    added = sections.weight(entries_bytes=more_bytes, count=int(change.held is None))
+    if await instances.weight_of_host(transaction, node_id) + added > bytes_max:
+        raise refuse(
+            Reason.NO_ROOM,
+            f"the spec of node {node_id} holds no more instances, keys or rules: use fewer keys or rules, or let new "
+            f"instances go elsewhere with `better-compute capacity disable {node_id}`",
+        )
+
+
+Guard = Callable[[Transaction, Change], Awaitable[None]]
+# Each guard, and whom it binds. The order decides which of several refusals is reported.
+GUARDS: Final[Mapping[Guard, Actor]] = {
+    suspension: Actor.CUSTOMER,
+    suspended_backup: Actor.CUSTOMER,
+    unfinished_import: Actor.ANYBODY,
+    unfinished_cluster: Actor.CUSTOMER,
+    running_workflow: Actor.ANYBODY,
+    deletion: Actor.CUSTOMER,
+    unbilled_growth: Actor.CUSTOMER,
+    quota: Actor.ANYBODY,
+    deleted_disks: Actor.CUSTOMER | Actor.SHOP,
+    backups_possible: Actor.ANYBODY,
+    unpaid_backups: Actor.CUSTOMER,
+    spec_size: Actor.ANYBODY,
+}
+CANNOT_WAIT: Final = (unfinished_import, running_workflow, spec_size)
+"""What the system overrules for a small change that must reach every instance, such as a null route."""
+RELOCATION: Final = (running_workflow, quota, backups_possible, spec_size)
+"""What migration, recovery and failover overrule. They sell nothing, and have chosen a host whose spec has space."""
