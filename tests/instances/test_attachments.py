@@ -47,7 +47,7 @@ OWN_FIELDS = """
     boots rebuilds name owner ssh_authorized_keys limits made protected suspended machine_uuid machine_type
     shutdown_timeout_ms forced_at_ms revert_to_ms reverted_at_ms erases_for hostname ssh_password plan plan_version
     reference left_over suspended_with_owner starts_at_resume resizing move took_over dhcp rebuilding rebuild_cancelled
-    overrides transferred_at_ms throttle_bits_per_second
+    overrides transferred_at_ms throttle_bits_per_second left_by
 """
 
 
@@ -292,7 +292,7 @@ CASES = {
         answers={
             "cold_migration": "kept",
             "live_migration": "kept",
-            "recovery": "kept",
+            "recovery": "kept, copied",
             "delete": "gone",
             "transfer": "gone",
             "restore": "kept",

@@ -149,4 +149,4 @@ async def test_a_host_with_an_older_bcd_gets_neither_the_guest_nor_its_backup(sh
     clone = {"name": "clone", "owner": "acme", "image": "nightly", "node_id": "h2"}
     for path, body in (("instances/shop/move", {}), ("instances", clone)):
         assert capabilities.INSTANCE_KEPT_DEVICES in await shop.refused("POST", path, body)
-    assert "cannot build the devices" in await shop.refused("POST", "instances/other/rebuild", {"image": "nightly"})
+    assert "has only virtio devices" in await shop.refused("POST", "instances/other/rebuild", {"image": "nightly"})

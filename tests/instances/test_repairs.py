@@ -81,6 +81,23 @@ async def test_nothing_is_repaired_by_itself_and_the_old_guests_are_kept_when_th
     assert moving.disks(await moving.becomes(db, "running"))[volume_id] == b"boot\nsaved\nboot\n"
 
 
+async def test_a_recovery_restores_only_the_volumes_that_the_instance_has(moving):
+    await moving.add_hosts("h1", "h2")
+    db = await moving.create("db", node_id="h1", volumes=[GIB, GIB])
+    removed, kept = (one["volume_id"] for one in db["volumes"])
+    moving.disks(db)[kept] += b"saved\n"
+    await moving.ask("POST", "instances/db/backup", {"name": "last-night"})
+    await moving.ends(db, "succeeded")
+    await moving.ask("POST", "instances/db/stop")
+    await moving.becomes(db, "stopped")
+    await moving.ask("PATCH", "instances/db", {"remove_volumes": [removed], "start": True})
+
+    await moving.cut_off("h1")
+    [warning] = (await repair(moving, "db"))["warnings"]
+    assert f"volume {removed} is left out" in warning
+    assert moving.disks(await moving.becomes(db, "running")) == {"": b"boot\nboot\n", kept: b"boot\nsaved\nboot\n"}
+
+
 @pytest.mark.long
 async def test_a_lost_host_has_no_allocations_and_loses_nothing_if_it_returns(moving):
     await moving.add_hosts("h1", "h2")

@@ -6,6 +6,7 @@ import pytest
 
 from bettercompute.api import self_service
 from bettercompute.capacity.changes import Settings
+from bettercompute.capacity.guest_options import OPTIONS, GuestOptions
 from bettercompute.delivery import selectors
 from bettercompute.errors import Refused
 from bettercompute.models.instances import SettingsRequest
@@ -74,6 +75,10 @@ async def test_the_providers_orders_keep_to_scope_selector_restore_and_backup_pl
     with_gpu = ORDER | {"name": "gpu", "order": Order(), "placing": Placing(gpus=1)}
     assert "may have forgotten bookings" in await refusal(shop, creation.create, staff, **with_gpu)
     assert "no-free-capacity" in await refusal(shop, creation.create, replace(staff, is_admin=True), **with_gpu)
+
+
+def test_every_guest_option_has_its_rules():
+    assert list(OPTIONS) == [field.name for field in fields(GuestOptions)]
 
 
 @pytest.mark.parametrize("name", [field.name for field in fields(Settings)])

@@ -391,6 +391,7 @@ async def rebuild_instance(
         options=options_of(asked),
         shadow_hash=password.shadow_hash if password else "",
         ssh_password=asked.ssh_password,
+        hostname=asked.hostname,
     )
     return await once(InstanceShape, _shaped(work, caller))
 

@@ -12,6 +12,7 @@ from typing import Any, Final, get_args
 from pydantic import BaseModel
 from starlette.requests import HTTPConnection, Request
 
+from bettercompute.capacity.guest_options import OPTIONS
 from bettercompute.models import (
     addresses,
     api_tokens,
@@ -30,7 +31,7 @@ from bettercompute.services.instances.rights import provider_only
 
 __all__ = ["FIELDS", "PARAMETERS", "body_of", "check"]
 
-_GUEST: Final = "isos timezone secure_boot tpm devices"
+_GUEST: Final = " ".join(name for name, option in OPTIONS.items() if option.for_customers and option.is_lasting)
 _SWITCHES: Final = "delete_protection backups"
 FIELDS: Final[Mapping[type[BaseModel], str]] = {
     instances.InstanceRequest: "name image plan owner booking_id volumes ssh_keys user_data allow ssh_host_only "
@@ -45,7 +46,7 @@ FIELDS: Final[Mapping[type[BaseModel], str]] = {
     instances.RestartRequest: "force boot_iso",
     instances.StopRequest: "force",
     instances.RebuildRequest: f"image ssh_keys user_data volumes erase_first {_GUEST} ssh_key_names "
-    "password ssh_password",
+    "password ssh_password hostname",
     instances.RescueRequest: "image off",
     instances.PasswordRequest: "password user",
     instances.SnapshotRequest: "name",

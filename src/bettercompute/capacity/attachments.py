@@ -340,7 +340,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         loses=None,
     ),
     "firewalls": Attachment(
-        # A copy keeps the rules as its own, and so does an instance that is transferred.
+        # A migration's copy keeps the rules as its own. `relocation.set_aside` makes `NAME-old` a member.
         fields={"firewalls": KeptBy.INSTANCE},
         check=_checked_by(firewalls.are_valid, "firewalls"),
         needs=None,  # a host reads only `network_policy`

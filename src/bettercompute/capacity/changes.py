@@ -118,10 +118,10 @@ def suspend_with_owner(entry: messages.InstanceSpec, *, runs: bool) -> None:
 def resume_with_owner(entry: messages.InstanceSpec, state: State) -> None:
     """Undo `suspend_with_owner`."""
     if entry.suspended_with_owner:
-        starts = entry.starts_at_resume and state not in {State.LOST, State.DELETING, State.DELETED}
+        starts = entry.starts_at_resume and state not in {State.DELETING, State.DELETED}
         entry.suspended = entry.suspended_with_owner = entry.starts_at_resume = False
         if starts:
-            restart(entry, state)
+            restart(entry, State.STOPPED)  # a lost one runs once it is recovered, or its host is back
 
 
 def give_gpus(entry: messages.InstanceSpec, device_ids: Sequence[str]) -> None:

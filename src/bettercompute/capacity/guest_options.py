@@ -7,9 +7,9 @@ override them. See docs/vms/iso.md.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from bettercompute.capacity import device_layouts, kept_devices, time_zones
@@ -47,7 +47,30 @@ class GuestOptions:
     new_variables: bool = False
 
 
+class Option(NamedTuple):
+    """The rules for one field of `GuestOptions`."""
+
+    field: str
+    """Where a spec has it."""
+    for_customers: bool
+    is_lasting: bool
+    """It belongs to the system on the root disk, so a reinstall takes it. Otherwise it is done once."""
+    is_copied: bool
+    """It changes files that backups and migrations copy, so it must wait for those."""
+
+
 NO_OPTIONS: Final = GuestOptions()
+OPTIONS: Final[Mapping[str, Option]] = {
+    "isos": Option("cd_drives", for_customers=True, is_lasting=True, is_copied=False),
+    # It lengthens the shutdown timeout, so customers get it only with the provider's image.
+    "os": Option("os", for_customers=False, is_lasting=True, is_copied=False),
+    "timezone": Option("timezone", for_customers=True, is_lasting=True, is_copied=False),
+    "secure_boot": Option("secure_boot", for_customers=True, is_lasting=True, is_copied=True),
+    "tpm": Option("tpm", for_customers=True, is_lasting=True, is_copied=True),
+    "devices": Option("kept_devices", for_customers=True, is_lasting=True, is_copied=False),
+    "new_tpm": Option("new_tpm_at_ms", for_customers=True, is_lasting=False, is_copied=True),
+    "new_variables": Option("new_variables_at_ms", for_customers=True, is_lasting=False, is_copied=True),
+}
 
 
 def boots_windows(entry: messages.InstanceSpec) -> bool:

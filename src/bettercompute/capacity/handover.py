@@ -49,6 +49,7 @@ def aside(
     kept = later(entry, now_ms=now_ms, state=messages.INSTANCE_STATE_STOPPED)
     kept.instance_id, kept.name = instance_id, name
     kept.left_over, kept.starts_at_resume, kept.reference = True, False, ""
+    kept.left_by = entry.left_by if entry.left_over else entry.instance_id
     # The machine's UUID leaves with the instance, and libvirt runs no two guests with the same one.
     kept.machine_uuid = hardware.first_uuid(instance_id)
     kept.ClearField("move")

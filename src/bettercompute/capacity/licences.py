@@ -44,7 +44,7 @@ def collect(entry: messages.InstanceSpec, *, before: messages.InstanceSpec | Non
     """Add the licences of a spec's images. Those of a rebuild wait for its end, because it may be cancelled."""
     used = [] if entry.rebuilding else _of_system(entry)
     if before is not None and before.rebuilding:
-        if entry.rebuilds > before.rebuilds:
+        if entry.rebuilding and entry.rebuilds > before.rebuilds:
             # The host may have finished a rebuild that a newer one overtakes. A cancel then keeps that disk.
             used += _of_system(before)
         elif entry.cd_drives != before.cd_drives or entry.HasField("rescue_image"):

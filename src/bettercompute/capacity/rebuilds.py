@@ -11,6 +11,7 @@ from typing import Final
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from bettercompute.capacity import handover, licences, snapshots
+from bettercompute.capacity.guest_options import OPTIONS
 from bettercompute.capacity.sections import Learned
 from bettercompute.capacity.states import REBUILD_CANCELLED
 from bettercompute.protocol import messages
@@ -20,7 +21,12 @@ __all__: list[str] = []
 _ERASED: Final = "restore-failed"
 _DONE: Final = (messages.INSTANCE_STATE_RUNNING, messages.INSTANCE_STATE_STOPPED)
 # What comes with the system on the root disk.
-_OF_SYSTEM: Final = ("from_iso", "os", "timezone", "secure_boot", "tpm", "cd_drives", "dhcp", "shutdown_timeout_ms")
+_OF_SYSTEM: Final = (
+    "from_iso",
+    "dhcp",
+    "shutdown_timeout_ms",
+    *(one.field for one in OPTIONS.values() if one.is_lasting),
+)
 
 
 def has_lost_old_disk(item: Learned) -> bool:
@@ -47,16 +53,13 @@ def finished(item: Learned) -> messages.InstanceSpec:
 
 
 def following(entry: messages.InstanceSpec, *, state: messages.InstanceState.ValueType) -> messages.InstanceSpec:
-    """Return a copy with the earliest later time, so that a restored database overtakes no request with it."""
+    """Return a copy that is only 1 ms newer. A request that a restored database has forgotten then still wins."""
     return handover.later(entry, now_ms=0, state=state)
 
 
 def disk_of(entry: messages.InstanceSpec, *, rebuilds: int) -> messages.InstanceSpec:
     """Return the least that `undo` needs of the spec before a rebuild."""
-    devices = entry.kept_devices if entry.HasField("kept_devices") else None
-    disk = messages.InstanceSpec(
-        image=entry.image, rebuilds=rebuilds, kept_devices=devices, kept_seed_ref=entry.kept_seed_ref
-    )
+    disk = messages.InstanceSpec(image=entry.image, rebuilds=rebuilds, kept_seed_ref=entry.kept_seed_ref)
     FieldMask(paths=_OF_SYSTEM).MergeMessage(entry, disk)
     return disk
 
@@ -68,13 +71,11 @@ def undo(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, asked: 
     """
     entry.image.CopyFrom(before.image)
     if before.kept_devices != entry.kept_devices:
-        entry.ClearField("kept_devices")
         entry.machine_type = before.machine_type
-    if before.HasField("kept_devices"):
-        entry.kept_devices.CopyFrom(before.kept_devices)
     entry.kept_seed_ref = before.kept_seed_ref
     untouched = [name for name in _OF_SYSTEM if asked is None or getattr(entry, name) == getattr(asked, name)]
-    FieldMask(paths=untouched).MergeMessage(before, entry, replace_repeated_field=True)
+    restored = FieldMask(paths=[*untouched, "kept_devices"])  # the old disk may boot with no other devices
+    restored.MergeMessage(before, entry, replace_message_field=True, replace_repeated_field=True)
     entry.secure_boot &= entry.image.firmware == "uefi"
     entry.boots_iso &= bool(entry.cd_drives)
     entry.rebuilds, entry.erases_for = before.rebuilds, before.erases_for
@@ -90,7 +91,7 @@ def undo(entry: messages.InstanceSpec, *, before: messages.InstanceSpec, asked: 
 def _undo_boot(entry: messages.InstanceSpec, before: messages.InstanceSpec, asked: messages.InstanceSpec) -> None:
     entry.ssh_authorized_keys[:] = before.ssh_authorized_keys
     entry.ssh_key_names[:] = before.ssh_key_names
-    entry.user_data_ref = before.user_data_ref
+    entry.user_data_ref, entry.hostname = before.user_data_ref, before.hostname
     if any(one.taken_at_ms == before.revert_to_ms for one in snapshots.kept(entry)):
         entry.revert_to_ms, entry.reverted_at_ms = before.revert_to_ms, before.reverted_at_ms
     if entry.boots == asked.boots:  # nobody has asked for a restart since, so the guest may run on

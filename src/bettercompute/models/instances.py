@@ -387,6 +387,8 @@ class RebuildRequest(GuestRequest):
     """Root's password in the new system, which otherwise has none. Not for Windows, an ISO or a backup."""
     ssh_password: bool = False
     """Let the guest's SSH server take that password. Otherwise it works only at the console."""
+    hostname: LowerText | None = None
+    """The new system's full host name, such as `server.example.com`. An empty text returns to the instance's name."""
 
 
 class RescueRequest(Body):

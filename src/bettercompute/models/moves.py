@@ -91,7 +91,7 @@ class RepairShape(Model):
     instance: InstanceShape
     """The instance afterwards, or as it is after a dry run."""
     warnings: list[str] = Field(default_factory=list)
-    """Why another host may still draw the traffic of its addresses, a sentence with the fix for each."""
+    """What else to check, such as a contested IP address or backed-up data that is left out. A sentence for each."""
 
 
 class DrainRequest(Body):

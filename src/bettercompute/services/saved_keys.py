@@ -10,6 +10,7 @@ from typing import Final
 
 from bettercompute.capacity import entries, ssh_keys
 from bettercompute.capacity.ssh_keys import PublicKey
+from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners
 from bettercompute.services.context import ServiceContext
@@ -85,9 +86,11 @@ async def find(queries: Queries, name: str, *, owner: str | None) -> SavedKey:
     return found[0]
 
 
-async def public_keys(queries: Queries, names: Sequence[str], *, owner: str) -> list[str]:
-    """Return an owner's keys of these names, as lines of `authorized_keys`."""
-    return [(await find(queries, name, owner=owner)).public_key for name in names]
+async def give(queries: Queries, entry: messages.InstanceSpec, keys: Sequence[str], names: Sequence[str]) -> None:
+    """Replace a spec's SSH keys with `keys` and the saved keys of its owner that have these `names`."""
+    saved = [(await find(queries, name, owner=entry.owner)).public_key for name in names]
+    entry.ssh_authorized_keys[:] = entries.parse_ssh_keys([*keys, *saved])
+    entry.ssh_key_names[:] = dict.fromkeys(names)
 
 
 def _read(text: str) -> tuple[str, PublicKey]:

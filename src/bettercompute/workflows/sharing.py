@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from bettercompute.capacity.guest_options import OPTIONS
 from bettercompute.protocol import messages
 
 __all__ = ["admits", "changes_disks"]
@@ -28,5 +29,5 @@ def changes_disks(before: messages.InstanceSpec, after: messages.InstanceSpec) -
 
 
 def _copied(entry: messages.InstanceSpec) -> tuple[object, ...]:
-    firmware = (entry.tpm, entry.new_tpm_at_ms, entry.secure_boot, entry.new_variables_at_ms)
+    firmware = [getattr(entry, option.field) for option in OPTIONS.values() if option.is_copied]
     return entry.root_disk_bytes, list(entry.volumes), firmware

@@ -244,9 +244,13 @@ def test_a_reinstall_takes_saved_keys_and_the_serial_console_takes_a_key_press(c
     expect(button(page, "Reinstall…")).to_have_count(0)
     page.get_by_role("radio", name=re.compile("ubuntu", re.IGNORECASE)).check()
     page.get_by_label("laptop").check()
+    main.get_by_text("Host name", exact=True).click()
+    page.get_by_label("Full host name").fill("www.example.com")
     button(page, "Reinstall…").click()
     submit(page, "Reinstall", {"Type web to confirm": "web"})
-    settled(customer, server, image="ubuntu-24.04", ssh_key_names=["laptop"], has_ssh_keys=True)
+    settled(
+        customer, server, image="ubuntu-24.04", ssh_key_names=["laptop"], has_ssh_keys=True, hostname="www.example.com"
+    )
 
     choose(page, "Console")
     link(page, "Serial console").click()

@@ -360,6 +360,7 @@ def rebuild(
     tpm: options.Tpm = None,
     devices: options.Devices = None,
     saved_key: options.SavedKeys = None,
+    hostname: Annotated[str | None, typer.Option(help="Another full host name, e.g. server.example.com.")] = None,
 ) -> None:
     """Reinstall an instance from an image or an ISO file, or restore a backup (alias: reinstall).
 
@@ -374,9 +375,8 @@ def rebuild(
     """
     request = given({"image": image, "ssh_keys": read_ssh_keys(ssh_key), "user_data": read_user_data(user_data)})
     # An older control plane refuses these fields.
-    request |= given(
-        {"volumes": volumes or None, "erase_first": erase_first or None, "ssh_key_names": saved_key or None}
-    )
+    request |= given({"volumes": volumes or None, "erase_first": erase_first or None})
+    request |= given({"ssh_key_names": saved_key or None, "hostname": hostname})
     request |= _guest_options(iso, os=os, timezone=timezone, secure_boot=secure_boot, tpm=tpm, devices=devices)
     client = ApiClient.from_environment(api)
     if cancel:

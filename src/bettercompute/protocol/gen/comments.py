@@ -677,6 +677,7 @@ COMMENTS = {
     'bettercompute.agent.v1.InstanceSpec.ssh_key_names': 'The names of those of `ssh_authorized_keys` that were saved keys.',
     'bettercompute.agent.v1.InstanceSpec.firewalls': 'Its named firewalls, whose rules add up to `network_policy.ingress`. The host only keeps them.',
     'bettercompute.agent.v1.InstanceSpec.pool': 'Its disks are images in a storage pool; absent: they are files on its host. Needs `instance.pools`.',
+    'bettercompute.agent.v1.InstanceSpec.left_by': 'The id of the instance whose migration or recovery has left these disks behind. The host only keeps it.',
     'bettercompute.agent.v1.InstancePool': 'The storage pool of an instance.',
     'bettercompute.agent.v1.InstancePool.name': 'As in `HostPool`.',
     'bettercompute.agent.v1.InstancePool.disks': 'The root disk and the volumes. During a rebuild, the old disks stand beside those that replace them.',

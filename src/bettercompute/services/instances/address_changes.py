@@ -69,11 +69,7 @@ async def change(
 
         await _check_host(transaction, held, name, chosen)
         changes.change_cards(entry, held.state, may_restart=restart, change="takes another address")
-        leased = await networks.lease(
-            transaction, name, instance_id=entry.instance_id, owner=entry.owner, chosen=chosen, kept=kept
-        )
-        leased.mac_address, leased.imported = before.mac_address, before.imported
-        entry.networks[0].CopyFrom(leased)
+        await networks.give_addresses(transaction, entry, name, chosen=chosen, kept=kept)
         entry.addresses_changed_at_ms = entry.changed_at_ms
         entry.original_addresses[:] = held.entry.original_addresses or before.addresses
         _check_rest_fits(entry, await nameservers_of(transaction, held.node_id))

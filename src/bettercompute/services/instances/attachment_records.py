@@ -104,7 +104,8 @@ async def _record_firewalls(transaction: Transaction, write: Write) -> None:
     def differs(entry: InstanceSpec) -> bool:
         old = write.before.get(entry.instance_id)
         had, has = {} if old is None else firewalls.memberships(old.entry), firewalls.memberships(entry)
-        return had != has or (bool(has) and old is not None and old.entry.owner != entry.owner)
+        is_another = old is not None and (old.instance_id, old.entry.owner) != (entry.instance_id, entry.owner)
+        return had != has or (bool(has) and is_another)
 
     if changed := [item.entry for item in write.items if differs(item.entry)]:
         await stored_firewalls.set_members(transaction, changed)

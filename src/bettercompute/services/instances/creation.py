@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
@@ -11,14 +11,12 @@ from bettercompute.billing import plans
 from bettercompute.billing.meters import holding_of
 from bettercompute.billing.plans import Plan
 from bettercompute.capacity import (
-    cd_drives,
     changes,
     entries,
     guest_options,
     kept_devices,
     kept_guests,
     labels,
-    licences,
     pool_disks,
 )
 from bettercompute.capacity.addresses import Lease
@@ -29,7 +27,8 @@ from bettercompute.capacity.labels import UNLABELLED, Labelled
 from bettercompute.capacity.placement import Demand, demand_of
 from bettercompute.capacity.states import State
 from bettercompute.delivery.selectors import Requirement
-from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol import capabilities
+from bettercompute.protocol.messages import InstanceSpec
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import node_scope, owners, recovery, saved_keys, selector_keys
 from bettercompute.services.capacity import room
@@ -38,6 +37,7 @@ from bettercompute.services.instances import (
     booked,
     chains,
     connections,
+    drafts,
     editing,
     firewall_members,
     guest_systems,
@@ -53,10 +53,12 @@ from bettercompute.services.instances import (
     rights,
     sales,
 )
+from bettercompute.services.instances.drafts import System
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.sales import NO_ORDER, Order
 from bettercompute.services.pools import disks
 from bettercompute.store import instances
+from bettercompute.store.customers import Customer
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.images import Image
 from bettercompute.store.instances import Instance
@@ -90,16 +92,16 @@ class Placing:
 class Origin(Protocol):
     """What gives a new instance its disks in place of an image."""
 
-    def describe(self, entry: messages.InstanceSpec, *, is_sized: bool) -> None:
+    def describe(self, entry: InstanceSpec, *, is_sized: bool) -> None:
         """Edit the spec before its host is chosen. `is_sized`: a plan or the request has set the size of its disk."""
 
-    async def complete(self, asker: Asker, transaction: Transaction, entry: messages.InstanceSpec) -> None:
+    async def complete(self, asker: Asker, transaction: Transaction, entry: InstanceSpec) -> None:
         """Edit the spec when it has its host and its IP addresses."""
 
 
 async def demand(queries: Queries, settings: Settings, placing: Placing) -> Demand:
     """Return what a new instance with these settings needs, for a preview. Raises `Refused` as a create would."""
-    return await _demand(queries, _draft("preview", settings, volume_id=str), placing)
+    return await _demand(queries, drafts.new(settings, System()), placing)
 
 
 async def demand_of_system(
@@ -113,19 +115,9 @@ async def demand_of_system(
     owner: str | None,
 ) -> Demand:
     """Return `demand` with what the guest's image, ISO files and options need, such as UEFI or a TPM."""
-    entry = _draft("preview", settings, volume_id=str)
-    isos = await guest_systems.find_isos(queries, options.isos, owner=owner or "")
     source = await images.usable(queries, image, owner=owner, labels=asker.labels) if image else None
-    if source is not None:
-        _make_from(entry, source, is_sized=settings.disk_bytes is not None)
-        kept_guests.give_devices(entry, await kept_backups.guest_in(queries, source))
-    if source is not None or any(isos):
-        before = messages.InstanceSpec()
-        guest_systems.install(entry, options, before=before, source=source, isos=isos, has_gpus=bool(placing.gpus))
-    else:
-        entry.image.firmware = "uefi" if options.secure_boot else ""
-        guest_options.turn_to_windows(entry, options)
-        guest_options.apply(entry, options, former_os="")
+    system = await guest_systems.find(queries, source, options, owner=owner or "")
+    entry = drafts.new(settings, system, has_gpus=bool(placing.gpus))
     if placing.pool:
         await disks.check_space(queries, placing.pool, sum(pool_disks.sizes(entry).values()))
     return await _demand(queries, entry, placing)
@@ -133,22 +125,7 @@ async def demand_of_system(
 
 async def demand_of_plan(queries: Queries, plan: Plan) -> Demand:
     """Return what a plain instance of a plan needs, in any site."""
-    return await demand(queries, plans.settings_for(plan, Settings()), _placing_for(plan, Placing()))
-
-
-def outline(
-    settings: Settings, placing: Placing, plan: Plan | None, *, source: Image | None, isos: Sequence[Image | None]
-) -> tuple[messages.InstanceSpec, Placing]:
-    """Return the plan, sizes, disks and licences that `create` would give an instance, and where it may go."""
-    if plan is not None:
-        settings, placing = plans.settings_for(plan, settings), _placing_for(plan, placing)
-    entry = _draft("preview", settings, volume_id=str)
-    sales.enter(entry, NO_ORDER, plan)
-    if source is not None:
-        _make_from(entry, source, is_sized=settings.disk_bytes is not None)
-    cd_drives.put(entry, [iso.message if iso else None for iso in isos])
-    licences.collect(entry)
-    return entry, placing
+    return await demand(queries, plans.settings_for(plan, Settings()), placing_for(plan, Placing()))
 
 
 async def create(
@@ -185,162 +162,82 @@ async def create(
         is_anothers = asker.owner is not None and owner not in {"", asker.owner}
         rights.check_fields(settings, placing, order, options, addresses=bool(chosen_addresses), owner=is_anothers)
         owner = asker.owner or owner
-    placing = await _checked_placing(asker, transaction, placing)
-    placing = replace(placing, node_id=cluster_node_id or placing.node_id)
-    if name:
-        entries.check_name(name)
     entries.check_owner(owner)
     entries.check_user_data(user_data)
     if placing.booking_id:
         owner = await booked.owner_in(transaction, placing.booking_id, asked=owner, customer=asker.owner)
+    customer = await owners.admit(transaction, owner)
+    entry = await _identity(asker, transaction, name, labelled, owner=owner)
+    await saved_keys.give(transaction, entry, ssh_keys, ssh_key_names)
+    ordered_by = customer if asker.is_customer else None
+    plan = await catalog.find_plan(transaction, order.plan, ordered_by=ordered_by) if order.plan else None
     named_network = None if placing.network == networks.DEFAULT else placing.network
-    customer, plan, asked = await owners.admit(transaction, owner), None, settings
-    name = name or await _derive_name(asker, transaction, labelled.title, owner=owner)
-    ssh_keys = [*ssh_keys, *await saved_keys.public_keys(transaction, ssh_key_names, owner=owner)]
-    if order.plan or asker.is_customer:
-        plan = await catalog.find_plan(transaction, order.plan, ordered_by=customer if asker.is_customer else None)
-        settings, placing = plans.settings_for(plan, settings), _placing_for(plan, placing)
-    if origin is not None and placing.pool:
-        fix = "import it without a pool, and then run `better-compute instances move NAME --pool POOL`"
-        raise refuse(Reason.BAD_REQUEST, f"no VM can be imported into the pool {placing.pool}", fix=fix)
-    placing = replace(placing, sites=await locations.sites_for(transaction, plan, order.site))
-    if placing.gpus:
-        await recovery.check_gpus(transaction, is_admin=asker.is_admin)
-    isos = await guest_systems.find_isos(transaction, options.isos, owner=owner)
-    if not (origin or image or any(isos)):
-        problem, fix = "the instance needs an image or an ISO", "give --image or --iso"
-        raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="choose one")
-    source = await lifecycle.usable_image(asker, transaction, image, owner=owner) if image and not origin else None
-    guest = await kept_backups.guest_in(transaction, source)
-    former = await kept_backups.identity_for(transaction, guest)
-    is_imported = origin is not None or former.network.imported
-    chosen: list[Lease] = []
+    placing = await _checked_placing(asker, transaction, placing, plan, site=order.site, is_import=bool(origin))
+    placing = replace(placing, node_id=cluster_node_id or placing.node_id)
+
+    system = System(options=options) if origin else await _find_system(asker, transaction, image, options, owner=owner)
+    former = await kept_backups.identity_for(transaction, system.guest)
+    entry.machine_uuid, entry.booking_id = former.machine_uuid, placing.booking_id
+    has_seed = bool(entry.ssh_authorized_keys or user_data or vendor_data)
+    entry = drafts.new(
+        settings,
+        system,
+        plan,
+        order,
+        identity=entry,
+        describe_import=origin.describe if origin else None,
+        has_gpus=bool(placing.gpus or placing.booking_id),
+        configures=has_seed or bool(order.hostname),
+        volume_id=partial(lifecycle.new_volume_id, asker),
+    )
+    _check_login(entry, order, has_seed=has_seed)
+    await _set_rules(transaction, entry, settings, plan, order, source=system.source)
+
+    is_imported, chosen = bool(origin) or former.network.imported, list[Lease]()
     if chosen_addresses:
         network, chosen = await networks.giving(transaction, chosen_addresses, name=named_network, imported=is_imported)
         placing = replace(placing, network=network)
-    ids = asker.context.world.ids
-    entry = _draft(name, settings, volume_id=partial(lifecycle.new_volume_id, asker))
-    sales.enter(entry, order, plan)
-    entry.booking_id = placing.booking_id
-    entry.instance_id, entry.allocation_id, entry.owner = ids.uuid7(), ids.uuid7(), owner
-    entry.ssh_authorized_keys[:] = entries.parse_ssh_keys(ssh_keys)
-    entry.ssh_key_names[:] = dict.fromkeys(ssh_key_names)
-    labels.put(entry, labelled)
-    if settings.firewalls:
-        await firewall_members.hold(transaction, owner)
-        await firewall_members.attach(transaction, entry, settings.firewalls)
-    if plan is not None:
-        limits = await sales.first_settings(
-            transaction, entry, plan, asked, order, clone_of=source.backup_of if source else None
-        )
-        changes.apply(entry, State.STOPPED, limits, volume_id=str)
-    if source is not None:
-        _make_from(entry, source, is_sized=settings.disk_bytes is not None)
-        entry.machine_uuid = former.machine_uuid
-        kept_guests.give_devices(entry, guest, configures=bool(ssh_keys or user_data or vendor_data or entry.hostname))
-    if origin is not None:
-        origin.describe(entry, is_sized=settings.disk_bytes is not None)
-        guest_options.apply(entry, options, former_os="")
-    else:
-        guest_systems.install(
-            entry,
-            options,
-            before=messages.InstanceSpec(),
-            source=source,
-            isos=isos,
-            has_gpus=bool(placing.gpus or placing.booking_id),
-        )
-    entry.dhcp &= asked.dhcp is not False
-    if ssh_keys or user_data or vendor_data or order.shadow_hash:
-        guest_systems.check_takes_seed(entry)
-    if order.ssh_password and entry.os == guest_options.WINDOWS:
-        told = "Windows has no SSH login with a password: switch that off"
-        raise refuse(
-            Reason.BAD_REQUEST, "--ssh-password does nothing in Windows", fix="leave it out", for_customer=told
-        )
-    if order.shadow_hash:
-        kept_guests.check_takes_password(entry)
+    await _claim_name(transaction, entry)
+    guest_systems.finish_new(entry, options)
+    entry.vendor_data_ref = await lifecycle.put_secret(asker, transaction, entry, "vendor-data", vendor_data)
     needed = await _demand(transaction, entry, placing, chosen=chosen, imported=is_imported)
     if publish and not (await networks.find(transaction, placing.network)).nat:
-        raise ports.not_behind_nat(name)
+        raise ports.not_behind_nat(entry.name)
     needed = await connections.demand(asker, transaction, needed, owner=owner, join=join, publish=publish)
     if customer is not None and not asker.over_quota:
-        addresses = (
-            0 if customer.quotas["addresses"] is None else await networks.public_ipv4s(transaction, placing.network)
-        )
-        more = holding_of(entry)._replace(addresses=addresses, gpus=placing.gpus, ports=len(set(publish)))
-        await owners.check_quota(transaction, customer, more)
+        await _check_quota(transaction, entry, customer, placing, ports=len(set(publish)))
+    node_id = await _place(asker, transaction, entry, placing, needed)
 
-    entry.changed_at_ms = await instances.lock_name(transaction, name, owner=owner)
-    guest_systems.finish_new(entry, options)
-    for other, state in (await instances.named(transaction, name, owner=owner)).items():
-        if state is not State.DELETING:
-            whose = f" of {owner}" if owner else ""
-            problem = f"an instance{whose} is already named {name} ({other})"
-            told = f"you already have an instance named {name}: choose another name"
-            raise conflict(Code.NAME_TAKEN, problem, "choose another name", for_customer=told)
-    if entry.booking_id:
-        node_id = await booked.enter(transaction, entry, node_id=placing.node_id)
-        needed = replace(needed, node_id=node_id, capabilities=(*needed.capabilities, capabilities.DEVICES_INSTANCES))
-    if vendor_data:
-        entry.vendor_data_ref = await lifecycle.put_secret(asker, transaction, entry, "vendor-data", vendor_data)
-        needed = replace(needed, capabilities=(*needed.capabilities, capabilities.INSTANCE_VENDOR_DATA))
-    placed = await room.place(transaction, needed, allocation_id=entry.allocation_id)
-    entry.runtime = placed.runtime
-    if placing.pool:
-        await disks.provide(asker.context, transaction, entry, pool=placing.pool, node_id=placed.node_id)
-    await chains.admit(transaction, entry.image, node_id=placed.node_id)
-    entry.device_ids.extend(placed.device_ids)
-    lifecycle.set_placement(entry, placed)
-    entry.networks.append(
-        await networks.lease(
-            transaction,
-            placing.network,
-            instance_id=entry.instance_id,
-            owner=owner,
-            chosen=chosen,
-            imported=is_imported,
-            mac_address=former.network.mac_address,
-        )
-    )
-    if guest is not None:
-        kept_guests.note_addresses(entry, had=guest.network)
+    entry.networks.add(imported=is_imported, mac_address=former.network.mac_address)
+    await networks.give_addresses(transaction, entry, placing.network, chosen=chosen, imported=is_imported)
+    if system.guest is not None:
+        kept_guests.note_addresses(entry, had=system.guest.network)
     if origin is not None:
         await origin.complete(asker, transaction, entry)
     if join:
-        await private_networks.join(transaction, entry, join, node_id=placed.node_id)
+        await private_networks.join(transaction, entry, join, node_id=node_id)
     if publish:
-        await ports.publish(transaction, entry, publish, node_id=placed.node_id)
-    if user_data:
-        entry.user_data_ref = await lifecycle.put_secret(asker, transaction, entry, "user-data", user_data)
-    if order.password and entry.os == guest_options.WINDOWS:
-        await passwords.give_first(asker, transaction, entry, order.password, has_user_data=bool(user_data))
-    else:
-        entry.password_ref = await lifecycle.put_secret(
-            asker, transaction, entry, "password", order.shadow_hash.encode()
-        )
-    details = {
-        "image": image,
-        **guest_systems.details_of(options),
-        "vcpus": entry.vcpus,
-        "memory_bytes": entry.memory_bytes,
-        "disk_bytes": entry.root_disk_bytes,
-        "addresses": entries.plain_addresses(entry),
-    } | ({"device_ids": list(entry.device_ids)} if entry.device_ids else {})
-    lists = {"join": join, "publish": publish, "ssh_key_names": ssh_key_names}
-    lists["firewalls"] = [one.name for one in entry.firewalls]
-    details |= {key: list(texts) for key, texts in lists.items() if texts}
-    details |= {"booking_id": entry.booking_id} if entry.booking_id else {}
-    details |= {key: value for key in ("plan", "hostname", "reference", "site") if (value := getattr(entry, key))}
-    details |= {"pool": placing.pool} if placing.pool else {}
-    details |= {"source_uuid": entry.imported.source_uuid} if origin else {}
-    details |= {key: value for key, value in labelled.details.items() if value}
+        await ports.publish(transaction, entry, publish, node_id=node_id)
+    await _store_secrets(asker, transaction, entry, order, user_data)
+
+    details = {"image": image, **guest_systems.details_of(options)}
+    details |= _details_of(entry, join=list(join), publish=list(publish), **labelled.details)
     verb = "import" if origin else "create"
-    created = await editing.store(
-        asker, transaction, entry, node_id=placed.node_id, before=None, verb=verb, details=details
-    )
+    created = await editing.store(asker, transaction, entry, node_id=node_id, before=None, verb=verb, details=details)
     await planned_backups.follow(asker, transaction, created, order.backup_plan)
     return created
+
+
+async def _identity(
+    asker: Asker, transaction: Transaction, name: str, labelled: Labelled, *, owner: str
+) -> InstanceSpec:
+    """Return a spec with only ids, names and labels."""
+    ids = asker.context.world.ids
+    name = name or await _derive_name(asker, transaction, labelled.title, owner=owner)
+    entries.check_name(name)
+    entry = InstanceSpec(instance_id=ids.uuid7(), allocation_id=ids.uuid7(), name=name, owner=owner)
+    labels.put(entry, labelled)
+    return entry
 
 
 async def _derive_name(asker: Asker, transaction: Transaction, title: str, *, owner: str) -> str:
@@ -351,15 +248,35 @@ async def _derive_name(asker: Asker, transaction: Transaction, title: str, *, ow
             return name
 
 
-async def _checked_placing(asker: Asker, queries: Queries, placing: Placing) -> Placing:
-    """Refuse a selector or a host that the caller may not name, and keep the instance within its scope."""
+async def _claim_name(transaction: Transaction, entry: InstanceSpec) -> None:
+    """Lock a spec's name, or refuse one that is taken. The spec gets the time of the lock."""
+    name, owner = entry.name, entry.owner
+    entry.changed_at_ms = await instances.lock_name(transaction, name, owner=owner)
+    for other, state in (await instances.named(transaction, name, owner=owner)).items():
+        if state is not State.DELETING:
+            whose = f" of {owner}" if owner else ""
+            problem = f"an instance{whose} is already named {name} ({other})"
+            told = f"you already have an instance named {name}: choose another name"
+            raise conflict(Code.NAME_TAKEN, problem, "choose another name", for_customer=told)
+
+
+async def _checked_placing(
+    asker: Asker, queries: Queries, placing: Placing, plan: Plan | None, *, site: str, is_import: bool
+) -> Placing:
+    """Refuse a selector or a host that the caller may not name, and keep the instance within its scope and its plan."""
     await selector_keys.check_for_nodes(queries, placing.selector)
     if placing.node_id is not None and asker.labels:
         await node_scope.check(queries, [placing.node_id], labels=asker.labels, token_name=asker.name)
-    return replace(placing, scope=(*placing.scope, *asker.labels))
+    placing = placing_for(plan, placing) if plan else placing
+    if is_import and placing.pool:
+        fix = "import it without a pool, and then run `better-compute instances move NAME --pool POOL`"
+        raise refuse(Reason.BAD_REQUEST, f"no VM can be imported into the pool {placing.pool}", fix=fix)
+    if placing.gpus:
+        await recovery.check_gpus(queries, is_admin=asker.is_admin)
+    return replace(placing, scope=(*placing.scope, *asker.labels), sites=await locations.sites_for(queries, plan, site))
 
 
-def _placing_for(plan: Plan, placing: Placing) -> Placing:
+def placing_for(plan: Plan, placing: Placing) -> Placing:
     """Return where an instance with a plan may go. A request may narrow that, but not contradict it."""
     fixed: dict[str, Any] = {
         "network": plan.network,
@@ -380,42 +297,9 @@ def _placing_for(plan: Plan, placing: Placing) -> Placing:
     return replace(placing, selector=(*placing.selector, *plan.requirements), **fixed)
 
 
-def _draft(name: str, settings: Settings, *, volume_id: Callable[[], str]) -> messages.InstanceSpec:
-    """Return the part of a new instance's spec that follows from its settings."""
-    entry = messages.InstanceSpec(name=name)
-    sized = replace(
-        settings,
-        vcpus=1 if settings.vcpus is None else settings.vcpus,
-        memory_bytes=entries.DEFAULT_MEMORY_BYTES if settings.memory_bytes is None else settings.memory_bytes,
-        disk_bytes=entries.DEFAULT_DISK_BYTES if settings.disk_bytes is None else settings.disk_bytes,
-    )
-    changes.apply(entry, State.STOPPED, sized, volume_id=volume_id)
-    changes.start(entry, State.STOPPED)
-    return entry
-
-
-def _make_from(entry: messages.InstanceSpec, source: Image, *, is_sized: bool) -> None:
-    """Give a new instance the disks of an image or a backup."""
-    entry.image.CopyFrom(source.message)
-    # A clone's volumes come first, so that its guest finds them under the same device names.
-    added = list(entry.volumes)
-    entry.ClearField("volumes")
-    entry.volumes.extend([*source.volumes, *added])
-    entries.checked_volumes(volume.size_bytes for volume in entry.volumes)
-    if not is_sized:
-        least_bytes = 0 if source.backup_of else entry.root_disk_bytes
-        entry.root_disk_bytes = entries.checked_disk(max(least_bytes, source.disk_bytes or 0))
-    entries.check_fits_image(
-        disk_bytes=entry.root_disk_bytes,
-        image=source.name,
-        image_bytes=source.disk_bytes,
-        cure="choose a plan that has" if entry.plan else "give",
-    )
-
-
 async def _demand(
     queries: Queries,
-    entry: messages.InstanceSpec,
+    entry: InstanceSpec,
     placing: Placing,
     *,
     chosen: Sequence[Lease] = (),
@@ -435,3 +319,97 @@ async def _demand(
     if placing.pool:
         needed = await disks.steer(queries, needed, (await disks.find(queries, placing.pool)).name)
     return replace(needed, capabilities=(*needed.capabilities, *for_network))
+
+
+async def _find_system(
+    asker: Asker, transaction: Transaction, image: str, options: GuestOptions, *, owner: str
+) -> System:
+    if not (image or any(options.isos or ())):
+        problem, fix = "the instance needs an image or an ISO", "give --image or --iso"
+        raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="choose one")
+    source = await lifecycle.usable_image(asker, transaction, image, owner=owner) if image else None
+    return await guest_systems.find(transaction, source, options, owner=owner)
+
+
+def _check_login(entry: InstanceSpec, order: Order, *, has_seed: bool) -> None:
+    """Refuse keys, user data or a password that the guest would not take."""
+    if has_seed or order.shadow_hash:
+        guest_systems.check_takes_seed(entry)
+    if order.ssh_password and entry.os == guest_options.WINDOWS:
+        told = "Windows has no SSH login with a password: switch that off"
+        raise refuse(
+            Reason.BAD_REQUEST, "--ssh-password does nothing in Windows", fix="leave it out", for_customer=told
+        )
+    if order.shadow_hash:
+        kept_guests.check_takes_password(entry)
+
+
+async def _set_rules(
+    transaction: Transaction,
+    entry: InstanceSpec,
+    asked: Settings,
+    plan: Plan | None,
+    order: Order,
+    *,
+    source: Image | None,
+) -> None:
+    """Attach the firewalls, and set the limits and outbound rules of the plan and of a clone's original."""
+    if asked.firewalls:
+        await firewall_members.hold(transaction, entry.owner)
+        await firewall_members.attach(transaction, entry, asked.firewalls)
+    if plan is not None:
+        clone_of = source.backup_of if source else None
+        limits = await sales.first_settings(transaction, entry, plan, asked, order, clone_of=clone_of)
+        changes.apply(entry, State.STOPPED, limits, volume_id=str)
+
+
+async def _check_quota(
+    transaction: Transaction, entry: InstanceSpec, customer: Customer, placing: Placing, *, ports: int
+) -> None:
+    """Refuse earlier than `guards.quota`, so that such an order locks no host and learns nothing of free capacity."""
+    ipv4s = 0 if customer.quotas["addresses"] is None else await networks.public_ipv4s(transaction, placing.network)
+    more = holding_of(entry)._replace(addresses=ipv4s, gpus=placing.gpus, ports=ports)
+    await owners.check_quota(transaction, customer, more)
+
+
+async def _place(asker: Asker, transaction: Transaction, entry: InstanceSpec, placing: Placing, needed: Demand) -> str:
+    """Reserve CPUs, memory, GPUs and disks, and return the host."""
+    if entry.booking_id:
+        node_id = await booked.enter(transaction, entry, node_id=placing.node_id)
+        needed = replace(needed, node_id=node_id, capabilities=(*needed.capabilities, capabilities.DEVICES_INSTANCES))
+    placed = await room.place(transaction, needed, allocation_id=entry.allocation_id)
+    entry.runtime = placed.runtime
+    if placing.pool:
+        await disks.provide(asker.context, transaction, entry, pool=placing.pool, node_id=placed.node_id)
+    await chains.admit(transaction, entry.image, node_id=placed.node_id)
+    entry.device_ids.extend(placed.device_ids)
+    lifecycle.set_placement(entry, placed)
+    return placed.node_id
+
+
+async def _store_secrets(
+    asker: Asker, transaction: Transaction, entry: InstanceSpec, order: Order, user_data: bytes
+) -> None:
+    entry.user_data_ref = await lifecycle.put_secret(asker, transaction, entry, "user-data", user_data)
+    if order.password and entry.os == guest_options.WINDOWS:
+        await passwords.give_first(asker, transaction, entry, order.password, has_user_data=bool(user_data))
+    else:
+        entry.password_ref = await lifecycle.put_secret(
+            asker, transaction, entry, "password", order.shadow_hash.encode()
+        )
+
+
+def _details_of(entry: InstanceSpec, **asked: object) -> dict[str, Any]:
+    """Return the values for the audit log. Empty ones are left out."""
+    values = asked | {
+        **{key: getattr(entry, key) for key in ("vcpus", "memory_bytes", "plan", "hostname", "reference", "site")},
+        "disk_bytes": entry.root_disk_bytes,
+        "addresses": entries.plain_addresses(entry),
+        "device_ids": list(entry.device_ids),
+        "booking_id": entry.booking_id,
+        "ssh_key_names": list(entry.ssh_key_names),
+        "firewalls": [one.name for one in entry.firewalls],
+        "pool": entry.pool.name,
+        "source_uuid": entry.imported.source_uuid,
+    }
+    return {key: value for key, value in values.items() if value}

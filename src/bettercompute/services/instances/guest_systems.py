@@ -14,7 +14,8 @@ from bettercompute.capacity.guest_options import WINDOWS, GuestOptions
 from bettercompute.capacity.states import State
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
-from bettercompute.services.instances import image_urls, images, relocation
+from bettercompute.services.instances import image_urls, images, kept_backups, relocation
+from bettercompute.services.instances.drafts import System
 from bettercompute.store import capacity
 from bettercompute.store import images as stored_images
 from bettercompute.store.database import Queries
@@ -34,56 +35,19 @@ CAPABILITIES: Final[Mapping[str, str]] = {
 """Each with what a refusal says of a host without it."""
 
 
-async def find_isos(queries: Queries, names: Sequence[str] | None, *, owner: str) -> list[Image | None]:
+async def find(queries: Queries, source: Image | None, options: GuestOptions, *, owner: str) -> System:
+    """Read what `drafts` needs to know of an image or a backup, and of a request's ISO files."""
+    isos = await _find_isos(queries, options.isos, owner=owner)
+    return System(source, await kept_backups.guest_in(queries, source), isos, options)
+
+
+async def _find_isos(queries: Queries, names: Sequence[str] | None, *, owner: str) -> list[Image | None]:
     """Return the ISO file for each drive, or refuse one that is not offered to `owner`."""
     return [await images.usable_iso(queries, name, owner=owner) if name else None for name in names or ()]
 
 
-def install(
-    entry: messages.InstanceSpec,
-    options: GuestOptions,
-    *,
-    before: messages.InstanceSpec,
-    source: Image | None,
-    isos: Sequence[Image | None] = (),
-    has_gpus: bool = False,
-) -> None:
-    """Give a spec a new system: that of `source`, or else an empty disk for the installer among `isos`.
-
-    `kept_guests.give_devices` comes first, and gives it the options that a backup or a template remembers.
-    """
-    origin: Image = source or installer_among(isos)
-    if source is None:
-        if next(filter(None, isos)) is not origin:
-            isos = isos[::-1]  # the first drive boots
-        entry.image.CopyFrom(_installer(origin, options, before=before, has_gpus=has_gpus))
-    if not entry.image.authorization_ref:
-        entry.from_iso = source is None
-        guest_options.follow_system(entry, before=before, os=guest_options.os_of(options, otherwise=origin.os))
-    else:
-        guest_options.turn_to_windows(entry, options)
-    entry.dhcp |= guest_options.needs_dhcp(entry) and not guest_options.needs_dhcp(before)
-    cd_drives.put(entry, [iso.message if iso else None for iso in isos])
-    guest_options.apply(entry, options, former_os=before.os)
-
-
-def installer_among(isos: Sequence[Image | None]) -> Image:
-    """Return the ISO file that an empty disk is installed from: that of Windows, and otherwise the first."""
-    return max(filter(None, isos), key=lambda iso: iso.os == WINDOWS)
-
-
-def _installer(
-    iso: Image, options: GuestOptions, *, before: messages.InstanceSpec, has_gpus: bool
-) -> messages.InstanceImage:
-    """Return the image of an empty disk. An installer writes a system for the firmware that has booted it."""
-    os = guest_options.os_of(options, otherwise=iso.os)
-    secure_boot = before.secure_boot and os == before.os if options.secure_boot is None else options.secure_boot
-    firmware = "uefi" if os == WINDOWS or secure_boot or has_gpus else iso.firmware
-    return cd_drives.empty_disk(iso.message, firmware=firmware)
-
-
-def install_again(entry: messages.InstanceSpec, options: GuestOptions) -> None:
-    """Apply the options of a rebuild that names no system. Refuses to empty a disk without its installer."""
+def boot_installer_again(entry: messages.InstanceSpec, options: GuestOptions) -> None:
+    """Prepare a rebuild that names no system. Refuses to empty a disk without its installer."""
     if cd_drives.starts_empty(entry):
         isos = sorted(cd_drives.media(entry), key=lambda iso: iso.name != entry.image.name)
         if not isos or isos[0].name != entry.image.name:
@@ -94,8 +58,6 @@ def install_again(entry: messages.InstanceSpec, options: GuestOptions) -> None:
         firmware = "uefi" if options.os == WINDOWS or options.secure_boot else entry.image.firmware
         entry.image.CopyFrom(cd_drives.empty_disk(isos[0], firmware=firmware))
         cd_drives.put(entry, isos)
-    guest_options.turn_to_windows(entry, options)
-    guest_options.apply(entry, options, former_os=entry.os)
 
 
 def finish_new(entry: messages.InstanceSpec, options: GuestOptions) -> None:
@@ -157,7 +119,7 @@ async def boot_iso(queries: Queries, entry: messages.InstanceSpec, held: Instanc
 async def _insert(queries: Queries, entry: messages.InstanceSpec, names: Sequence[str]) -> None:
     """An inserted file stays as it is, also if its image has been replaced or removed, so one drive changes alone."""
     inserted = {iso.name: iso for iso in cd_drives.media(entry)}
-    others = await find_isos(queries, [name for name in names if name not in inserted], owner=entry.owner)
+    others = await _find_isos(queries, [name for name in names if name not in inserted], owner=entry.owner)
     known = inserted | {iso.name: iso.message for iso in others if iso}
     cd_drives.put(entry, [known.get(name) for name in names])
 

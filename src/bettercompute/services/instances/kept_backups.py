@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from bettercompute.capacity import backup_chains, entries, kept_guests
 from bettercompute.capacity.states import State
-from bettercompute.protocol import capabilities, messages
+from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Code, conflict
-from bettercompute.services.instances import relocation
 from bettercompute.store import backups, instances
 from bettercompute.store.database import Queries
 from bettercompute.store.images import Image
-from bettercompute.store.instances import Instance
 
 __all__: list[str] = []
 
@@ -36,23 +34,3 @@ async def identity_for(queries: Queries, guest: messages.KeptGuest | None) -> me
     if not entries.is_uuid(guest.machine_uuid):  # a scan adopts what any host has signed
         raise conflict(Code.IMAGE_UNUSABLE, "the backup's manifest has no valid UUID", "use another backup")
     return guest
-
-
-async def restore_into(
-    queries: Queries, entry: messages.InstanceSpec, held: Instance, image: Image, *, configures: bool
-) -> None:
-    """Give an instance that is rebuilt on its host the devices of the image or backup."""
-    guest = await guest_in(queries, image)
-    kept_guests.give_devices(entry, guest, configures=configures)
-    if guest is not None:
-        kept_guests.note_addresses(entry, had=guest.network)
-        lack, platform = f"cannot build the devices of backup {image.name}", guest.platform
-        for capability, is_needed in (
-            (capabilities.INSTANCE_KEPT_DEVICES, guest.HasField("devices")),
-            (capabilities.INSTANCE_CD_DRIVES, platform.has_cd_drives or platform.from_iso),
-            (capabilities.INSTANCE_WINDOWS, platform.os or platform.timezone),
-            (capabilities.INSTANCE_SECURE_BOOT, platform.secure_boot),
-            (capabilities.INSTANCE_TPM, platform.tpm),
-        ):
-            if is_needed:
-                await relocation.check_claims(queries, held, capability, lack)

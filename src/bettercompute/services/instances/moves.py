@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from bettercompute.capacity import attachments, changes, handover, hardware, imports, pool_disks, snapshots
+from bettercompute.capacity import attachments, changes, firewalls, handover, hardware, imports, pool_disks, snapshots
 from bettercompute.capacity.backup_store import Store
 from bettercompute.capacity.placement import share_of
 from bettercompute.capacity.states import POWER_CUT, State, is_paused
@@ -452,6 +452,8 @@ class Move:
         if keep and second is not None and second.state not in (State.DELETING, State.DELETED):
             name = await relocation.free_name(transaction, instance.entry, "new")
             second.entry.suspended = instance.entry.suspended
+            if instance.entry.firewalls:
+                firewalls.put(second.entry, instance.entry.firewalls)
             await instances.remove(transaction, [second.instance_id])
             await relocation.set_aside(
                 self.context,

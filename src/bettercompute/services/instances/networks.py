@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial, reduce
 from ipaddress import ip_network
-from typing import Final
+from typing import Any, Final
 
 from bettercompute.capacity import addresses, entries, floating
 from bettercompute.capacity.addresses import Gateway, Lease, Range
@@ -405,6 +405,16 @@ async def _check_rested(queries: Queries, lease: Lease) -> None:
     if await networks.holders(queries, [lease]) == {lease: None}:
         problem = f"{lease.network_address} was just released, and DNS caches may still have its last PTR name"
         raise conflict(Code.ADDRESS_TAKEN, problem, "try again in two minutes")
+
+
+async def give_addresses(transaction: Transaction, entry: messages.InstanceSpec, name: str, **wishes: Any) -> None:
+    """Give a spec's NIC other addresses, with the `wishes` of `lease`. The guest still finds it by its MAC address."""
+    nic = entry.networks[0]
+    leased = await lease(
+        transaction, name, instance_id=entry.instance_id, owner=entry.owner, mac_address=nic.mac_address, **wishes
+    )
+    leased.imported = nic.imported
+    nic.CopyFrom(leased)
 
 
 async def lease_spare(transaction: Transaction, entry: messages.InstanceSpec) -> messages.InstanceNetwork:

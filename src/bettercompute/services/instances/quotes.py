@@ -15,12 +15,14 @@ from bettercompute.billing.meters import Interval, Kind, Meter, meters_of
 from bettercompute.billing.quotes import Quote
 from bettercompute.capacity import cd_drives, changes, licences, published_ports, snapshots
 from bettercompute.capacity.changes import Settings
+from bettercompute.capacity.guest_options import GuestOptions
 from bettercompute.capacity.states import State
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.customers import catalog
-from bettercompute.services.instances import creation, guest_systems, images, networks, ports, rights, sales
+from bettercompute.services.instances import creation, drafts, guest_systems, images, networks, ports, rights, sales
 from bettercompute.services.instances.creation import Placing
+from bettercompute.services.instances.drafts import System
 from bettercompute.services.instances.editing import Asker
 from bettercompute.store import catalog as stored_catalog
 from bettercompute.store import controller_runs, customers
@@ -70,13 +72,8 @@ async def of_order(
         rights.check_fields(settings, placing)
     ordered_by = await customers.find(queries, owner) if asker.is_customer else None
     sold = await catalog.find_plan(queries, plan, ordered_by=ordered_by) if plan else None
-    entry, placing = creation.outline(
-        settings,
-        placing,
-        sold,
-        source=await _image(asker, queries, image, owner=owner) if image else None,
-        isos=await guest_systems.find_isos(queries, isos, owner=owner),
-    )
+    placing = creation.placing_for(sold, placing) if sold else placing
+    entry = drafts.new(settings, await _system(asker, queries, image, isos, owner=owner), sold)
     if placing.gpus and not (sold or placing.model):
         raise refuse(Reason.BAD_REQUEST, "the price of a GPU depends on its model: add --gpu-model")
     entry.device_ids.extend([_ANY_GPU] * placing.gpus)
@@ -147,18 +144,14 @@ def _settled(stored: messages.InstanceSpec) -> messages.InstanceSpec:
 
 
 async def _change_system(asker: Asker, queries: Queries, entry: messages.InstanceSpec, change: Change) -> None:
-    isos = await guest_systems.find_isos(queries, change.isos, owner=entry.owner)
-    source = await _image(asker, queries, change.image, owner=entry.owner) if change.image else None
-    if source is not None or any(isos):
-        cd_drives.put(entry, [iso.message if iso else None for iso in isos])
-    if source is not None:
-        entry.image.CopyFrom(source.message)
-        changes.restore_volumes(entry, source.volumes if change.restore_volumes else ())
-    elif change.rebuild and any(isos):
-        entry.ClearField("image")
-    if source is not None or change.rebuild:
-        entry.ClearField("rescue_image")
+    system = await _system(asker, queries, change.image, change.isos, owner=entry.owner)
+    if system.source or change.rebuild:
+        entry.protected = False  # it can be lifted, and has no price
+        drafts.reinstall(entry, State.STOPPED, system)
+        changes.restore_volumes(entry, system.source.volumes if system.source and change.restore_volumes else ())
         _finish_rebuild(entry)
+    elif any(system.isos):
+        cd_drives.put(entry, [iso.message if iso else None for iso in system.isos])
     if change.rescue_image:
         entry.rescue_image.CopyFrom((await _image(asker, queries, change.rescue_image, owner=entry.owner)).message)
     licences.collect(entry)
@@ -176,6 +169,12 @@ def _publish(entry: messages.InstanceSpec, texts: Sequence[str]) -> None:
     wished = {wish[:2] for wish in map(published_ports.parse_wish, texts)}
     for protocol, guest_port in wished - {(one.protocol, one.guest_port) for one in entry.ports}:
         entry.ports.add(protocol=protocol, guest_port=guest_port)
+
+
+async def _system(asker: Asker, queries: Queries, image: str, isos: Sequence[str], *, owner: str) -> System:
+    source = await _image(asker, queries, image, owner=owner) if image else None
+    # Secure Boot has no price, and would rule out images that a request can have by turning it off.
+    return await guest_systems.find(queries, source, GuestOptions(isos=isos, secure_boot=False), owner=owner)
 
 
 async def _image(asker: Asker, queries: Queries, name: str, *, owner: str) -> Image:

@@ -19,13 +19,14 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import saved_keys
+from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import (
     chains,
+    drafts,
     editing,
     guest_systems,
     image_urls,
     images,
-    kept_backups,
     lifecycle,
     rebuilds,
     relocation,
@@ -54,48 +55,48 @@ async def rebuild(
     ssh_key_names: Sequence[str] | None = None,
     shadow_hash: str = "",
     ssh_password: bool = False,
+    hostname: str | None = None,
 ) -> Instance:
-    """Make the root disk again. None keeps the instance's image, keys or user data. `volumes` restores a backup's.
+    """Make the root disk again. None keeps the instance's image, keys, user data or host name.
 
     With `erase_first`, a host without free space for a backup beside the old disks deletes those first. With ISO files
     and no image, the new disk is empty. `ssh_keys` and `ssh_key_names` together replace all its keys.
+    `volumes` restores a backup's.
     """
     if asker.is_customer:
         rights.check_fields(options)
     entries.check_user_data(user_data or b"")
-    if ssh_key_names is not None:
-        saved = await saved_keys.public_keys(transaction, ssh_key_names, owner=instance.entry.owner)
-        ssh_keys = [*(ssh_keys or ()), *saved]
-    isos = await guest_systems.find_isos(transaction, options.isos, owner=instance.entry.owner)
-    source = (
-        None if image is None else await lifecycle.usable_image(asker, transaction, image, owner=instance.entry.owner)
-    )
+    owner, has_keys = instance.entry.owner, ssh_keys is not None or ssh_key_names is not None
+    source = None if image is None else await lifecycle.usable_image(asker, transaction, image, owner=owner)
+    named = await guest_systems.find(transaction, source, options, owner=owner)
     if volumes and (source is None or not source.backup_of):
         problem = "--volumes restores the volumes of a backup: name one with --image"
         raise refuse(Reason.BAD_REQUEST, problem, for_customer="only a backup has volumes to restore: choose one")
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
-        named = source or next(filter(None, isos), None)
-        changes.rebuild(entry, held.state, image=None if named is None else named.message, ssh_keys=ssh_keys)
-        if ssh_keys is not None:
-            entry.ssh_key_names[:] = dict.fromkeys(ssh_key_names or ())
-        origin = source
-        if named is None and entry.image.authorization_ref:
-            origin = await _own_backup(asker, transaction, entry)
-            changes.give_image(entry, origin.message)
-        elif named is None and entry.transferred_at_ms:
-            await images.check_not_anothers(transaction, entry)
-        is_new = bool(user_data) or entry.ssh_authorized_keys != held.entry.ssh_authorized_keys
-        if is_new and origin is not None and origin.backup_of == entry.instance_id:
+        changes.check_usable(entry, held.state)
+        system = named
+        if named.image is None:
+            guest_systems.boot_installer_again(entry, options)
+            own = await own_source(asker.context, transaction, entry)
+            system = await guest_systems.find(transaction, own, options, owner=owner)
+        if has_keys:
+            await saved_keys.give(transaction, entry, ssh_keys or (), ssh_key_names or ())
+        if hostname is not None:
+            await _set_hostname(transaction, entry, held, hostname)
+        is_renamed = entry.hostname != held.entry.hostname
+        configures = bool(user_data) or is_renamed or entry.ssh_authorized_keys != held.entry.ssh_authorized_keys
+        drafts.reinstall(entry, held.state, system, configures=configures)
+        origin = system.source
+        if configures and origin is not None and origin.backup_of == entry.instance_id:
             raise refuse(
                 Reason.BAD_REQUEST,
-                f"cloud-init installs no key and runs no user data on a disk that is restored from {origin.name}",
-                fix="leave --ssh-key and --user-data out, and change the key in the guest, if need be after "
-                "`instances password`",
-                customer_fix="leave SSH keys and user data out, and change the key in the guest",
+                f"cloud-init installs no key, user data or host name on a disk that is restored from {origin.name}",
+                fix="leave them out, and change them in the guest, if need be after `instances password`",
+                customer_fix="leave them out, and change them in the guest",
             )
-        await _give_system(transaction, entry, held, options, source=origin, isos=isos, configures=is_new)
-        if ssh_keys or user_data:
+        await guest_systems.check_host(transaction, entry, held)
+        if ssh_keys or ssh_key_names or user_data:
             guest_systems.check_takes_seed(entry)
         if shadow_hash or ssh_password:
             await _check_new_password(transaction, entry, held, origin, shadow_hash=shadow_hash, for_ssh=ssh_password)
@@ -104,46 +105,24 @@ async def rebuild(
         if source is None:
             await image_urls.renew(transaction, entry, held)
         await lifecycle.check_boots(transaction, entry, held, entry.image)
-        if erase_first and pool_disks.is_pooled(entry):
-            problem, fix = f"instance {entry.name} needs no free space on its host", "leave --erase-first out"
-            raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="do not erase the disk first")
-        if backup_chains.id_in(entry.image.url):
-            await lifecycle.check_host(transaction, held, capabilities.INSTANCE_BACKUP_CHAINS, "restore this backup")
-            await chains.admit(transaction, entry.image, node_id=held.node_id)
-        elif erase_first:
-            problem, fix = f"{entry.image.name} is no streamed backup", "leave --erase-first out"
-            raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="do not erase the disk first")
-        entry.erases_for = entry.rebuilds if erase_first else 0
+        await _admit_download(transaction, entry, held, erase_first=erase_first)
         if source is not None and volumes:
-            await instance_disks.check_makes_no_twin(transaction, entry, source.volumes, backup=source.name)
-            changes.restore_volumes(entry, source.volumes)
-            if asker.is_customer and pool_disks.sizes(entry) != pool_disks.sizes(held.entry):
-                raise refuse(
-                    Reason.ACCESS_DENIED,
-                    f"backup {source.name} has volumes that instance {entry.name} lacks, or larger ones",
-                    fix="restore the backup without its volumes, or ask your provider to restore it",
-                )
-            await lifecycle.resize(transaction, entry, held)
+            await _restore_volumes(asker, transaction, entry, held, source)
         if source is not None:
             grow = f"first stop the instance, and run better-compute instances set {entry.name}"
             entries.check_fits_image(
-                disk_bytes=entry.root_disk_bytes,
-                image=source.name,
-                image_bytes=source.disk_bytes,
-                cure=grow,
+                disk_bytes=entry.root_disk_bytes, image=source.name, image_bytes=source.disk_bytes, cure=grow
             )
         if user_data is not None:
             entry.user_data_ref = await lifecycle.put_secret(asker, transaction, entry, "user-data", user_data)
         await rebuilds.remember(transaction, held, asked=entry)
 
-    name = image or (guest_systems.installer_among(isos) if any(isos) else instance.entry.image).name
-    details = {"image": name, "new_ssh_keys": ssh_keys is not None}
+    is_restore = named.image.backup_of if named.image else backup_chains.id_in(instance.entry.image.url)
+    flags = {"restore": is_restore, "volumes": volumes, "new_password": shadow_hash, "erase_first": erase_first}
+    details = {"image": (named.image or instance.entry.image).name, "new_ssh_keys": has_keys}
+    details |= {key: True for key, value in flags.items() if value}
     details |= {"ssh_key_names": list(ssh_key_names)} if ssh_key_names else {}
-    is_restore = source.backup_of if source else not any(isos) and backup_chains.id_in(instance.entry.image.url)
-    details |= {"restore": True} if is_restore else {}
-    details |= {"volumes": True} if volumes else {}
-    details |= {"new_password": True} if shadow_hash else {}
-    details |= {"erase_first": True} if erase_first else {}
+    details |= {} if hostname is None else {"hostname": hostname}
     details |= guest_systems.details_of(options)
     return await editing.change(asker, transaction, instance, edit, verb="rebuild", details=details)
 
@@ -170,33 +149,41 @@ async def _check_new_password(
         raise conflict(Code.HOST_UNSUITABLE, problem, f"upgrade bcd on {held.node_id}", customer_fix="use an SSH key")
 
 
-async def _give_system(
-    queries: Queries,
-    entry: messages.InstanceSpec,
-    held: Instance,
-    options: GuestOptions,
-    *,
-    source: Image | None,
-    isos: Sequence[Image | None],
-    configures: bool,
+async def _set_hostname(queries: Queries, entry: messages.InstanceSpec, held: Instance, hostname: str) -> None:
+    entry.hostname = hostname.removesuffix(".")
+    entries.check_order(entry)
+    if entry.hostname:
+        await relocation.check_claims(queries, held, capabilities.INSTANCE_SEED_OPTIONS, "cannot set a host name")
+
+
+async def _admit_download(
+    transaction: Transaction, entry: messages.InstanceSpec, held: Instance, *, erase_first: bool
 ) -> None:
-    """Give an instance that is being rebuilt the devices and options of its next system."""
-    if source is None and not any(isos):
-        guest_systems.install_again(entry, options)
-    else:
-        if source is None:
-            kept_guests.give_devices(entry, None)
-        else:
-            await kept_backups.restore_into(queries, entry, held, source, configures=configures)
-        guest_systems.install(
-            entry,
-            options,
-            before=held.entry,
-            source=source,
-            isos=isos,
-            has_gpus=bool(entry.device_ids or entry.booking_id),
+    """Let the host read a streamed backup. Only such a backup can follow `erase_first`."""
+    if erase_first and pool_disks.is_pooled(entry):
+        problem, fix = f"instance {entry.name} needs no free space on its host", "leave --erase-first out"
+        raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="do not erase the disk first")
+    if backup_chains.id_in(entry.image.url):
+        await lifecycle.check_host(transaction, held, capabilities.INSTANCE_BACKUP_CHAINS, "restore this backup")
+        await chains.admit(transaction, entry.image, node_id=held.node_id)
+    elif erase_first:
+        problem, fix = f"{entry.image.name} is no streamed backup", "leave --erase-first out"
+        raise refuse(Reason.BAD_REQUEST, problem, fix=fix, customer_fix="do not erase the disk first")
+    entry.erases_for = entry.rebuilds if erase_first else 0
+
+
+async def _restore_volumes(
+    asker: Asker, transaction: Transaction, entry: messages.InstanceSpec, held: Instance, source: Image
+) -> None:
+    await instance_disks.check_makes_no_twin(transaction, entry, source.volumes, backup=source.name)
+    changes.restore_volumes(entry, source.volumes)
+    if asker.is_customer and pool_disks.sizes(entry) != pool_disks.sizes(held.entry):
+        raise refuse(
+            Reason.ACCESS_DENIED,
+            f"backup {source.name} has volumes that instance {entry.name} lacks, or larger ones",
+            fix="restore the backup without its volumes, or ask your provider to restore it",
         )
-    await guest_systems.check_host(queries, entry, held)
+    await lifecycle.resize(transaction, entry, held)
 
 
 async def cancel_rebuild(asker: Asker, transaction: Transaction, instance: Instance) -> Instance:
@@ -210,11 +197,18 @@ async def cancel_rebuild(asker: Asker, transaction: Transaction, instance: Insta
     return await editing.change(asker, transaction, instance, edit, verb="rebuild-cancel")
 
 
-async def _own_backup(asker: Asker, transaction: Transaction, entry: messages.InstanceSpec) -> Image:
-    """Return the backup or template that an instance was made from. Refuses one whose files are deleted."""
+async def own_source(context: ServiceContext, queries: Queries, entry: messages.InstanceSpec) -> Image | None:
+    """Return the backup or template that an instance was made from. None: its spec says all about its image.
+
+    Refuses one whose files are deleted, or that a former owner has kept.
+    """
+    if not entry.image.authorization_ref:
+        if entry.transferred_at_ms:
+            await images.check_not_anothers(queries, entry)
+        return None
     fate = "removed"
     with contextlib.suppress(Refused):
-        found = await images.usable(transaction, entry.image.name, owner=entry.owner, store=asker.context.backup_store)
+        found = await images.usable(queries, entry.image.name, owner=entry.owner, store=context.backup_store)
         file = backup_store.file_of(found.url)
         if found.url == entry.image.url or (file and file == backup_store.file_of(entry.image.url)):
             return found

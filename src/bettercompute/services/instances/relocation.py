@@ -178,6 +178,7 @@ async def set_aside(
         held.entry, instance_id=context.world.ids.uuid7(), name=name, now_ms=now_ms, role=KeptBy.LEFTOVER
     )
     handover.drop_rebuild(entry)
+    entry.firewalls.extend(held.entry.firewalls)  # unlike a hidden copy, it can be started long after a port was closed
     if takes_addresses:
         await networks.adopt(transaction, entry)
     else:

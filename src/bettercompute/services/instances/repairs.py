@@ -18,6 +18,7 @@ from bettercompute.capacity import (
     handover,
     hardware,
     kept_guests,
+    licences,
     pool_disks,
     sections,
 )
@@ -34,18 +35,20 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import (
     chains,
     contests,
+    drafts,
     editing,
     guards,
     guest_systems,
     image_urls,
     images,
-    kept_backups,
     losses,
     networks,
     pool_moves,
+    reinstalls,
     relocation,
     workflows,
 )
+from bettercompute.services.instances.drafts import System
 from bettercompute.services.instances.relocation import Destination
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.store import backups as streamed
@@ -125,14 +128,10 @@ async def plan(
         fix = f"`better-compute instances move {name}` takes it elsewhere with all its data; {losses.IF_DOWN}"
         raise conflict(Code.NOTHING_TO_DO, problem, fix)
     source = await _source(context, transaction, instance, image, destination)
-    repaired = _remade(entry, source, now_ms=await controller_runs.now_ms(transaction))
+    system = await guest_systems.find(transaction, source, NO_OPTIONS, owner=entry.owner)
+    repaired = _reinstalled(entry, system, now_ms=await controller_runs.now_ms(transaction))
     if source is None:
         await image_urls.renew(transaction, repaired, None)
-    else:
-        kept_guests.give_devices(repaired, guest := await kept_backups.guest_in(transaction, source))
-        if guest is not None:
-            kept_guests.note_addresses(repaired, had=guest.network)
-        guest_systems.install(repaired, NO_OPTIONS, before=entry, source=source)
     # A host that was reinstalled may take the instance again.
     avoid = [instance.node_id] if is_away else []
     needed = await relocation.demand(transaction, repaired, replace(destination, new_ports=True), avoid=avoid)
@@ -153,7 +152,10 @@ async def plan(
         keeps_address=keeps_address,
         loses=handover.losses(repaired, backup_at_ms=backup_at_ms, keeps_address=keeps_address),
         old_name=old_name,
-        warnings=await contests.warnings(transaction, kept, node_id=node_id),
+        warnings=[
+            *await contests.warnings(transaction, kept, node_id=node_id),
+            *await _unused_data(transaction, repaired, source),
+        ],
     )
 
 
@@ -186,13 +188,7 @@ async def carry_out(
         raise conflict(Code.HOST_UNSUITABLE, problem, "leave out --node")
     if not planned.keeps_address:
         if planned.demand is not None:
-            leased = await networks.lease(
-                transaction, entry.networks[0].name, instance_id=entry.instance_id, owner=entry.owner
-            )
-            leased.imported = entry.networks[0].imported
-            if leased.imported or entry.HasField("kept_devices"):  # its guest finds the NIC by the MAC address
-                leased.mac_address = entry.networks[0].mac_address
-            entry.networks[0].CopyFrom(leased)
+            await networks.give_addresses(transaction, entry, entry.networks[0].name)
             kept_guests.note_addresses(entry, had=held.entry.networks[0])
         # The old guest may still run, so its addresses pass to NAME-old within this transaction.
         await networks.release(transaction, entry.instance_id)
@@ -259,32 +255,41 @@ async def _source(
                 "bring the earlier disk back",
                 f"choose with --image {name} or --image {entry.image.name}",
             )
-    if name is None and entry.image.authorization_ref:
-        # It was made from another instance's backup, whose files go with its name.
-        stored = await stored_images.get(transaction, entry.image.name)
-        if stored is None or stored.sha256 != entry.image.sha256:
-            problem = f"instance {entry.name} has no backup, and the one that it was made from was removed"
-            raise conflict(Code.IMAGE_UNUSABLE, problem, "give an --image")
-        name = stored.name
     if name is None:
-        return None
+        return await reinstalls.own_source(context, transaction, entry)
     return await images.usable(transaction, name, owner=entry.owner, store=context.backup_store, labels=labels)
 
 
-def _remade(entry: messages.InstanceSpec, source: Image | None, *, now_ms: int) -> messages.InstanceSpec:
-    """Return the entry of an instance whose disks are all made again."""
-    remade = handover.later(entry, now_ms=now_ms, state=entry.state)
+def _reinstalled(entry: messages.InstanceSpec, system: System, *, now_ms: int) -> messages.InstanceSpec:
+    """Return the spec after a reinstall on a host that has none of its disks. It gets no volume that it lacks."""
+    remade, source = handover.later(entry, now_ms=now_ms, state=entry.state), system.source
     # Protection guards the disks, which stay. A backup may be older than the last password, so that is set again.
     remade.protected = False
-    changes.rebuild(remade, State.STOPPED, image=None if source is None else source.message, ssh_keys=None)
+    drafts.reinstall(remade, State.STOPPED, system)
     remade.protected = entry.protected
     if source is not None and source.backup_of and not entry.HasField("rescue_image"):
         remade.password_ref = entry.password_ref
     handover.make_from(remade, {})
+    licences.start_over(remade)
     if source is not None:
-        changes.restore_volumes(remade, source.volumes)
+        present = {volume.volume_id for volume in remade.volumes}
+        changes.restore_volumes(remade, [saved for saved in source.volumes if saved.volume_id in present])
         remade.root_disk_bytes = entries.checked_disk(max(remade.root_disk_bytes, source.disk_bytes or 0))
     return remade
+
+
+async def _unused_data(queries: Queries, repaired: messages.InstanceSpec, source: Image | None) -> list[str]:
+    """Return warnings about data that is backed up, but not recovered."""
+    if source is not None and source.backup_of:
+        absent = {one.volume_id for one in source.volumes} - {one.volume_id for one in repaired.volumes}
+        fix = f"`better-compute instances rebuild {repaired.name} --image {source.name} --volumes` adds it"
+        return [
+            f"the backup's volume {one} is left out, because the instance lacks it: {fix}" for one in sorted(absent)
+        ]
+    backups = await stored_images.backups(queries, repaired.instance_id, of_any_owner=True)
+    kept = [one.name for one in backups if one.owner != repaired.owner]
+    fix = "to recover from it, first repeat the transfer with --with-backups"
+    return [f"its former customer has kept backup {kept[0]}: {fix}"] if kept else []
 
 
 async def _forgotten(queries: Queries, instance: Instance, node_id: str | None) -> messages.InstanceSpec | None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, fields
 from enum import Flag, auto
 from typing import Any, Final
 
+from bettercompute.capacity.guest_options import OPTIONS
 from bettercompute.delivery.selectors import Requirement
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
@@ -34,8 +35,7 @@ _CUSTOMERS_FIELDS: Final = {
         "delete_protection",
         "backups",
     },
-    # Not `os`, which lengthens the shutdown timeout. It comes with the provider's image.
-    "GuestOptions": {"isos", "timezone", "secure_boot", "tpm", "devices", "new_tpm", "new_variables"},
+    "GuestOptions": {name for name, option in OPTIONS.items() if option.for_customers},
     "Placing": {"booking_id"},
     "Order": {"plan", "hostname", "shadow_hash", "password", "ssh_password", "site"},
 }

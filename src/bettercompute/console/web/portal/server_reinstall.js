@@ -126,6 +126,7 @@ function systemFields(server, image) {
         action("Add an SSH key…", "", () => addKeyDialog(({ name }) => values.keys[`key ${name}`] = true)),
       ),
     ),
+    fold("Host name", field("Full host name", values, "hostname", { placeholder: server.hostname || server.name })),
     fold("Cloud-init", field("User data", values, "user_data", { rows: 6, placeholder: "empty: as before" })),
   ];
 }
@@ -145,6 +146,7 @@ function reinstallDialog(server, image) {
       ...!takesKeys(image) && { user_data: "" },
     }),
     ...keys.length > 0 && { ssh_key_names: keys },
+    ...takesKeys(image) && values.hostname?.trim() && { hostname: values.hostname.trim() },
     ...hasPassword && { password: values.password, ssh_password: true },
   };
   rebuildDialog(server, {

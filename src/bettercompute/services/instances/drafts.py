@@ -1,0 +1,137 @@
+"""Build the spec of a new or reinstalled instance, without any I/O.
+
+Orders, imports, reinstalls, recoveries, quotes and previews all use it, so a quote cannot differ from its order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from bettercompute.billing import plans
+from bettercompute.billing.plans import Plan
+from bettercompute.capacity import cd_drives, changes, entries, guest_options, kept_guests, licences
+from bettercompute.capacity.changes import Settings
+from bettercompute.capacity.guest_options import NO_OPTIONS, WINDOWS, GuestOptions
+from bettercompute.capacity.states import State
+from bettercompute.protocol import messages
+from bettercompute.services.instances import sales
+from bettercompute.services.instances.sales import NO_ORDER, Order
+from bettercompute.store.images import Image
+
+__all__: list[str] = []
+
+
+class System(NamedTuple):
+    """What a root disk is made from, and the guest's options."""
+
+    source: Image | None = None
+    guest: messages.KeptGuest | None = None
+    """The hardware that `source` remembers, if that is a backup or a template."""
+    isos: Sequence[Image | None] = ()
+    options: GuestOptions = NO_OPTIONS
+
+    @property
+    def image(self) -> Image | None:
+        """Return `source`, or else the installer of an empty disk: that of Windows, and otherwise the first."""
+        return self.source or max(filter(None, self.isos), key=lambda iso: iso.os == WINDOWS, default=None)
+
+
+def new(
+    settings: Settings,
+    system: System,
+    plan: Plan | None = None,
+    order: Order = NO_ORDER,
+    *,
+    identity: messages.InstanceSpec | None = None,
+    describe_import: Callable[..., None] | None = None,
+    has_gpus: bool = False,
+    configures: bool = False,
+    volume_id: Callable[[], str] = str,
+) -> messages.InstanceSpec:
+    """Return a new instance's spec, without what depends on its host. A preview needs no `identity` and no image.
+
+    `configures` says that the request has something for cloud-init.
+    """
+    entry = identity or messages.InstanceSpec(name="preview")
+    settings = plans.settings_for(plan, settings) if plan else settings
+    is_sized = settings.disk_bytes is not None
+    entry.vcpus, entry.memory_bytes = 1, entries.DEFAULT_MEMORY_BYTES
+    sized = settings if is_sized else replace(settings, disk_bytes=entries.DEFAULT_DISK_BYTES)
+    changes.apply(entry, State.STOPPED, sized, volume_id=volume_id)
+    changes.start(entry, State.STOPPED)
+    sales.enter(entry, order, plan)
+    if describe_import:
+        describe_import(entry, is_sized=is_sized)
+        guest_options.apply(entry, system.options, former_os="")
+    else:
+        if system.source:
+            _make_from(entry, system.source, is_sized=is_sized)
+        elif system.options.secure_boot:
+            entry.image.firmware = "uefi"
+        _install(entry, system, before=messages.InstanceSpec(), has_gpus=has_gpus, configures=configures)
+    entry.dhcp &= settings.dhcp is not False
+    licences.collect(entry)
+    return entry
+
+
+def reinstall(entry: messages.InstanceSpec, state: State, system: System, *, configures: bool = False) -> None:
+    """Let a spec's root disk be made again. A `system` without an image keeps the present one."""
+    before = messages.InstanceSpec.FromString(entry.SerializeToString())
+    changes.rebuild(entry, state, image=system.image.message if system.image else None, ssh_keys=None)
+    _install(entry, system, before=before, has_gpus=bool(entry.device_ids or entry.booking_id), configures=configures)
+    if system.guest is not None:
+        kept_guests.note_addresses(entry, had=system.guest.network)
+
+
+def _install(
+    entry: messages.InstanceSpec, system: System, *, before: messages.InstanceSpec, has_gpus: bool, configures: bool
+) -> None:
+    """Give a spec the devices, the media and the options of its next system."""
+    image, isos, options = system.image, system.isos, system.options
+    if image is None:
+        guest_options.turn_to_windows(entry, options)
+    else:
+        kept_guests.give_devices(entry, system.guest, configures=configures)
+        if system.source is None:
+            if next(filter(None, isos)) is not image:
+                isos = isos[::-1]  # the first drive boots
+            entry.image.CopyFrom(_installer(image, options, before=before, has_gpus=has_gpus))
+        if entry.image.authorization_ref:  # a backup or a template has brought its options
+            guest_options.turn_to_windows(entry, options)
+        else:
+            entry.from_iso = system.source is None
+            guest_options.follow_system(entry, before=before, os=guest_options.os_of(options, otherwise=image.os))
+        entry.dhcp |= guest_options.needs_dhcp(entry) and not guest_options.needs_dhcp(before)
+        cd_drives.put(entry, [iso.message if iso else None for iso in isos])
+    guest_options.apply(entry, options, former_os=before.os)
+
+
+def _installer(
+    iso: Image, options: GuestOptions, *, before: messages.InstanceSpec, has_gpus: bool
+) -> messages.InstanceImage:
+    """Return the image of an empty disk. An installer writes a system for the firmware that has booted it."""
+    os = guest_options.os_of(options, otherwise=iso.os)
+    secure_boot = before.secure_boot and os == before.os if options.secure_boot is None else options.secure_boot
+    firmware = "uefi" if os == WINDOWS or secure_boot or has_gpus else iso.firmware
+    return cd_drives.empty_disk(iso.message, firmware=firmware)
+
+
+def _make_from(entry: messages.InstanceSpec, source: Image, *, is_sized: bool) -> None:
+    """Give a new instance the disks of an image or a backup."""
+    entry.image.CopyFrom(source.message)
+    # A clone's volumes come first, so that its guest finds them under the same device names.
+    added = list(entry.volumes)
+    entry.ClearField("volumes")
+    entry.volumes.extend([*source.volumes, *added])
+    entries.checked_volumes(volume.size_bytes for volume in entry.volumes)
+    if not is_sized:
+        least_bytes = 0 if source.backup_of else entry.root_disk_bytes
+        entry.root_disk_bytes = entries.checked_disk(max(least_bytes, source.disk_bytes or 0))
+    entries.check_fits_image(
+        disk_bytes=entry.root_disk_bytes,
+        image=source.name,
+        image_bytes=source.disk_bytes,
+        cure="choose a plan that has" if entry.plan else "give",
+    )
