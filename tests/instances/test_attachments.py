@@ -702,8 +702,7 @@ def test_every_field_of_the_spec_is_the_instances_own_or_belongs_to_one_kind():
 
 def test_every_kind_has_an_answer_to_every_event():
     events = {event.__name__ for event in EVENTS}
-    kinds = [*KINDS, "volumes"]  # those that outlive an instance are in the fields of "disks" and "pool"
-    assert {kind: set(case.answers) for kind, case in CASES.items()} == dict.fromkeys(kinds, events)
+    assert {kind: set(case.answers) for kind, case in CASES.items()} == dict.fromkeys(KINDS, events)
 
 
 @pytest.mark.parametrize("event", EVENTS)

@@ -312,3 +312,22 @@ async def test_only_the_guests_get_the_keys_and_a_rebuild_keeps_them(shop, site)
     await site.obey()
     await site.obey()
     assert [one["state"] for one in (await shop.ask("GET", site.path))["instances"]] == ["stopped", "stopped"]
+
+
+async def test_after_its_booking_a_member_is_transferred_without_the_cluster_and_its_keys(shop, site):
+    await site.book()
+    sold, kept = (await site.create())["instances"]
+    await site.obey()
+    await shop.ask("PATCH", "instances/train-1", {"leave": ["train"], "restart": True})
+    transfer = ("POST", "instances/train-1/transfer", {"owner": "zeta", "keep_keys": True})
+    assert "runs in a booking" in await shop.refused(*transfer)
+    await shop.ask("POST", f"{site.booking}/end")
+    assert "runs in a booking" in await shop.refused(*transfer)
+    await site.obey()
+    await site.obey()
+
+    assert (await shop.ask(*transfer))["instance"]["booking_id"] is None
+    assert b"PRIVATE KEY" not in (await site.seed(sold))["vendor-data"]
+    assert not await shop.database.query("SELECT FROM secrets WHERE strpos(name, $1) > 0", sold["instance_id"])
+    assert [one["name"] for one in (await shop.ask("DELETE", site.path, who="acme"))["instances"]] == [kept["name"]]
+    assert (await site.left())["instances"] == [sold["name"]]

@@ -5,6 +5,7 @@ from decimal import Decimal
 
 import pytest
 
+from bettercompute.capacity.transfers import PASSES, PASSES_WITH_KEYS
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.services.instances import lifecycle
@@ -35,6 +36,22 @@ async def back_up(shop, name):
 
 async def items(shop, path, who, **query):
     return (await shop.ask("GET", path, who=who, **query))["items"]
+
+
+def test_every_field_of_the_spec_has_one_answer():
+    replaced = "owner reference transferred_at_ms"
+    cleared = "firewalls booking_id vendor_data_ref"
+    refused = "private_cards floating_addresses rescue_image rebuilding revert_to_ms"
+    answered = f"{PASSES} {PASSES_WITH_KEYS} {replaced} {cleared} {refused}".split()
+    assert sorted(answered) == sorted(messages.InstanceSpec.DESCRIPTOR.fields_by_name)
+
+
+@pytest.mark.parametrize(("keep_keys", "left"), [(False, ("", False)), (True, ("billing.acme.test", True))])
+async def test_the_host_name_and_the_login_by_password_pass_only_with_the_keys(shop, keep_keys, left):
+    key = await shop.order("web", hostname="billing.acme.test", password="a long password", ssh_password=True)
+    await transfer(shop, keep_keys=keep_keys)
+    entry = (await instances.get(shop.database, key)).entry
+    assert (entry.hostname, entry.ssh_password) == left
 
 
 async def test_the_bill_the_quotas_and_the_address_change_at_that_second(shop):
@@ -166,7 +183,7 @@ async def test_what_cannot_be_transferred_is_refused(shop):
     [
         ({"private_cards": [{"name": "lan"}]}, "--leave lan --restart"),
         ({"floating_addresses": [{"name": "www"}]}, "addresses unassign www"),
-        ({"booking_id": "b"}, "runs in a booking"),
+        ({"booking_id": "b", "device_ids": ["GPU-1"]}, "runs in a booking"),
         ({"rescue_image": {"name": "demo"}}, "rescue web --off"),
         ({"revert_to_ms": 1}, "revert web --cancel"),
     ],

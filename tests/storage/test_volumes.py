@@ -254,6 +254,26 @@ async def test_a_restore_overwrites_attached_volumes_and_copies_only_deleted_one
 
 
 @pytest.mark.long
+async def test_a_transfer_gives_away_no_backup_of_a_detached_or_deleted_volume(storage):
+    await storage.add_pool(hosts=("h1",))
+    await storage.ask("POST", "customers", {"name": "zeta", "quotas": {"backups": 2}})
+    web = await storage.create("web", pool="fast", volumes=[GIB])
+    await back_up(storage, web, name="before")
+    await storage.ask("POST", "volumes", {"name": "payroll", "size_bytes": GIB, "instance": "web"})
+    await becomes(storage, "payroll", "attached")
+    await back_up(storage, web, name="during")
+    await storage.ask("POST", "volumes/payroll/detach")
+    await becomes(storage, "payroll", "detached")
+
+    with_backups = ("POST", "instances/web/transfer", {"owner": "zeta", "with_backups": True})
+    assert "first remove during with" in await storage.refused(*with_backups)
+    await storage.ask("DELETE", "volumes/payroll")
+    await storage.ask("POST", "instances/web/transfer", {"owner": "zeta"})
+    assert "first remove during with" in await storage.refused(*with_backups)
+    await storage.ask("DELETE", "images/during")
+    assert (await storage.ask(*with_backups))["backups_given"] == ["before"]
+
+
 async def test_a_scan_leaves_one_disk_to_a_volume_that_was_being_restored(storage):
     await storage.add_pool(hosts=("h1",))
     web = await storage.create("web", pool="fast")

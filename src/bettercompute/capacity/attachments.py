@@ -30,7 +30,6 @@ from bettercompute.capacity import (
     snapshots,
 )
 from bettercompute.capacity.states import own_volumes
-from bettercompute.errors import Refused
 from bettercompute.pki.identity import is_name
 from bettercompute.protocol import capabilities
 from bettercompute.protocol.messages import InstanceSpec
@@ -73,7 +72,6 @@ class Obstacles(NamedTuple):
     migration: Callable[[InstanceSpec], None] | None
     live: Callable[[InstanceSpec], str] | None
     """Returns why only a cold migration is possible, as a clause, or else an empty text."""
-    transfer: Callable[[InstanceSpec], None] | None
     delete: Callable[[InstanceSpec], None] | None
     """Applies only to a customer's request."""
 
@@ -104,7 +102,7 @@ def check_entry(entry: InstanceSpec) -> None:
             kind.check(entry)
 
 
-def check_request(entry: InstanceSpec, request: Literal["migration", "transfer", "delete"]) -> None:
+def check_request(entry: InstanceSpec, request: Literal["migration", "delete"]) -> None:
     """Refuse a request that an attachment prevents."""
     for kind in KINDS.values():
         if check := getattr(kind.obstacles, request):
@@ -114,11 +112,6 @@ def check_request(entry: InstanceSpec, request: Literal["migration", "transfer",
 def why_not_live(entry: InstanceSpec) -> str:
     """Return why an attachment prevents a live migration, as a clause, or else an empty text."""
     return next((why for kind in KINDS.values() if kind.obstacles.live and (why := kind.obstacles.live(entry))), "")
-
-
-def cannot_transfer(entry: InstanceSpec, problem: str, fix: str) -> Refused:
-    """Return the refusal of a transfer."""
-    return conflict(Code.WRONG_STATE, f"instance {entry.name} cannot be transferred, because it {problem}", fix)
 
 
 def _checked_by(are_valid: Callable[[InstanceSpec], bool], noun: str) -> Callable[[InstanceSpec], None]:
@@ -153,12 +146,6 @@ def _gpus_need_restart(entry: InstanceSpec) -> str:
     return "it has GPUs" if entry.device_ids else ""
 
 
-def _booking_stays(entry: InstanceSpec) -> None:
-    if entry.booking_id:
-        fix = "create an instance for the new owner, and copy the data"
-        raise cannot_transfer(entry, "runs in a booking, whose GPUs stay with its owner", fix)
-
-
 def _snapshots_stay(entry: InstanceSpec) -> None:
     if snapshots.kept(entry):
         fix = f"`better-compute instances move {entry.name} --drop-snapshots` removes them"
@@ -170,20 +157,8 @@ def _snapshots_need_restart(entry: InstanceSpec) -> str:
     return "it has snapshots, which `instances snapshot --remove` removes" if is_in_files else ""
 
 
-def _private_network_stays(entry: InstanceSpec) -> None:
-    if names := ",".join(card.name for card in entry.private_cards):
-        fix = f"first run `better-compute instances set {entry.name} --leave {names} --restart`"
-        raise cannot_transfer(entry, "is in a private network, which stays with its owner", fix)
-
-
 def _public_ipv4s(entry: InstanceSpec) -> int:
     return sum(":" not in address for network in entry.networks if not network.nat for address in network.addresses)
-
-
-def _floating_address_stays(entry: InstanceSpec) -> None:
-    if entry.floating_addresses:
-        fix = f"first run `better-compute addresses unassign {entry.floating_addresses[0].name}`"
-        raise cannot_transfer(entry, "has a floating address, which stays with its owner", fix)
 
 
 def _null_route_stays(entry: InstanceSpec) -> None:
@@ -200,12 +175,6 @@ def _rescue_needs_restart(entry: InstanceSpec) -> str:
     return "it is being rescued, which `instances rescue --cancel` ends" if entry.HasField("rescue_image") else ""
 
 
-def _rescue_must_end(entry: InstanceSpec) -> None:
-    if entry.HasField("rescue_image"):
-        fix = f"first run `better-compute instances rescue {entry.name} --off`"
-        raise cannot_transfer(entry, "runs a rescue system", fix)
-
-
 def _protection_must_end(entry: InstanceSpec) -> None:
     if entry.delete_protection:
         raise conflict(Code.INSTANCE_PROTECTED, f"instance {entry.name} has delete protection", "switch that off first")
@@ -220,7 +189,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=None,
-        obstacles=Obstacles(migration=imports.check_finished, live=None, transfer=imports.check_finished, delete=None),
+        obstacles=Obstacles(migration=imports.check_finished, live=None, delete=None),
         loses=None,
     ),
     "disks": Attachment(
@@ -232,7 +201,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=lambda entry: {"disk_bytes": entry.root_disk_bytes + sum(_own_volume_sizes(entry))},
         costs=lambda entry: {"volume": sum(_own_volume_sizes(entry))},
         terms=lambda entry: {"disk_bytes": entry.root_disk_bytes, "volumes_bytes": _own_volume_sizes(entry)},
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=lambda entry: [
             f"all data on volume {volume.volume_id} ({format_size(volume.size_bytes)}), which starts empty"
             for volume in entry.volumes
@@ -247,7 +216,17 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,  # the kind "disks" counts and bills them, wherever they are
         costs=None,
         terms=None,  # customers read these events, and see no pool
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
+        loses=None,
+    ),
+    "volumes": Attachment(
+        fields={},  # those that outlive an instance are listed in the fields of "disks" and "pool"
+        check=None,
+        needs=None,
+        counts=None,  # each is counted and billed, with or without an instance
+        costs=None,
+        terms=None,
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "GPUs": Attachment(
@@ -257,7 +236,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=lambda entry: {"gpus": _own_gpus(entry)},
         costs=lambda entry: {"gpu": _own_gpus(entry)},
         terms=None,
-        obstacles=Obstacles(migration=_booked_gpus_stay, live=_gpus_need_restart, transfer=_booking_stays, delete=None),
+        obstacles=Obstacles(migration=_booked_gpus_stay, live=_gpus_need_restart, delete=None),
         loses=None,
     ),
     "snapshots": Attachment(
@@ -268,7 +247,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=lambda entry: {"snapshots": len(entry.snapshots)},
         costs=lambda entry: {"snapshot": sum(one.size_bytes for one in snapshots.kept(entry) if one.taken)},
         terms=lambda entry: {"snapshots": len(snapshots.kept(entry))},
-        obstacles=Obstacles(migration=_snapshots_stay, live=_snapshots_need_restart, transfer=None, delete=None),
+        obstacles=Obstacles(migration=_snapshots_stay, live=_snapshots_need_restart, delete=None),
         loses=None,
     ),
     "private NICs": Attachment(
@@ -283,7 +262,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,  # the network is counted and billed
         costs=None,
         terms=None,
-        obstacles=Obstacles(migration=None, live=None, transfer=_private_network_stays, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "ports": Attachment(
@@ -293,7 +272,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=lambda entry: {"ports": len(entry.ports)},
         costs=lambda entry: {"port": len(entry.ports)},
         terms=lambda entry: {"ports": list(map(published_ports.text_of, entry.ports))},
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=lambda entry: ["its public ports: it gets others if its new host gives some out"] if entry.ports else [],
     ),
     "IP addresses": Attachment(
@@ -314,7 +293,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
             "network": entry.networks[0].name if entry.networks else "",
             "addresses": entries.plain_addresses(entry),
         },
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,  # the request decides, with --host-is-off
     ),
     "floating addresses": Attachment(
@@ -324,7 +303,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,  # the address is counted and billed, with or without an instance
         costs=None,
         terms=lambda entry: {"floating_addresses": [one.prefix for one in entry.floating_addresses]},
-        obstacles=Obstacles(migration=None, live=None, transfer=_floating_address_stays, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "null routes": Attachment(
@@ -336,7 +315,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         terms=lambda entry: {
             "blocked_addresses": [f"{blocks.text_of(one.prefix)} ({one.reason})" for one in blocks.own(entry)]
         },
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=_null_route_stays),
+        obstacles=Obstacles(migration=None, live=None, delete=_null_route_stays),
         loses=None,
     ),
     "firewalls": Attachment(
@@ -347,7 +326,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=lambda entry: {"firewalls": [one.name for one in entry.firewalls]},
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "images": Attachment(
@@ -364,7 +343,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,  # a backup is counted and billed by itself
         costs=None,
         terms=None,
-        obstacles=Obstacles(migration=None, live=_rescue_needs_restart, transfer=_rescue_must_end, delete=None),
+        obstacles=Obstacles(migration=None, live=_rescue_needs_restart, delete=None),
         loses=None,
     ),
     "licences": Attachment(
@@ -374,7 +353,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,  # each has a price of its own, so `meters_of` lists them
         terms=lambda entry: {"licences": list(entry.licences)},
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "kept devices": Attachment(
@@ -384,7 +363,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=lambda entry: {"devices": guest_options.devices_of(entry)},
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "CD drives": Attachment(
@@ -395,8 +374,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,  # ISO files are the provider's, and a host's guests share them
         costs=None,
         terms=lambda entry: {"isos": [iso.name for iso in cd_drives.media(entry)]},
-        # `guest_systems.check_transfer` asks the database whether the new owner may use them.
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "profile": Attachment(
@@ -406,7 +384,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=lambda entry: {"os": entry.os, "timezone": entry.timezone or "UTC"},
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     # A request to replace variables or a TPM stays with its host. Another would take it for new, and erase them again.
@@ -420,7 +398,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=lambda entry: {"secure_boot": entry.secure_boot},
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "TPM": Attachment(
@@ -430,7 +408,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=lambda entry: {"tpm": entry.tpm},
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=lambda entry: ["the keys in its TPM"] if entry.tpm and not entry.image.authorization_ref else [],
     ),
     # A program that finds its servers by a label must not find `NAME-old` too.
@@ -441,7 +419,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=lambda entry: {"title": entry.title, "labels": labels.labels_of(entry)},
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "saved keys": Attachment(
@@ -451,7 +429,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=None,
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "location": Attachment(
@@ -461,7 +439,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=lambda entry: {"ordered_site": entry.site or None},
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "delete protection": Attachment(
@@ -471,7 +449,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=None,  # it is one of the plain settings
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=_protection_must_end),
+        obstacles=Obstacles(migration=None, live=None, delete=_protection_must_end),
         loses=None,
     ),
     "optional backups": Attachment(
@@ -481,7 +459,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,  # the backup plan limits how many are kept
         costs=None,  # the plan has the price, so `meters_of` lists it
         terms=None,  # it is one of the plain settings
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
     "secrets": Attachment(
@@ -492,7 +470,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
         counts=None,
         costs=None,
         terms=None,
-        obstacles=Obstacles(migration=None, live=None, transfer=None, delete=None),
+        obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=None,
     ),
 }

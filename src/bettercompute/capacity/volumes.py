@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
+from typing import Final
+
 from bettercompute.capacity import entries, kept_devices, pool_disks, snapshots
 from bettercompute.capacity.states import State
 from bettercompute.protocol import messages
@@ -9,6 +12,21 @@ from bettercompute.protocol.limits import MAX_VOLUMES
 from bettercompute.protocol.statuses import Code, conflict
 
 __all__: list[str] = []
+
+ID_BYTES: Final = 8
+"""`vol-` and these in hexadecimal fill a virtio disk's serial. An instance's own volumes get shorter ids."""
+
+
+class VolumeState(StrEnum):
+    """What users see of a volume."""
+
+    CREATING = "creating"
+    DETACHED = "detached"
+    ATTACHING = "attaching"
+    ATTACHED = "attached"
+    GROWING = "growing"
+    DETACHING = "detaching"
+    FAILED = "failed"
 
 
 def device_of(volume_id: str) -> str:
@@ -19,6 +37,12 @@ def device_of(volume_id: str) -> str:
 def standalone_ids(entry: messages.InstanceSpec) -> set[str]:
     """Return the ids of the volumes that are counted and billed by themselves, and not with this instance."""
     return {disk.volume_id for disk in entry.pool.disks if disk.standalone}
+
+
+def was_detached(saved: messages.InstanceVolume, entry: messages.InstanceSpec) -> bool:
+    """Return whether a backup's volume was only attached to an instance. Its id tells, even after its deletion."""
+    is_standalone = len(saved.volume_id.removeprefix("vol-")) == 2 * ID_BYTES
+    return is_standalone and all(one.volume_id != saved.volume_id or one.deleted for one in entry.volumes)
 
 
 def check_own(entry: messages.InstanceSpec, volume_id: str) -> None:

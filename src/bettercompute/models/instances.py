@@ -760,7 +760,7 @@ class TransferRequest(Body):
     with_backups: bool = False
     """Its backups too. Otherwise the former owner keeps them, and pays for them."""
     keep_keys: bool = False
-    """Keep SSH keys, user data, password, titles and labels, as for a mistyped owner. Otherwise they are deleted."""
+    """Keep SSH keys, user data, password, host name, titles and labels, as for a mistyped owner."""
     reference: Text | None = None
     """What your shop calls the new owner's order. Null: it has none from now on."""
     over_quota: bool = False

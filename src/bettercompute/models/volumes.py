@@ -70,7 +70,7 @@ class PoolVolumeShape(Model):
     """Its storage pool. Null for customers."""
     size_bytes: int
     """The size that was last asked for, which is counted and billed."""
-    state: Annotated[str, OneOf(("creating", "detached", "attaching", "attached", "growing", "detaching", "failed"))]
+    state: Annotated[str, OneOf("capacity.volumes:VolumeState")]
     """`failed`: it was undeleted too late. Except in that, `detached` and `attached`, it waits for an agent or host."""
     message: str
     """Why it has failed, or what it waits for if that is unusual. May be empty."""

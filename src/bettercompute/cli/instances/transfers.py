@@ -24,7 +24,7 @@ def transfer(
     to: Annotated[str, typer.Option(metavar="CUSTOMER", help="The new customer.")],
     with_backups: Annotated[bool, typer.Option("--with-backups", help="Transfer its backups too.")] = False,
     keep_keys: Annotated[
-        bool, typer.Option("--keep-keys", help="Keep its SSH keys, user data, title and labels, e.g. to fix a typo.")
+        bool, typer.Option("--keep-keys", help="Keep its SSH keys, user data, host name, title and labels.")
     ] = False,
     reference: Annotated[str | None, typer.Option(help="The new customer's order reference. Default: none.")] = None,
     over_quota: OverQuota = False,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from bettercompute.capacity import firewalls, imports, pool_disks
+from bettercompute.capacity import booking_states, cd_drives, firewalls, imports, pool_disks, transfers
 from bettercompute.capacity.attachments import KINDS
 from bettercompute.capacity.placement import Demand, Destination
 from bettercompute.capacity.sections import Learned
@@ -29,8 +29,8 @@ from bettercompute.services.instances import (
 )
 from bettercompute.services.pools import disks, instance_disks
 from bettercompute.services.secrets import instances as instance_secrets
+from bettercompute.store import bookings, images, instances, volumes
 from bettercompute.store import firewalls as stored_firewalls
-from bettercompute.store import instances
 from bettercompute.store import private_networks as stored_networks
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import OUT_OF_STEP, Instance
@@ -65,6 +65,8 @@ class Records(NamedTuple):
     """Follows the stored specs, also through a transfer and a suspension. The same holds for queries."""
     adopt: Callable[[Transaction, Sequence[InstanceSpec], str], Awaitable[list[str]]] | None
     """Records what a report has and a restored database lacks. Returns a sentence for each conflict."""
+    transfer: Callable[[Queries, InstanceSpec, str], Awaitable[None]] | None
+    """Gets the new owner, and may refuse. `capacity.transfers` says which fields of the spec pass."""
     forget: Callable[[Transaction, str], Awaitable[None]] | None
     """Gets the id of a left-over copy whose row goes, because its host reports its allocation under another id."""
     delete: Callable[[Transaction, str], Awaitable[None]] | None
@@ -135,6 +137,26 @@ async def _record_pooled_disks(transaction: Transaction, write: Write) -> None:
             await instance_disks.follow_write(transaction, item, before=None if old is None else old.entry)
 
 
+async def _volumes_stay(queries: Queries, entry: InstanceSpec, _: str) -> None:
+    if names := await volumes.held_by(queries, entry.allocation_id):
+        fix = f"first run `better-compute volumes detach {names[0]} --wait 1m`"
+        raise transfers.refusal(entry, "has a volume that stays with its owner", fix)
+
+
+async def _booking_must_end(queries: Queries, entry: InstanceSpec, _: str) -> None:
+    found = await bookings.get_many(queries, [entry.booking_id])
+    if entry.booking_id and (entry.device_ids or any(one.state is not booking_states.State.ENDED for one in found)):
+        fix = f"wait until that has ended, or run `better-compute bookings end {entry.booking_id} --wait 2m`"
+        raise transfers.refusal(entry, "runs in a booking, whose GPUs stay with its owner", fix)
+
+
+async def _isos_must_be_offered(queries: Queries, entry: InstanceSpec, owner: str) -> None:
+    for iso in cd_drives.media(entry):
+        if not await images.urls_of(queries, iso.sha256, owner=owner):
+            fix = f"first run `better-compute instances set {entry.name} --eject`"
+            raise transfers.refusal(entry, f"has the ISO {iso.name}, which the new owner may not use", fix)
+
+
 _BY_KIND: Final[Mapping[str, Records | None]] = {
     "imports": Records(
         steer=None,
@@ -145,6 +167,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
             transaction, write.items, node_id=write.node_id, before=write.before
         ),
         adopt=None,
+        transfer=None,
         forget=None,
         delete=None,
     ),
@@ -156,8 +179,20 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=_record_pooled_disks,
         adopt=None,  # a host must not earn a key by reporting a disk
+        transfer=None,
         forget=None,
         delete=None,  # `_record_pooled_disks` can tell a host's signed word from a declared loss
+    ),
+    "volumes": Records(
+        steer=None,
+        reserve=None,
+        arrive=None,
+        before_write=None,
+        after_write=None,  # `_record_pooled_disks` records them too
+        adopt=None,
+        transfer=_volumes_stay,
+        forget=None,
+        delete=None,
     ),
     "GPUs": Records(
         steer=lambda queries, entry, needed, _: booked_hosts.steer(queries, entry, needed),
@@ -166,6 +201,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=None,
         adopt=None,
+        transfer=_booking_must_end,
         forget=None,
         delete=None,
     ),
@@ -179,6 +215,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=_follow_reported_networks,
         adopt=None,  # a host must not be able to join a network by reporting it: see `network_recovery`
+        transfer=None,
         forget=stored_networks.leave,
         delete=stored_networks.leave,
     ),
@@ -189,6 +226,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=None,  # `_record_addresses` records ports too
         adopt=None,
+        transfer=None,
         forget=None,
         delete=None,
     ),
@@ -199,6 +237,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=_mark_contested,
         after_write=_record_addresses,
         adopt=lambda transaction, live, _: networks.adopt_reported(transaction, live),
+        transfer=None,
         forget=networks.release,
         delete=networks.release,
     ),
@@ -211,6 +250,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=None,  # `_record_addresses` records them too
         adopt=lambda transaction, live, node_id: floating_adoption.adopt(transaction, live, node_id=node_id),
+        transfer=None,
         forget=None,
         delete=None,  # the customer keeps the address
     ),
@@ -223,6 +263,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         ),
         after_write=None,
         adopt=None,  # `block_entries.follow` does that
+        transfer=None,
         forget=None,
         delete=None,  # a block belongs to the address, and outlasts the instance
     ),
@@ -233,13 +274,24 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=_record_firewalls,
         adopt=None,  # a host's word must not change the rules of other hosts' instances: see `firewalls.recover`
+        transfer=None,
         forget=stored_firewalls.leave,
         delete=None,  # it has left them when its deletion was requested
     ),
     "images": None,
     "licences": None,  # `editing` derives them from the images
     "kept devices": None,
-    "CD drives": None,  # the copy of an ISO file is kept while any spec names it
+    "CD drives": Records(
+        steer=None,
+        reserve=None,
+        arrive=None,
+        before_write=None,
+        after_write=None,  # the copy of an ISO file is kept while any spec names it
+        adopt=None,
+        transfer=_isos_must_be_offered,
+        forget=None,
+        delete=None,
+    ),
     "profile": None,
     "Secure Boot": None,
     "TPM": None,
@@ -250,6 +302,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=None,
         adopt=None,
+        transfer=None,
         forget=None,
         delete=None,
     ),
@@ -264,6 +317,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         before_write=None,
         after_write=None,
         adopt=None,
+        transfer=None,
         forget=None,  # the new host needs them
         delete=lambda transaction, instance_id: instance_secrets.delete(transaction, instance_id=instance_id),
     ),

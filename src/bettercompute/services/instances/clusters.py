@@ -142,8 +142,9 @@ async def find(queries: Queries, booking_id: str) -> Cluster:
 
 
 async def members(queries: Queries, cluster: Cluster) -> list[Instance]:
-    """Return a cluster's instances in the order of the host file, also deleted ones."""
-    found = {one.instance_id: one for one in await instances.get_many(queries, cluster.instance_ids)}
+    """Return a cluster's instances in the order of the host file, also deleted ones, but no transferred ones."""
+    listed = await instances.get_many(queries, cluster.instance_ids)
+    found = {one.instance_id: one for one in listed if one.entry.owner == cluster.owner}
     return [found[instance_id] for instance_id in cluster.instance_ids if instance_id in found]
 
 

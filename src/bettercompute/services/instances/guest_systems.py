@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
-from bettercompute.capacity import attachments, cd_drives, changes, guest_options, placement
+from bettercompute.capacity import cd_drives, changes, guest_options, placement
 from bettercompute.capacity.guest_options import WINDOWS, GuestOptions
 from bettercompute.capacity.states import State
 from bettercompute.protocol import capabilities, messages
@@ -17,7 +17,6 @@ from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict
 from bettercompute.services.instances import image_urls, images, kept_backups, relocation
 from bettercompute.services.instances.drafts import System
 from bettercompute.store import capacity
-from bettercompute.store import images as stored_images
 from bettercompute.store.database import Queries
 from bettercompute.store.images import Image
 from bettercompute.store.instances import Instance
@@ -142,14 +141,6 @@ async def check_host(queries: Queries, entry: messages.InstanceSpec, held: Insta
     for iso in cd_drives.media(entry):
         if all(iso.sha256 != other.sha256 for other in cd_drives.media(held.entry)):
             await image_urls.check_reachable(queries, iso, held)
-
-
-async def check_transfer(queries: Queries, entry: messages.InstanceSpec, *, owner: str) -> None:
-    """Refuse to let a new owner read an ISO file that is not offered to it."""
-    for iso in cd_drives.media(entry):
-        if not await stored_images.urls_of(queries, iso.sha256, owner=owner):
-            fix = f"first run `better-compute instances set {entry.name} --eject`"
-            raise attachments.cannot_transfer(entry, f"has the ISO {iso.name}, which the new owner may not use", fix)
 
 
 def details_of(options: GuestOptions) -> dict[str, Any]:

@@ -8,14 +8,16 @@ from dataclasses import dataclass
 from bettercompute import telemetry
 from bettercompute.billing.meters import holding_of
 from bettercompute.billing.quotas import Holding
-from bettercompute.capacity import attachments, changes, entries, labels
+from bettercompute.capacity import changes, entries
+from bettercompute.capacity import transfers as rules
 from bettercompute.capacity.states import State
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Code, conflict
 from bettercompute.services import owners
-from bettercompute.services.instances import editing, guest_systems, rows, workflows
+from bettercompute.services.instances import editing, rows, workflows
+from bettercompute.services.instances.attachment_records import RECORDS
 from bettercompute.services.instances.editing import Asker
-from bettercompute.store import images, instance_workflows, instances, transfers, volumes
+from bettercompute.store import images, instance_workflows, instances, transfers
 from bettercompute.store.database import Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.workflows.backup_plans import ACTOR_PREFIX
@@ -58,30 +60,25 @@ async def transfer(
     if (workflow := await instance_workflows.running(transaction, held.instance_id)) is not None:
         raise workflows.busy(held, workflow)
     if is_new_owner:
-        _check_can_pass(held)
-        if held.entry.pool.name and (names := await volumes.held_by(transaction, held.entry.allocation_id)):
-            fix = f"first run `better-compute volumes detach {names[0]} --wait 1m`"
-            raise attachments.cannot_transfer(held.entry, "has a volume that stays with its owner", fix)
-        await guest_systems.check_transfer(transaction, held.entry, owner=owner)
+        rules.check(held.entry)
+        for kind in RECORDS:
+            if kind.transfer:
+                await kind.transfer(transaction, held.entry, owner)
         await _check_name_is_free(transaction, held.entry.name, owner=owner)
 
     every_backup = await images.backups(transaction, held.instance_id, of_any_owner=True)
     backups = [one for one in every_backup if one.owner == former_owner]
     given, left = (backups, []) if with_backups else ([], backups)
+    rules.check_backups(held.entry, {one.name: one.volumes for one in given})
     if not asker.over_quota:
         counted = sum(not one.created_by.startswith(ACTOR_PREFIX) for one in given)
         more = holding_of(held.entry) if is_new_owner else Holding()
         await owners.check_quota(transaction, customer, more._replace(backups=counted))
 
     async def edit(_: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        rules.strip(entry, keep_keys=keep_keys)
         entry.owner, entry.reference, entry.transferred_at_ms = owner, reference, now_ms
         entries.check_order(entry)
-        entry.ClearField("firewalls")  # they stay with their owner, and the instance keeps their rules as its own
-        if not keep_keys:  # the next rebuild would install them again, and the guest can read the user data
-            entry.ClearField("ssh_authorized_keys")
-            entry.ClearField("ssh_key_names")
-            entry.user_data_ref = entry.password_ref = ""
-            labels.put(entry, labels.UNLABELLED)  # they are the former customer's own notes
         changes.rewire(entry, held.state)
         changes.resume_with_owner(entry, held.state)
 
@@ -113,18 +110,6 @@ async def transfer(
         backups_given=[one.name for one in given],
         backups_left=[one.name for one in left],
     )
-
-
-def _check_can_pass(instance: Instance) -> None:
-    """Refuse an instance with an attachment that stays with its customer, or with an unfinished request."""
-    entry = instance.entry
-    if instance.state is not State.LOST:  # a lost one is recovered for its new owner
-        changes.check_usable(entry, instance.state)
-    attachments.check_request(entry, "transfer")
-    if entry.rebuilding or entry.revert_to_ms:
-        verb = "rebuild" if entry.rebuilding else "revert"
-        fix = f"wait for it, or run `better-compute instances {verb} {entry.name} --cancel`"
-        raise attachments.cannot_transfer(entry, f"has a {verb} under way", fix)
 
 
 async def _check_name_is_free(transaction: Transaction, name: str, *, owner: str) -> None:

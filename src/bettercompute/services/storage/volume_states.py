@@ -7,6 +7,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from bettercompute.capacity.states import State
+from bettercompute.capacity.volumes import VolumeState
 from bettercompute.services.pools import disks
 from bettercompute.services.storage.volumes import is_listed
 from bettercompute.store import instances, pool_disks
@@ -20,7 +21,7 @@ __all__: list[str] = []
 class Standing(NamedTuple):
     """A volume's state, and the instance that has it or has not released it."""
 
-    state: str
+    state: VolumeState
     instance: Instance | None = None
     message: str = ""
 
@@ -42,25 +43,28 @@ async def standings(queries: Queries, volumes: Sequence[Volume], *, for_customer
 def _standing(volume: Volume, last: Instance | None, *, plugged_bytes: int | None, for_customer: bool) -> Standing:
     """`plugged_bytes` is None if no host has the volume."""
     if volume.problem == disks.GONE:
-        return Standing("failed", message=volume.problem)
+        return Standing(VolumeState.FAILED, message=volume.problem)
     problem = "its storage does not answer" if volume.problem and for_customer else volume.problem
+    offline = ""
     if last is not None and last.host_away_since_ms is not None:
         fix = f": bring {last.node_id} back, or fence it with `better-compute capacity lost {last.node_id}`"
         offline = f"the host of {last.entry.name} is offline{'' if for_customer else fix}"
-    else:
-        offline = ""
     if last is not None and is_listed(volume, last):
         disk = [one for one in last.entry.pool.disks if one.volume_id == volume.volume_id][-1]
+        host_has_key = bool(disk.user)
+        waits_for_agent = disk.size_bytes < volume.size_bytes
+        waits_for_host = last.state is State.STARTING and (plugged_bytes or 0) < volume.size_bytes
+        if host_has_key and waits_for_agent:
+            return Standing(VolumeState.GROWING, last, problem)
+        if waits_for_host or not host_has_key:
+            return Standing(VolumeState.GROWING if plugged_bytes else VolumeState.ATTACHING, last, problem or offline)
         failure = f"{last.entry.name} is {last.state}" if last.state in {State.FAILED, State.LOST} else ""
-        if disk.user and disk.size_bytes < volume.size_bytes:
-            return Standing("growing", last, problem)
-        if not disk.user or (last.state is State.STARTING and (plugged_bytes or 0) < volume.size_bytes):
-            return Standing("growing" if plugged_bytes else "attaching", last, problem or offline)
-        return Standing("attached", last, failure)
+        return Standing(VolumeState.ATTACHED, last, failure)
     if plugged_bytes is not None:
-        return Standing("detaching", last, offline or "its guest must release it; if that does not happen, stop the VM")
+        in_use = "its guest must release it; if that does not happen, stop the VM"
+        return Standing(VolumeState.DETACHING, last, offline or in_use)
     if volume.is_returning or not volume.made_bytes:
-        return Standing("creating", message=problem)
+        return Standing(VolumeState.CREATING, message=problem)
     if volume.made_bytes < volume.size_bytes:
-        return Standing("growing", message=problem)
-    return Standing("detached")
+        return Standing(VolumeState.GROWING, message=problem)
+    return Standing(VolumeState.DETACHED)

@@ -343,8 +343,7 @@ async def _only_pool(queries: Queries, customer: Customer | None, *, is_customer
 
 
 def _new_id(asker: Asker) -> str:
-    """Return as many characters as a virtio disk's serial has."""
-    return f"vol-{asker.context.world.ids.random_bytes(8).hex()}"
+    return f"vol-{asker.context.world.ids.random_bytes(rules.ID_BYTES).hex()}"
 
 
 async def _finish(asker: Asker, transaction: Transaction, volume_id: str, verb: str) -> Volume:
