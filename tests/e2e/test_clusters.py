@@ -23,6 +23,9 @@ def test_a_cluster_follows_a_repair_of_its_booking_and_is_deleted_with_its_netwo
         stack.run("instances", "move", "train-1", *WAIT)
         until(lambda: stack.client.get("/v1/instances/train-1")["state"] == "running", what="the start")
         assert "10.214.0.1 in train" in stack.run("bookings", "show-cluster", booking_id).stdout.splitlines()[1]
+        stack.run("instances", "delete", "train-2", *WAIT)
+        said = stack.run("bookings", "create-cluster", booking_id, "--name", "train", "--image", "demo", *WAIT).stdout
+        assert "train-2: running on node-2" in said
         assert "train-2: deleted" in stack.run("bookings", "delete-cluster", booking_id, *WAIT).stdout
 
         monkeypatch.setenv("BETTER_COMPUTE_API", stack.ready["api"])

@@ -15,7 +15,7 @@ from bettercompute.daemon.instances.ports import Seed
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import capabilities, messages
 from bettercompute.services.secrets.references import STORED_SCHEME
-from bettercompute.store import instances, nodes, specs
+from bettercompute.store import bookings, instances, nodes, specs
 from tests.instances.hosting_site import KEY
 from tests.instances.made_up_hosts import host_room
 from tests.instances.reporting_plane import status
@@ -27,6 +27,7 @@ BEFORE_CLUSTERS = (*CLAIMS, capabilities.DEVICES_INSTANCES, capabilities.DEVICES
 BEFORE_CLUSTERS += (capabilities.INSTANCE_PRIVATE_NETWORKS,)
 CLAIMED = (*BEFORE_CLUSTERS, capabilities.INSTANCE_VENDOR_DATA)
 NOTHING = {"instances": [], "networks": [], "billed": []}
+SEEDS = "SELECT FROM secrets WHERE name LIKE 'system.cluster.%'"
 long = pytest.mark.long
 
 
@@ -331,3 +332,53 @@ async def test_after_its_booking_a_member_is_transferred_without_the_cluster_and
     assert not await shop.database.query("SELECT FROM secrets WHERE strpos(name, $1) > 0", sold["instance_id"])
     assert [one["name"] for one in (await shop.ask("DELETE", site.path, who="acme"))["instances"]] == [kept["name"]]
     assert (await site.left())["instances"] == [sold["name"]]
+
+
+async def test_a_deleted_member_returns_as_the_others_know_it(shop, site):
+    async def known_as(member):
+        keys = re.findall(r"ssh-ed25519 [\w+/]+", (await site.seed(member))["vendor-data"].decode())
+        assert (len(keys), len(set(keys))) == (4, 3)
+        return member["name"], member["private_networks"][0]["address"], member["device_ids"], keys
+
+    await site.book()
+    first, second = (await site.create(range="10.9.0.0/24"))["instances"]
+    await site.obey()
+    before = await known_as(first)
+    assert "already" in await shop.refused("POST", site.path, ORDER, who="acme")
+    await shop.ask("DELETE", "instances/train-1", who="acme")
+    await site.obey()
+    assert "already" in await shop.refused("POST", site.path, ORDER | {"name": "other"}, who="acme")
+    await shop.allow(instances=1)
+    assert "quota instances" in await shop.refused("POST", site.path, ORDER, who="acme")
+    await shop.allow(instances=2)
+
+    new, kept = (await site.create())["instances"]
+    await site.obey()
+    assert (await known_as(new), kept["instance_id"]) == (before, second["instance_id"])
+    assert (await site.left(also_ended=False))["billed"] == ["train", "train-1", "train-2"]
+    await shop.ask("DELETE", site.path, who="acme")
+    assert await site.left(also_ended=False) == NOTHING
+    assert not await shop.database.query(SEEDS)
+
+
+async def test_a_rollback_ends_the_booking_and_its_bill_if_that_was_asked_for(shop, site):
+    await site.book()
+    await site.create(end_booking_on_failure=True)
+    await site.sign("h2", fails="image-invalid")
+    await site.later(RETRY_MS)
+    await site.obey()
+    await site.later(CREATION_MS)
+    booking = await shop.ask("GET", site.booking)
+    assert (await site.state(), booking["state"]) == ("failed image-invalid", "ended")
+    assert booking["delivered_seconds"] == 4 * RETRY_MS // 1000
+
+
+async def test_the_seed_of_the_keys_is_forgotten_with_the_booking(shop, site):
+    await site.book()
+    await site.create()
+    await site.obey()
+    await site.later(DAY_MS + 1_000)
+    await site.obey()
+    assert await shop.database.query(SEEDS)
+    assert await bookings.delete_ended(shop.database, older_than_ms=0, batch_size=1) == 1
+    assert not await shop.database.query(SEEDS)

@@ -257,6 +257,14 @@ async def test_a_host_cannot_change_an_address_by_itself(shop, provider):
     assert (f"--address {NEW}" in message, await provider.leased()) == (True, [OLD])
 
 
+async def test_a_private_range_that_is_sold_as_public_ipv6_gets_a_warning(shop):
+    assert (await shop.ask("POST", "networks", CHEAP))["warnings"] == []
+    [warning] = (await shop.ask("PATCH", "networks/cheap", {"add_ranges": ["fd00:1::/56"]}))["warnings"]
+    assert "does not route the private range fd00:1::/56" in warning
+    closed = {"name": "closed", "ranges": ["fd00:2::/56"], "nat": True}
+    assert (await shop.ask("POST", "networks", closed))["warnings"] == []
+
+
 async def test_nat_beside_public_ipv6_is_counted_for_each_version(shop, provider):
     assert "needs --nat, an IPv4 range" in await shop.refused("POST", "networks", CHEAP | {"nat": False})
     assert (await shop.ask("POST", "networks", CHEAP))["public_ipv6"]

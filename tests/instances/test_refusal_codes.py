@@ -7,6 +7,7 @@ import pytest
 from bettercompute.api_access.requests import explain_answer
 from bettercompute.cli import output
 from bettercompute.client import ApiError, AsyncClient
+from bettercompute.text.fixes import fix_in
 from tests.instances.shop import api_context, context, folder, shop, store  # noqa: F401 - fixtures
 
 
@@ -50,3 +51,32 @@ async def test_a_customer_reads_sentences_without_options_or_ids(shop):  # noqa:
         refusal = await shop.refused("POST", path, body, who="acme")
         assert sentence in refusal
         assert '"' not in refusal
+
+
+async def test_a_refusal_at_a_limit_has_a_fix(shop):  # noqa: F811
+    order = {"name": "web", "image": "demo", "plan": "small"}
+    too_much = ({"name": "a" * 64}, {"hostname": "a." * 200}, {"volumes": [1 << 30] * 17}, {"title": "a" * 300})
+    for who in ("admin", "acme"):
+        answers = [await shop.send("POST", "instances", order | fields, who=who) for fields in too_much]
+        answers.append(await shop.send("GET", "instances", who=who, limit=10**6))
+        for refusal in (answer.json() for answer in answers):
+            assert refusal["detail"] == f"{refusal['problem']}: {refusal['fix']}"
+
+
+@pytest.mark.parametrize(
+    ("message", "fix"),
+    [
+        ("'a: use b' is no name: use any of . : /", "use any of . : /"),
+        ("acme's key: it is too long: shorten the key's comment", "shorten the key's comment"),
+        ("there is no plan: `better-compute plans list` shows them", "`better-compute plans list` shows them"),
+        ("the image cannot be read: connection refused", ""),
+    ],
+)
+def test_neither_a_quoted_value_nor_a_cause_is_taken_for_the_fix(message, fix):
+    assert fix_in(message) == fix
+
+
+async def test_a_snapshot_of_a_deleted_instance_is_not_worth_another_try(shop):  # noqa: F811
+    key = await shop.order("web")
+    await shop.ask("DELETE", "instances/web")
+    assert "was deleted" in await shop.refused("POST", f"instances/{key}/snapshots", {})

@@ -253,7 +253,6 @@ async def test_a_restore_overwrites_attached_volumes_and_copies_only_deleted_one
     assert len((await storage.ask("GET", "volumes"))["items"]) == 1
 
 
-@pytest.mark.long
 async def test_a_transfer_gives_away_no_backup_of_a_detached_or_deleted_volume(storage):
     await storage.add_pool(hosts=("h1",))
     await storage.ask("POST", "customers", {"name": "zeta", "quotas": {"backups": 2}})
@@ -274,6 +273,7 @@ async def test_a_transfer_gives_away_no_backup_of_a_detached_or_deleted_volume(s
     assert (await storage.ask(*with_backups))["backups_given"] == ["before"]
 
 
+@pytest.mark.long
 async def test_a_scan_leaves_one_disk_to_a_volume_that_was_being_restored(storage):
     await storage.add_pool(hosts=("h1",))
     web = await storage.create("web", pool="fast")

@@ -50,7 +50,10 @@ _Why = Annotated[Why, Query(description="The reason, for the audit log.")]
 async def create_cluster(
     request: ClusterRequest, context: Context, caller: _Operator, booking: _Visible, once: Once
 ) -> ClusterShape:
-    """Create an instance on each node of a booking, on one private network and with SSH between them: all or none."""
+    """Create an instance on each node of a booking, on one private network and with SSH between them: all or none.
+
+    With the name of a cluster that is ready, it creates only the instances that were deleted.
+    """
     check_name(request.name)
     within = private_cards.parse_range(request.range)
     asker = asker_of(context, caller, over_quota=request.over_quota)
@@ -70,7 +73,15 @@ async def create_cluster(
     )
 
     async def work(transaction: Transaction) -> ClusterShape:
-        made = await clusters.create(asker, transaction, booking, name=request.name, within=within, template=template)
+        made = await clusters.create(
+            asker,
+            transaction,
+            booking,
+            name=request.name,
+            within=within,
+            template=template,
+            end_booking_on_failure=request.end_booking_on_failure,
+        )
         return await _shape(transaction, made, caller)
 
     return await once(ClusterShape, work)

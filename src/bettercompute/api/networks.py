@@ -211,6 +211,7 @@ async def _shapes(queries: Queries, page: Sequence[Network]) -> list[NetworkShap
                 reverse_dns=network.reverse_dns,
                 old_gateways=list(map(addresses.gateway_text, network.old_gateways)),
                 reserved=list(map(str, network.reserved)),
+                warnings=networks.warnings(network),
             )
         )
     return shapes

@@ -17,6 +17,7 @@ from bettercompute.errors import BetterComputeError, Bug, Unavailable
 from bettercompute.protocol.statuses import Reason, Status
 from bettercompute.services.customers import wording
 from bettercompute.store.errors import StatementFailed
+from bettercompute.text.fixes import fix_in
 from bettercompute.text.quoting import shown
 
 MEDIA_TYPE = "application/problem+json"
@@ -58,7 +59,7 @@ def problem(
     """Return the response for one problem. `more` holds its extension members."""
     title = HTTPStatus(status).phrase
     # A lone surrogate in the caller's input must not break the error response that quotes it.
-    detail, fix = (text.encode("utf-8", "backslashreplace").decode() for text in (detail, fix))
+    detail, fix = (text.encode("utf-8", "backslashreplace").decode() for text in (detail, fix or fix_in(detail)))
     body = {"type": "about:blank", "title": title, "status": int(status), "detail": detail, "reason": reason, **more}
     body |= {"code": code or reason, "problem": detail.removesuffix(f": {fix}"), "fix": fix}
     return JSONResponse(body, status_code=status, media_type=MEDIA_TYPE, headers=headers)

@@ -68,7 +68,7 @@ FIELDS: Final[Mapping[type[BaseModel], str]] = {
     reverse_dns.ReverseNameRequest: "name",
     bookings.BookingRequest: "gpus model nodes starts_at ends_at duration_ms owner site",
     bookings.ExtendRequest: "ends_at",
-    clusters.ClusterRequest: "name image plan volumes ssh_keys user_data allow range",
+    clusters.ClusterRequest: "name image plan volumes ssh_keys user_data allow range end_booking_on_failure",
     api_tokens.ApiTokenRequest: "name role ttl_ms owner self_service",
     api_tokens.CloudsYamlRequest: "name role ttl_ms address",
     customers.ServerPowerRequest: "action",

@@ -5,6 +5,7 @@ It is vendor data, so the customer's user data stay as they are, and a rebuild w
 
 from __future__ import annotations
 
+import hmac
 import json
 import shlex
 from collections.abc import Sequence
@@ -84,6 +85,11 @@ def ssh_key(seed: bytes) -> SshKey:
         private=key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()).decode(),
         public=key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode(),
     )
+
+
+def key_for(purpose: str, *, seed: bytes) -> SshKey:
+    """Return one of a cluster's keys. All follow from its seed, so a deleted member can get its host key again."""
+    return ssh_key(hmac.digest(seed, purpose.encode(), "sha256"))
 
 
 def vendor_data(own: Peer, peers: Sequence[Peer], *, login_key: SshKey, within: IPv4Network) -> bytes:

@@ -36,7 +36,8 @@ class Clusters(Area[Transport]):
         """Create all instances or none. `fields` are the others of `ClusterRequest`.
 
         With `wait`, it returns when the cluster is `ready`, or at once if it is `waiting` for its booking. Otherwise
-        the error's `reason` is `failed` or `timeout`.
+        the error's `reason` is `failed` or `timeout`. A cluster that is `ready` gets its deleted instances again, and
+        `wait` does not wait for those.
         """
         wait_ms, path = in_ms(wait), _path(booking_id)
         body = given(name=name, image=image, ssh_keys=ssh_keys, user_data=in_base64(user_data), **fields)

@@ -48,6 +48,8 @@ class ClusterRequest(Body):
     """What your shop calls the order. Each instance gets it."""
     over_quota: bool = False
     """Do it even if the owner has no quota left. Not for customers."""
+    end_booking_on_failure: bool = False
+    """If the cluster is rolled back, end its booking too. Otherwise the booking keeps its GPUs, and is billed."""
 
 
 class ClusterShape(Model):

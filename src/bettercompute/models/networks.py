@@ -38,6 +38,8 @@ class NetworkShape(Model):
     """Ranges whose addresses are given out only by name."""
     not_updated: dict[str, str] = Field(default_factory=dict)
     """Only in the answer to a change of `old_gateways`: why an instance, by its id, has not got them. Repeat it."""
+    warnings: list[str] = Field(default_factory=list)
+    """A sentence for each range that `public_ipv6` gives out, but that the internet does not route."""
 
 
 class PrivateNetworkRequest(LabelledRequest):

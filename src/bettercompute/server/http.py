@@ -66,6 +66,7 @@ class HttpServer:
             server_header=False,
             timeout_graceful_shutdown=GRACEFUL_STOP_S,
             timeout_keep_alive=idle_s,
+            headers=[("keep-alive", f"timeout={idle_s}")],  # so that a client can close first
             h11_max_incomplete_event_size=64 << 10,
             limit_concurrency=connections_max,
             ssl_context_factory=None if tls is None else lambda *_: tls,

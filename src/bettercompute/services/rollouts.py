@@ -315,7 +315,7 @@ async def _begin(context: ServiceContext, transaction: Transaction, request: Rol
     _check_window(request, timeout_ms=plan.timeout_ms, now_ms=now_ms)
     canaries, canary_ids = await _canaries(transaction, request, plan)
     if min(canaries, len(plan.nodes)) > CANARIES_MAX:
-        raise refuse(Reason.BAD_REQUEST, f"{canaries} canaries: a rollout has at most {CANARIES_MAX}; choose fewer")
+        raise refuse(Reason.BAD_REQUEST, f"{canaries} canaries, and a rollout has at most {CANARIES_MAX}: choose fewer")
     superseded = f"superseded by rollout {rollout_id}"
     await work.supersede(context, transaction, request, plan, older=older, message=superseded)
     if request.follow:

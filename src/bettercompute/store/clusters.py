@@ -25,6 +25,7 @@ class Cluster:
     state: State
     reason: str
     message: str
+    end_booking_on_failure: bool
     created_at_ms: int
     begins_at_ms: int
     """From when its hosts make the disks: at its creation, or at the start of its booking if that is later."""
@@ -35,11 +36,20 @@ class Cluster:
 
 
 async def insert(
-    transaction: Transaction, booking_id: str, *, name: str, owner: str, network_id: str, instance_ids: Sequence[str]
+    transaction: Transaction,
+    booking_id: str,
+    *,
+    name: str,
+    owner: str,
+    network_id: str,
+    instance_ids: Sequence[str],
+    end_booking_on_failure: bool,
 ) -> None:
     """Store a cluster that is being created."""
     values = {"name": name, "owner": owner, "network_id": network_id, "instance_ids": list(instance_ids)}
-    await transaction.execute("clusters.insert", booking_id=booking_id, **values)
+    await transaction.execute(
+        "clusters.insert", booking_id=booking_id, end_booking_on_failure=end_booking_on_failure, **values
+    )
 
 
 async def get(queries: Queries, booking_id: str) -> Cluster | None:
@@ -76,6 +86,11 @@ async def set_state(transaction: Transaction, cluster: Cluster) -> None:
     """Store the state of a locked cluster, and its cause."""
     cause = {"reason": cluster.reason, "message": cluster.message}
     await transaction.execute("clusters.set_state", booking_id=cluster.booking_id, state=cluster.state.value, **cause)
+
+
+async def set_members(transaction: Transaction, booking_id: str, instance_ids: Sequence[str]) -> None:
+    """Replace the list of a locked cluster's instances."""
+    await transaction.execute("clusters.set_members", booking_id=booking_id, instance_ids=list(instance_ids))
 
 
 async def delete(transaction: Transaction, booking_id: str) -> None:

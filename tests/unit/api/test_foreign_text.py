@@ -205,7 +205,7 @@ def test_no_value_of_a_field_is_more_than_refused(kind):
 async def test_a_run_is_bounded_as_a_whole(clients, two_nodes, monkeypatch):
     monkeypatch.setattr("bettercompute.services.commands.enqueue.BATCH_BYTES_MAX", 9)
     answer = await post(clients, "/v1/commands", {**RUN, "nodes": ["n1", "n2"], "payload": {"sections": ["cpu"]}})
-    check_refused(answer, says="for 2 nodes is 10 bytes: one run takes at most 9")
+    check_refused(answer, says="for 2 nodes is 10 bytes, and one run takes at most 9")
 
 
 @pytest.mark.parametrize(("sqlstate", "status"), [("22021", 400), ("22P05", 400), ("23505", 500), ("42601", 500)])

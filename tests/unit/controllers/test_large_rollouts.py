@@ -162,6 +162,6 @@ async def test_too_many_nodes_or_canaries_are_refused(context, monkeypatch):
     with pytest.raises(Refused, match=r"more than 4 nodes, which is the limit: select fewer$"):
         await begin(context, targets=Targets(node_ids=None, nodes_max=4))
     monkeypatch.setattr(services, "CANARIES_MAX", 2)
-    with pytest.raises(Refused, match="3 canaries: a rollout has at most 2"):
+    with pytest.raises(Refused, match="3 canaries, and a rollout has at most 2"):
         await begin(context, canary="3")
     assert not await rollouts.page(context.database, page_size=1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 
+import httpx
 import pytest
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -70,3 +71,12 @@ async def test_a_stop_ends_what_nobody_reads_and_what_does_not_end(monkeypatch: 
         await asyncio.wait_for(site.asked.wait(), 30)
         await asyncio.wait_for(site.server.stop(), 30)
         await asyncio.wait_for(site.lost.wait(), 30)
+
+
+async def test_an_answer_says_how_long_its_connection_may_stay_idle() -> None:
+    server = HttpServer(Response(), listener=listen("127.0.0.1", 0, purpose="tests"), idle_s=620)
+    try:
+        async with httpx.AsyncClient(trust_env=False, timeout=60) as client:
+            assert (await client.get(server.url)).headers["keep-alive"] == "timeout=620"
+    finally:
+        await server.stop()

@@ -48,6 +48,9 @@ def create(
         str | None, typer.Option("--range", metavar="CIDR", help="Its private IP range. Default: 10.214.0.0/24.")
     ] = None,
     reference: Annotated[str | None, typer.Option(help="The order's reference in your shop.")] = None,
+    end_booking_on_failure: Annotated[
+        bool, typer.Option("--end-booking-on-failure", help="If it is rolled back, end the booking and its bill too.")
+    ] = False,
     over_quota: options.OverQuota = False,
     wait: Wait = None,
     api: Api = None,
@@ -55,7 +58,7 @@ def create(
 ) -> None:
     """Create an instance on each node of a booking, with a private network and SSH between them.
 
-    If one instance cannot be created, all are deleted and none is billed.
+    If one instance cannot be created, all are deleted and none is billed. Repeat the command to replace deleted ones.
 
     \b
     Example:
@@ -77,15 +80,26 @@ def create(
             "range": within,
             "reference": reference,
             "over_quota": over_quota or None,
+            "end_booking_on_failure": end_booking_on_failure or None,
         }
     )
     client = ApiClient.from_environment(api)
     cluster = client.post(_path(booking), request)
-    if wait is not None:
+    failed = []
+    if wait is not None and cluster["state"] == "ready":  # deleted instances are being replaced
+        cluster |= {"instances": wait_for_each(client, cluster["instances"], wait_ms=wait)}
+        failed = [one for one in cluster["instances"] if one["state"] in ("starting", "failed", "lost")]
+    elif wait is not None:
         path = _path(cluster["booking_id"])
         cluster = watch(lambda: client.get(path), lambda one: one["state"] != "creating", until_s=deadline(wait))
     _print(cluster, json=json)
+    if failed:
+        name, state = failed[0]["name"], failed[0]["state"]
+        output.fail(f"{name} is {state}, not running: `better-compute instances show {name}` tells why")
     if cluster["state"] == "failed":
+        if end_booking_on_failure or cluster["reason"] == "booking-ended":
+            output.fail(f"cluster {cluster['name']} was rolled back, and its booking has ended: make another booking")
+        output.note(f"the booking is still billed: `better-compute bookings end {cluster['booking_id']}` ends it")
         # Only the provider is given the cause's text.
         fix = "fix the cause, and create it again" if cluster["message"] else "try again, or ask your provider why"
         output.fail(f"cluster {cluster['name']} was rolled back, and is not billed: {fix}")

@@ -246,6 +246,8 @@ def _show(network: Mapping[str, Any]) -> None:
     for label, key in (("old gateways", "old_gateways"), ("reserved", "reserved")):
         if network.get(key):
             output.console.print(f"{label}: {', '.join(network[key])}")
+    for warning in network.get("warnings", ()):
+        output.note(warning)
     versions, served = ({6 if ":" in text else 4 for text in network[key]} for key in ("ranges", "nameservers"))
     cure = f"better-compute networks set {network['name']} --nameserver ADDRESS"
     if served and served.isdisjoint(versions):

@@ -162,4 +162,4 @@ def _check_can_add_signature(signature: messages.Signature, target: StoredSet) -
     if any(messages.Signature.FromString(existing).kid == signature.kid for existing in target.signatures):
         raise refuse(Reason.CONFLICT, "this approver has signed it already")
     if len(target.signatures) >= APPROVERS_MAX:
-        raise refuse(Reason.CONFLICT, f"a set carries at most {APPROVERS_MAX} signatures")
+        raise refuse(Reason.CONFLICT, f"a set carries at most {APPROVERS_MAX} signatures: send fewer")

@@ -49,6 +49,6 @@ def _storable_text(name: str, text: str) -> str:
     if len(text) > MAX_NAME_CHARS or "\0" in text:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"{name} of the request has {len(text)} characters: the limit is {MAX_NAME_CHARS}, and NUL is not allowed",
+            f"{name} of the request has {len(text)} characters: send at most {MAX_NAME_CHARS}, and no NUL",
         )
     return text

@@ -235,8 +235,8 @@ def _check_size(payload: messages.ProtoMessage, *, nodes_count: int) -> None:
     if batch_bytes > BATCH_BYTES_MAX:
         raise refuse(
             Reason.BAD_REQUEST,
-            f"a payload of {payload.ByteSize()} bytes for {nodes_count} nodes is {batch_bytes} bytes: one run takes at "
-            f"most {BATCH_BYTES_MAX}; name the nodes in several runs",
+            f"a payload of {payload.ByteSize()} bytes for {nodes_count} nodes is {batch_bytes} bytes, and one run "
+            f"takes at most {BATCH_BYTES_MAX}: name the nodes in several runs",
         )
 
 

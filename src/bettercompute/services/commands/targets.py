@@ -74,7 +74,9 @@ async def choose_by_role(queries: Queries, targets: Targets, *, roles: set[str],
 async def _named(queries: Queries, node_ids: Sequence[str], *, roles: set[str], work: str) -> list[SelectedNode]:
     wanted = sorted(set(node_ids))
     if len(wanted) > BATCH_NODES_MAX:
-        raise refuse(Reason.BAD_REQUEST, f"{len(wanted)} nodes: one run takes at most {BATCH_NODES_MAX}")
+        raise refuse(
+            Reason.BAD_REQUEST, f"{len(wanted)} nodes, and one run takes at most {BATCH_NODES_MAX}: name fewer"
+        )
     found = await nodes.existing(queries, node_ids=wanted)
     unknown = sorted(set(wanted) - {node.node_id for node in found})
     if unknown:

@@ -6,7 +6,7 @@ everything. See docs/gpus/clusters.md.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network
 from typing import Final
@@ -18,9 +18,11 @@ from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.cluster_states import Member, Outcome, State
 from bettercompute.capacity.private_cards import HOSTS_MAX
 from bettercompute.capacity.sections import Learned
-from bettercompute.errors import Refused
+from bettercompute.capacity.states import State as InstanceState
+from bettercompute.errors import Refused, Unavailable
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners, specs
+from bettercompute.services.bookings import lifecycle as bookings
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import (
@@ -35,7 +37,9 @@ from bettercompute.services.instances import (
 from bettercompute.services.instances.creation import Placing
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.sales import Order
-from bettercompute.store import clusters, instances, lost_time
+from bettercompute.services.secrets.references import OWN_PREFIX
+from bettercompute.services.secrets.stored import SecretStore
+from bettercompute.store import clusters, instances, lost_time, secrets
 from bettercompute.store import private_networks as stored_networks
 from bettercompute.store.bookings import Booking
 from bettercompute.store.clusters import Cluster
@@ -46,6 +50,7 @@ __all__: list[str] = []
 
 # A host name has 63 characters, and an instance's ends with a hyphen and its number.
 _NAME_CHARS_MAX: Final = 63 - len(f"-{HOSTS_MAX}")
+_SEED_PREFIX: Final = f"{OWN_PREFIX}cluster."  # also in the statement `bookings.delete_ended`
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,10 +65,30 @@ class Template:
     user_data: bytes = field(repr=False)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Layout:
+    """What all guests of a cluster know about it."""
+
+    name: str
+    within: IPv4Network
+    peers: Sequence[cluster_seed.Peer]
+    login_key: cluster_seed.SshKey
+
+
 async def create(
-    asker: Asker, transaction: Transaction, booking: Booking, *, name: str, within: IPv4Network, template: Template
+    asker: Asker,
+    transaction: Transaction,
+    booking: Booking,
+    *,
+    name: str,
+    within: IPv4Network,
+    template: Template,
+    end_booking_on_failure: bool = False,
 ) -> Cluster:
-    """Store the network `name`, and the instances `name-1` and so on. Refuses if any of them would be refused."""
+    """Store the network `name`, and the instances `name-1` and so on. Refuses if any of them would be refused.
+
+    If the booking has that cluster already, only its deleted instances are created.
+    """
     if asker.is_customer:
         rights.check_has_plan(template.order.plan)
     entries.check_name(name)
@@ -76,17 +101,17 @@ async def create(
     # Read under the hosts' locks, because a row that another request has just inserted could not be locked.
     if (existing := await clusters.get(transaction, booking_id)) is not None:
         if existing.state is not State.FAILED:
-            problem = f"booking {booking_id} has the cluster {existing.name} already"
-            fix = f"use it, or first run `better-compute bookings delete-cluster {booking_id}`"
-            raise conflict(Code.IN_USE, problem, fix, customer_fix="use it, or delete it first")
+            return await _replace_deleted(
+                asker, transaction, booking, existing, allocations, name=name, template=template
+            )
         await clusters.delete(transaction, booking_id)
     for one in allocations:
         if others := await instances.of_booking(transaction, booking_id, node_id=one.node_id):
             problem = f"instance {others[0].entry.name} has the GPUs of booking {booking_id} on one of its nodes"
             raise conflict(Code.IN_USE, problem, "delete it first")
 
-    peers = _peers(context, name, allocations, within)
-    login_key = _new_key(context)
+    seed = context.world.ids.random_bytes(cluster_seed.SEED_BYTES)
+    layout = _layout(name, allocations, within, seed)
     network = await private_networks.add(
         context,
         transaction,
@@ -97,36 +122,17 @@ async def create(
         over_quota=asker.over_quota,
         is_billed=False,
     )
-    instance_ids: list[str] = []
-    for peer, allocation in zip(peers, allocations, strict=True):
-        try:
-            instance = await creation.create(
-                asker,
-                transaction,
-                name=peer.name,
-                image=template.image,
-                ssh_keys=template.ssh_keys,
-                user_data=template.user_data,
-                settings=template.settings if template.order.plan else _sized_like(booking, template.settings),
-                placing=Placing(network=template.network, booking_id=booking_id),
-                order=template.order,
-                join=[f"{name}={peer.address}"],
-                vendor_data=cluster_seed.vendor_data(peer, peers, login_key=login_key, within=within),
-                cluster_node_id=allocation.node_id,
-            )
-        except Refused as refusal:
-            if refusal.reason == Reason.OVER_QUOTA and instance_ids:
-                included = f"{len(instance_ids)} of the cluster's {len(peers)} instances"
-                problem = f'{refusal.problem} ("in use" includes {included})'
-                raise refuse(Reason.OVER_QUOTA, problem, fix=refusal.fix, customer_fix=refusal.customer_fix) from None
-            if refusal.reason != Reason.NO_ROOM:
-                raise
-            # Placement only counts the nodes that it has tried. Customers never read this reason's text.
-            problem = f"{peer.name} cannot be created on {allocation.node_id}, so nothing was: {refusal.message}"
-            raise refuse(Reason.NO_ROOM, problem, code=Code(refusal.code), for_customer=refusal.for_customer) from None
-        instance_ids.append(instance.instance_id)
+    nodes = {peer: one.node_id for peer, one in zip(layout.peers, allocations, strict=True)}
+    instance_ids = await _create_members(asker, transaction, booking, layout, template, nodes)
+    await _secrets(asker).put_internal(transaction, name=_SEED_PREFIX + booking_id, value=seed)
     await clusters.insert(
-        transaction, booking_id, name=name, owner=owner, network_id=network.network_id, instance_ids=instance_ids
+        transaction,
+        booking_id,
+        name=name,
+        owner=owner,
+        network_id=network.network_id,
+        instance_ids=instance_ids,
+        end_booking_on_failure=end_booking_on_failure,
     )
     cluster = await find(transaction, booking_id)
     await _record(asker, transaction, cluster, "create")
@@ -182,12 +188,87 @@ async def settle(context: ServiceContext, transaction: Transaction, booking_id: 
     else:
         asker = editing.system(context, specs.CONTROLLER, why=f"cluster {cluster.name} could not be created")
         await _tear_down(asker, transaction, cluster, held)
+        if cluster.end_booking_on_failure:
+            await bookings.end(context, transaction, booking_id, asked_by=specs.CONTROLLER)
     await _announce(context, transaction, cluster)
 
 
-def _peers(
-    context: ServiceContext, name: str, allocations: Sequence[Allocation], within: IPv4Network
-) -> list[cluster_seed.Peer]:
+async def _replace_deleted(
+    asker: Asker,
+    transaction: Transaction,
+    booking: Booking,
+    cluster: Cluster,
+    allocations: Sequence[Allocation],
+    *,
+    name: str,
+    template: Template,
+) -> Cluster:
+    """Create deleted members again, with the names, IP addresses and host keys that the others know."""
+    booking_id = booking.booking_id
+    present = {one.instance_id for one in await members(transaction, cluster) if one.state is not InstanceState.DELETED}
+    missing = [position for position, key in enumerate(cluster.instance_ids) if key not in present]
+    network = await _hold_network(transaction, cluster)
+    seed = await _secrets(asker).value(transaction, name=_SEED_PREFIX + booking_id)  # 0.4.0 stored none
+    if not (name == cluster.name and cluster.state is State.READY and missing and seed and network and network.range):
+        problem = f"booking {booking_id} has the cluster {cluster.name} already"
+        fix = f"use it, or first run `better-compute bookings delete-cluster {booking_id}`"
+        raise conflict(Code.IN_USE, problem, fix, customer_fix="use it, or delete it first")
+    free = [one for one in allocations if not await instances.of_booking(transaction, booking_id, node_id=one.node_id)]
+    if len(free) < len(missing) or len(allocations) != len(cluster.instance_ids):
+        problem = f"booking {booking_id} has too few free nodes for the deleted instances of cluster {name}"
+        raise conflict(Code.IN_USE, problem, "first delete its instances that are not in the cluster")
+    layout = _layout(name, allocations, network.range, seed)
+    nodes = {layout.peers[position]: one.node_id for position, one in zip(missing, free, strict=False)}
+    new_ids = iter(await _create_members(asker, transaction, booking, layout, template, nodes))
+    cluster = replace(cluster, instance_ids=[key if key in present else next(new_ids) for key in cluster.instance_ids])
+    await clusters.set_members(transaction, booking_id, cluster.instance_ids)
+    await _record(asker, transaction, cluster, "create")
+    await _announce(asker.context, transaction, cluster)
+    return cluster
+
+
+async def _create_members(
+    asker: Asker,
+    transaction: Transaction,
+    booking: Booking,
+    layout: _Layout,
+    template: Template,
+    nodes: Mapping[cluster_seed.Peer, str],
+) -> list[str]:
+    instance_ids: list[str] = []
+    for peer, node_id in nodes.items():
+        try:
+            instance = await creation.create(
+                asker,
+                transaction,
+                name=peer.name,
+                image=template.image,
+                ssh_keys=template.ssh_keys,
+                user_data=template.user_data,
+                settings=template.settings if template.order.plan else _sized_like(booking, template.settings),
+                placing=Placing(network=template.network, booking_id=booking.booking_id),
+                order=template.order,
+                join=[f"{layout.name}={peer.address}"],
+                vendor_data=cluster_seed.vendor_data(
+                    peer, layout.peers, login_key=layout.login_key, within=layout.within
+                ),
+                cluster_node_id=node_id,
+            )
+        except Refused as refusal:
+            if refusal.reason == Reason.OVER_QUOTA and instance_ids:
+                included = f"{len(instance_ids)} of the cluster's {len(layout.peers)} instances"
+                problem = f'{refusal.problem} ("in use" includes {included})'
+                raise refuse(Reason.OVER_QUOTA, problem, fix=refusal.fix, customer_fix=refusal.customer_fix) from None
+            if refusal.reason != Reason.NO_ROOM:
+                raise
+            # Placement only counts the nodes that it has tried. Customers never read this reason's text.
+            problem = f"{peer.name} cannot be created on {node_id}, so nothing was: {refusal.message}"
+            raise refuse(Reason.NO_ROOM, problem, code=Code(refusal.code), for_customer=refusal.for_customer) from None
+        instance_ids.append(instance.instance_id)
+    return instance_ids
+
+
+def _layout(name: str, allocations: Sequence[Allocation], within: IPv4Network, seed: bytes) -> _Layout:
     count = len(allocations)
     if count > HOSTS_MAX:
         problem = f"the booking has {count} nodes, and a private network spans up to {HOSTS_MAX}"
@@ -195,16 +276,22 @@ def _peers(
     if count > within.num_addresses - 2:
         problem = f"the range {within} is too small for {count} nodes"
         raise refuse(Reason.BAD_REQUEST, problem, fix="give a larger --range", customer_fix="choose a larger one")
-    return [
+    peers = [
         cluster_seed.Peer(
-            name=f"{name}-{number}", address=within[number], slots=len(one.devices), host_key=_new_key(context)
+            name=f"{name}-{number}",
+            address=within[number],
+            slots=len(one.devices),
+            host_key=cluster_seed.key_for(f"host {number}", seed=seed),
         )
         for number, one in enumerate(allocations, start=1)
     ]
+    return _Layout(name=name, within=within, peers=peers, login_key=cluster_seed.key_for("login", seed=seed))
 
 
-def _new_key(context: ServiceContext) -> cluster_seed.SshKey:
-    return cluster_seed.ssh_key(context.world.ids.random_bytes(cluster_seed.SEED_BYTES))
+def _secrets(asker: Asker) -> SecretStore:
+    if asker.secrets is None:
+        raise Unavailable("this api process stores no secrets, which a cluster's SSH keys are: use another")
+    return asker.secrets
 
 
 def _sized_like(booking: Booking, asked: Settings) -> Settings:
@@ -254,6 +341,7 @@ async def _begin_billing(transaction: Transaction, cluster: Cluster, held: Seque
 
 async def _tear_down(asker: Asker, transaction: Transaction, cluster: Cluster, held: Sequence[Instance]) -> None:
     """Delete the instances, and the network unless others have joined it. It does not wait for any host."""
+    await secrets.delete(transaction, name=_SEED_PREFIX + cluster.booking_id)
     for one in held:
         await lifecycle.change(asker, transaction, one, "delete")
         # A host takes a deleted instance out of its networks first, and an offline one must not keep this one alive.

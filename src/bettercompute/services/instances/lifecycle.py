@@ -107,6 +107,7 @@ async def snapshot(asker: Asker, transaction: Transaction, instance: Instance, *
     """Take a snapshot of all disks. It reserves their size on the host."""
 
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        changes.check_usable(entry, held.state)
         await pool_snapshots.check_agent(transaction, entry)
         if held.host_away_since_ms is not None:  # it would show the moment of the host's return
             fix = "try when it is connected"

@@ -43,6 +43,7 @@ __all__ = [
 DEFAULT: Final = DEFAULT_NETWORK
 """The network of an instance that names none."""
 NETWORKS_MAX: Final = 1_000
+_UNIQUE_LOCAL: Final = ip_network("fc00::/7")
 _NO_HOLDERS: Final = {None, networks.SHARED}
 
 
@@ -158,6 +159,16 @@ def _check_kind(network: Network) -> None:
             Reason.BAD_REQUEST,
             f"the network {network.name} has --public-ipv6, which needs --nat, an IPv4 range and an IPv6 range",
         )
+
+
+def warnings(network: Network) -> list[str]:
+    """Return a sentence for each private range that is sold as public. A router may translate it, so it is allowed."""
+    return [
+        f"the network {network.name} has --public-ipv6, but the internet does not route the private range {one}: "
+        "replace it with a prefix from your upstream, unless your router translates it"
+        for one in network.ranges
+        if network.public_ipv6 and one.first in _UNIQUE_LOCAL
+    ]
 
 
 def _ranges_without(network: Network, removed: Sequence[Range]) -> tuple[Range, ...]:

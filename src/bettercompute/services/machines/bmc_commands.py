@@ -120,7 +120,8 @@ async def rotate(
     """Store a new password, and have the BMC take it. An open rotation is finished, so there are never three."""
     if password is not None and not (0 < len(password) <= _PASSWORD_CHARACTERS_MAX and password.isprintable()):
         raise refuse(
-            Reason.BAD_REQUEST, f"the password must be one line of 1 to {_PASSWORD_CHARACTERS_MAX} printable characters"
+            Reason.BAD_REQUEST,
+            f"the password must be one line of 1 to {_PASSWORD_CHARACTERS_MAX} printable characters: correct it",
         )
     machine = await _locked(transaction, name)
     _target(machine)

@@ -296,7 +296,8 @@ def _check_values(machine: NewMachine, *, password: str) -> None:
     for what, text in (texts | {f"the variable {key}": value for key, value in machine.variables.items()}).items():
         if len(text) > _TEXT_CHARACTERS_MAX or not text.isprintable():
             raise refuse(
-                Reason.BAD_REQUEST, f"{what} must be one line of at most {_TEXT_CHARACTERS_MAX} printable characters"
+                Reason.BAD_REQUEST,
+                f"{what} must be one line of at most {_TEXT_CHARACTERS_MAX} printable characters: correct it",
             )
     if "@" in machine.bmc:
         raise refuse(Reason.BAD_REQUEST, "bmc has a login in it, which all could read: use bmc_user and bmc_password")

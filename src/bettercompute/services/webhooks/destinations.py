@@ -55,7 +55,9 @@ def parse_url(url: str) -> Destination:
     """Parse an http or https URL. Refuses anything else."""
     url = url.strip()
     if len(url) > _URL_CHARACTERS_MAX:
-        raise refuse(Reason.BAD_REQUEST, f"the URL has {len(url)} characters, the limit is {_URL_CHARACTERS_MAX}")
+        raise refuse(
+            Reason.BAD_REQUEST, f"the URL has {len(url)} characters, the limit is {_URL_CHARACTERS_MAX}: shorten it"
+        )
     if re.search(r"[^!-~]", url):
         raise refuse(
             Reason.BAD_REQUEST,

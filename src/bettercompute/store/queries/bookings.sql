@@ -139,13 +139,15 @@ SELECT a.node_id FROM allocations a JOIN nodes n ON n.node_id = a.node_id
  WHERE a.risk = 'node-away' AND n.state = 'connected';
 
 -- name: bookings.delete_ended
--- other: retention; allocations go with their booking
+-- other: retention; allocations go with their booking, and so do a cluster and the seed of its SSH keys
 WITH locked AS MATERIALIZED (
   SELECT b.booking_id FROM bookings b
    WHERE b.state = 'ended' AND b.ends_at < compute_now() - ms(:older_than_ms)
      AND NOT EXISTS (SELECT FROM allocations a WHERE a.booking_id = b.booking_id AND a.state <> 'ended')
    ORDER BY b.ends_at LIMIT :batch_size
-   FOR UPDATE SKIP LOCKED)
+   FOR UPDATE SKIP LOCKED
+), seeds AS (
+  DELETE FROM secrets WHERE name = ANY (ARRAY (SELECT 'system.cluster.' || booking_id FROM locked)))
 DELETE FROM bookings b WHERE b.booking_id = ANY (ARRAY (SELECT booking_id FROM locked))
 RETURNING b.booking_id;
 

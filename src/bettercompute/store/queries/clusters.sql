@@ -2,12 +2,12 @@
 
 -- name: clusters.insert
 -- other: a request, under the locks of the booking's hosts
-INSERT INTO clusters (booking_id, name, owner, network_id, instance_ids)
-VALUES (:booking_id, :name, :owner, :network_id, :instance_ids::text[]);
+INSERT INTO clusters (booking_id, name, owner, network_id, instance_ids, end_booking_on_failure)
+VALUES (:booking_id, :name, :owner, :network_id, :instance_ids::text[], :end_booking_on_failure);
 
 -- name: clusters.get
 -- other: read
-SELECT booking_id, c.name, c.owner, c.network_id, c.instance_ids, c.reason, c.message,
+SELECT booking_id, c.name, c.owner, c.network_id, c.instance_ids, c.reason, c.message, c.end_booking_on_failure,
        CASE WHEN c.state = 'creating' AND b.starts_at > compute_now() THEN 'waiting' ELSE c.state END AS state,
        to_ms(c.created_at) AS created_at_ms, to_ms(greatest(c.created_at, b.starts_at)) AS begins_at_ms,
        to_ms(b.ends_at) AS ends_at_ms, to_ms(compute_now()) AS now_ms
@@ -33,6 +33,10 @@ SELECT unnest(instance_ids) AS instance_id FROM clusters
 -- name: clusters.set_state
 -- other: under the locks of the cluster and of its hosts
 UPDATE clusters SET state = :state, reason = :reason, message = :message WHERE booking_id = :booking_id;
+
+-- name: clusters.set_members
+-- other: a request, under the lock
+UPDATE clusters SET instance_ids = :instance_ids::text[] WHERE booking_id = :booking_id;
 
 -- name: clusters.delete
 -- other: a request, under the lock

@@ -1,0 +1,3 @@
+-- Whether the rollback of a cluster also ends its booking.
+
+ALTER TABLE clusters ADD COLUMN end_booking_on_failure boolean NOT NULL DEFAULT false;

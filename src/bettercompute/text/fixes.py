@@ -1,0 +1,24 @@
+"""Find the fix in a refusal that was written as one text, `PROBLEM: FIX`."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+__all__: list[str] = []
+
+# A colon may also introduce a cause or a list, so the next word decides.
+_VERBS: Final = """
+    add allow ask begin book bring cancel change check choose close compress confirm convert copy correct create delete
+    deploy eject enable end give install join keep leave let look lower make move name put raise read remove repair
+    repeat restart restore resume run see select send set shorten sign split start stop store switch take try turn
+    unpublish upgrade use wait widen wipe write
+"""
+_BEGINNINGS: Final = "|".join([*_VERBS.split(), "first", "if", "it must", "at most", "`[a-z-]+"])
+_QUOTED: Final = r"""(?<!\w)(?P<quote>['"`])(?:\\.|[^\\]){0,200}?(?P=quote)"""
+_FIX: Final = re.compile(rf"{_QUOTED}|: (?P<fix>(?:{_BEGINNINGS})[ ,].*)", re.DOTALL)
+
+
+def fix_in(message: str) -> str:
+    """Return the end of a message that says what to do, or an empty text. A quoted value never begins it."""
+    return next((found["fix"] for found in _FIX.finditer(message) if found["fix"]), "")
