@@ -117,8 +117,21 @@ async def test_the_host_null_routes_neither_itself_nor_its_router_and_does_not_c
     assert leftovers(bench) == []
 
 
+async def test_a_host_without_guests_keeps_its_null_routes_and_removes_those_of_an_earlier_daemon(bench):
+    blocks = list(blocked(entry(A), f"{A}/32", f"{ROUTER}/32").blocks)
+    bench.network.announce(blocks)
+    await bench.apply()
+    assert (blackholes(bench), bench.network.announced()) == ({A}, blocks[:1])
+    async with bench.watching():
+        bench.host.ip(f"route delete blackhole {A} metric 1")
+        await until(lambda: A in blackholes(bench))
+    bench.restart_daemon()
+    await bench.apply()
+    assert leftovers(bench) == []
+
+
 @pytest.mark.parametrize("frr", [False, pytest.param(True, marks=pytest.mark.long)])
-async def test_the_spine_hears_of_a_block_also_while_the_guest_is_stopped(tmp_path, frr):
+async def test_the_spine_hears_of_a_block_also_while_the_guest_is_stopped_and_from_another_rack(tmp_path, frr):
     with RoutedRacks(tmp_path, frr=frr) as racks:
         host, spec, prefixes = racks.hosts[0], entry(A, A6), [f"{A}/32", PREFIX6]
 
@@ -134,3 +147,9 @@ async def test_the_spine_hears_of_a_block_also_while_the_guest_is_stopped(tmp_pa
         await host.apply(spec)
         eventually(null_routed, [])
         passes(racks.spine, web, A6, source=FAR6)
+
+        other = racks.hosts[1]
+        for announced in (prefixes, []):
+            other.network.announce(blocked(spec, *announced).blocks)
+            await other.apply()
+            eventually(null_routed, announced)

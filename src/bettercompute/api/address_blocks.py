@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from ipaddress import IPv4Network
 from typing import Annotated, Final
 
@@ -28,7 +29,8 @@ __all__: list[str] = []
 router = APIRouter(prefix="/v1", tags=["networks"])
 
 _Viewer = Annotated[Principal, Depends(require(Role.VIEWER))]
-_Admin = Annotated[Principal, Depends(require(Role.ADMIN))]
+_ViewerOrDetector = Annotated[Principal, Depends(require(Role.VIEWER, detectors=True))]
+_AdminOrDetector = Annotated[Principal, Depends(require(Role.ADMIN, detectors=True))]
 
 _BEFORE_ALL: Final = IPv4Network("0.0.0.0/32")
 
@@ -50,38 +52,56 @@ async def list_address_blocks(
 
 @router.get("/address-blocks/{address}")
 async def get_address_block(
-    address: Annotated[Id, Path(description="A public address, without a prefix length.")], context: Context, _: _Viewer
+    address: Annotated[Id, Path(description="A public address, without a prefix length.")],
+    context: Context,
+    caller: _ViewerOrDetector,
 ) -> AddressBlockShape:
     """Show whether an address is blocked, and whether its host has confirmed that."""
-    return await _read(context.database, await address_blocks.find(context.database, address))
+    return await _read(context.database, await address_blocks.find(context.database, address), caller)
 
 
 @router.post("/address-blocks", status_code=202)
-async def block_address(request: BlockRequest, context: Context, caller: _Admin, once: Once) -> AddressBlockShape:
+async def block_address(
+    request: BlockRequest, context: Context, caller: _AdminOrDetector, once: Once
+) -> AddressBlockShape:
     """Null-route an address on its host and by BGP. A repeated request changes nothing, and shortens no block."""
     asker = asker_of(context, caller, why=request.reason)
 
     async def work(transaction: Transaction) -> AddressBlockShape:
-        prefix = await address_blocks.block(asker, transaction, request.address, duration_ms=request.duration_ms)
-        return await _read(transaction, prefix)
+        prefix = await address_blocks.block(
+            asker,
+            transaction,
+            request.address,
+            duration_ms=request.duration_ms,
+            is_detector=caller.role is Role.DETECTOR,
+        )
+        return await _read(transaction, prefix, caller)
 
     return await once(AddressBlockShape, work)
 
 
 @router.post("/address-blocks/lift", status_code=202)
-async def unblock_address(request: UnblockRequest, context: Context, caller: _Admin, once: Once) -> AddressBlockShape:
+async def unblock_address(
+    request: UnblockRequest, context: Context, caller: _AdminOrDetector, once: Once
+) -> AddressBlockShape:
     """Lift an address's block. It is no error if it has none."""
-    asker = asker_of(context, caller)
+    asker, only_own = asker_of(context, caller), request.only_own or caller.role is Role.DETECTOR
 
     async def work(transaction: Transaction) -> AddressBlockShape:
-        prefix = await address_blocks.unblock(asker, transaction, request.address, only_own=request.only_own)
-        return await _read(transaction, prefix)
+        prefix = await address_blocks.unblock(asker, transaction, request.address, only_own=only_own)
+        return await _read(transaction, prefix, caller)
 
     return await once(AddressBlockShape, work)
 
 
-async def _read(queries: Queries, prefix: Lease) -> AddressBlockShape:
+async def _read(queries: Queries, prefix: Lease, caller: Principal) -> AddressBlockShape:
     [standing] = await address_blocks.standings(queries, [prefix])
+    if caller.role is Role.DETECTOR:  # its thief must not learn whose address it is, or what the abuse desk has written
+        block = standing.block
+        if block is not None and block.blocked_by != caller.name:
+            block = replace(block, reason="blocked by the provider", blocked_by="another token or user")
+        message = standing.message and "an admin can see the details"
+        standing = replace(standing, block=block, message=message, holder=None, owner="")
     return _shape(standing)
 
 

@@ -40,7 +40,9 @@ async def create(
     A self-service customer makes tokens like its own, which expire no later than its token or session. Their names end
     with `:OWNER`. If `GET /v1/me` has `portal_token_days`, a session's tokens may last that long instead.
     """
-    if caller.owner is not None and (request.role in {"admin", "shop"} or request.owner not in (None, caller.owner)):
+    if caller.owner is not None and (
+        request.role not in {"viewer", "operator"} or request.owner not in (None, caller.owner)
+    ):
         raise refuse_customer(caller)
 
     async def work(transaction: Transaction, secret: bytes) -> ApiTokenShape:

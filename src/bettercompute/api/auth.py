@@ -22,6 +22,8 @@ TOKEN_CHARACTERS_MAX = 512
 class Role(IntEnum):
     """A token's permissions. Each role from `VIEWER` on includes the roles before it."""
 
+    DETECTOR = -1
+    """A DDoS detector gets only the routes that declare `detectors`."""
     SHOP = 0
     """It is below every role that a route may require, and gets only what `shop_access` lists."""
     VIEWER = 1
@@ -78,8 +80,8 @@ class Principal:
 
     @property
     def is_staff(self) -> bool:
-        """Return whether the caller is neither a customer nor a shop, and so may learn how the fleet is run."""
-        return self.owner is None and self.role is not Role.SHOP
+        """Return whether the caller is no customer, shop or detector, and so may learn how the fleet is run."""
+        return self.owner is None and self.role >= Role.VIEWER
 
     @property
     def sees_no_host(self) -> bool:
@@ -171,6 +173,7 @@ class Access:
     customers: Customers = Customers.REFUSED
     while_suspended: bool = False
     """A suspended customer may use the route too, because it only ends access or a cost."""
+    detectors: bool = False
 
     def takes(self, caller: Principal) -> bool:
         """Return whether the route is for this kind of customer. What needs an admin, a customer's operator may."""
@@ -180,6 +183,11 @@ class Access:
     async def __call__(self, request: HTTPConnection) -> Principal:
         """Return the caller. Refuses a lower role, and a token with a label scope on a route about the whole fleet."""
         caller = authenticated(request)
+        if caller.role is Role.DETECTOR:
+            if not self.detectors:
+                problem = "a detector's token only blocks addresses and lifts its own blocks"
+                raise refuse(Reason.ACCESS_DENIED, problem, fix="use a token with another role")
+            return caller
         if caller.customer_prefix is not None:
             shop_access.grant_for(request)
             return caller
@@ -218,6 +226,7 @@ def require(
     scoped: bool = False,
     customers: Customers = Customers.REFUSED,
     while_suspended: bool = False,
+    detectors: bool = False,
 ) -> Callable[[HTTPConnection], Awaitable[Principal]]:
     """Return the dependency by which a route declares its access. `scoped` is short for `LabelScope.BY_ID`."""
-    return Access(role, LabelScope.BY_ID if scoped else scope, customers, while_suspended)
+    return Access(role, LabelScope.BY_ID if scoped else scope, customers, while_suspended, detectors)

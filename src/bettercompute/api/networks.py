@@ -194,10 +194,14 @@ def _nameservers(texts: Sequence[str]) -> tuple[str, ...]:
 async def _shapes(queries: Queries, page: Sequence[Network]) -> list[NetworkShape]:
     ranges = [one for network in page for one in network.ranges]
     used = dict(zip(ranges, await stored_networks.used(queries, ranges), strict=True))
+    blocked = dict(zip(ranges, await stored_networks.blocked(queries, ranges), strict=True))
     shapes = []
     for network in page:
-        counts = [(sum(one.count for one in family), sum(used[one] for one in family)) for family in network.families]
-        total, in_use = min(counts)
+        counts = [
+            (sum(one.count for one in family), sum(used[one] for one in family), sum(blocked[one] for one in family))
+            for family in network.families
+        ]
+        total, in_use, withheld = min(counts)
         shapes.append(
             NetworkShape(
                 name=network.name,
@@ -208,6 +212,7 @@ async def _shapes(queries: Queries, page: Sequence[Network]) -> list[NetworkShap
                 nameservers=list(network.nameservers),
                 addresses_total=min(total, _COUNT_MAX),
                 addresses_used=in_use,
+                addresses_blocked=withheld,
                 reverse_dns=network.reverse_dns,
                 old_gateways=list(map(addresses.gateway_text, network.old_gateways)),
                 reserved=list(map(str, network.reserved)),

@@ -163,7 +163,7 @@ def _public_ipv4s(entry: InstanceSpec) -> int:
 
 def _null_route_stays(entry: InstanceSpec) -> None:
     if blocked := blocks.own(entry):
-        raise blocks.must_stay(blocked[0].prefix)  # the deletion would also end the announcement of the null route
+        raise blocks.must_stay(blocked[0].prefix)  # it would free the quota for an instance with a clean address
 
 
 def _downloads_copy(entry: InstanceSpec) -> bool:

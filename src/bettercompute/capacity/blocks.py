@@ -45,19 +45,39 @@ def put(entry: messages.InstanceSpec, blocks: Iterable[messages.AddressBlock]) -
 
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether an entry's blocks are as the control plane writes them."""
-    return len({one.prefix for one in entry.blocks}) == len(entry.blocks) <= MAX_ADDRESS_BLOCKS and all(
-        floating.prefix_of(one.prefix)
-        and len(one.reason) <= MAX_NAME_CHARS
-        and one.reason.isprintable()
-        and 0 < one.since_ms <= one.changed_at_ms <= _TIME_MS_MAX
-        and 0 <= one.until_ms <= _TIME_MS_MAX
-        for one in entry.blocks
+    are_distinct = len({one.prefix for one in entry.blocks}) == len(entry.blocks)
+    return are_distinct and len(entry.blocks) <= MAX_ADDRESS_BLOCKS and all(map(is_valid, entry.blocks))
+
+
+def is_valid(block: messages.AddressBlock) -> bool:
+    """Return whether a block is as the control plane writes it."""
+    return (
+        floating.prefix_of(block.prefix) is not None
+        and len(block.reason) <= MAX_NAME_CHARS
+        and block.reason.isprintable()
+        and 0 < block.since_ms <= block.changed_at_ms <= _TIME_MS_MAX
+        and 0 <= block.until_ms <= _TIME_MS_MAX
     )
+
+
+def recovery_warnings(entry: messages.InstanceSpec, *, keeps_address: bool) -> list[str]:
+    """Return what a recovery does with each block of an instance."""
+    replaced = set() if keeps_address else set(map(str, floating.public_leases(entry)))
+    return [
+        f"{text_of(one.prefix)} stays null-routed ({one.reason})"
+        + (", and the address that replaces it is blocked too" if one.prefix in replaced else "")
+        for one in own(entry)
+    ]
 
 
 def must_stay(prefix: Lease | str) -> Refused:
     """Return the refusal for a customer who would release a blocked address."""
-    problem = f"{text_of(prefix)} is blocked, and cannot be released"
+    return prevents(prefix, "cannot be released")
+
+
+def prevents(prefix: Lease | str, consequence: str) -> Refused:
+    """Return the refusal of a customer's request that would get around a block."""
+    problem = f"{text_of(prefix)} is blocked, and {consequence}"
     return conflict(Code.ADDRESS_BLOCKED, problem, "wait for the end of the block, or ask your provider")
 
 

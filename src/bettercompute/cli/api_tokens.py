@@ -21,7 +21,8 @@ app = typer.Typer(no_args_is_help=True, help="API tokens: who may do what, on wh
 def create(
     name: Annotated[str, typer.Argument(help="Its name in the audit log.")],
     role: Annotated[
-        str, typer.Option(help="viewer, operator or admin, each of which includes the previous ones; or shop.")
+        str,
+        typer.Option(help="viewer, operator or admin, each of which includes the previous ones; shop; or detector."),
     ] = "viewer",
     login: Annotated[
         str | None,

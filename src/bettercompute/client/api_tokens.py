@@ -22,7 +22,7 @@ class ApiTokens(Area[Transport]):
         /,
         name: str,
         *,
-        role: Literal["viewer", "operator", "admin", "shop"] = "viewer",
+        role: Literal["viewer", "operator", "admin", "shop", "detector"] = "viewer",
         owner: str | None = None,
         ttl: Duration | None = None,
         idempotency_key: str | None = None,

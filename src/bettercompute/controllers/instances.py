@@ -15,6 +15,7 @@ from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import (
     address_blocks,
+    block_announcers,
     clusters,
     contest_endings,
     floating_addresses,
@@ -48,6 +49,7 @@ class InstancesController:
         report = partial(hosts.report_failure, context.database)
         self._hosts = SubjectLoop(NAME, step=self._step, report=report, world=context.world)
         self._blocks = SubjectLoop(NAME, step=self._step_block, report=_only_log, world=context.world)
+        self._announcers = SubjectLoop(NAME, step=self._step_announcers, report=_only_log, world=context.world)
         self._addresses = WorkflowLoop(NAME, context, _TYPES, floating_addresses.lock)
         self._old_requests = SubjectLoop(NAME, step=self._step_address, report=_only_log, world=context.world)
         self._contests = SubjectLoop(NAME, step=self._step_contest, report=_only_log, world=context.world)
@@ -60,6 +62,7 @@ class InstancesController:
             await self._context.database.retrying(private_networks.spread_news)
         blocked = await stored_blocks.due(self._context.database, page_size=_HOSTS_MAX)
         more = await self._blocks.run(list(map(str, blocked)))
+        more |= await self._announcers.run(["null routes"])
         more |= await self._hosts.run(await room.marked(self._context.database, limit=_HOSTS_MAX))
         unsettled = await stored_clusters.unsettled(self._context.database, page_size=_HOSTS_MAX)
         more |= await self._clusters.run(unsettled)
@@ -80,6 +83,11 @@ class InstancesController:
     async def _step_block(self, prefix: str) -> bool:
         step = partial(address_blocks.take_step, self._context, prefix=ip_network(prefix))
         await self._context.database.retrying(step)
+        return False
+
+    async def _step_announcers(self, _: str) -> bool:
+        for node_id, changes in (await block_announcers.due(self._context.database)).items():
+            await self._context.database.retrying(partial(block_announcers.tell, node_id=node_id, changes=changes))
         return False
 
     async def _step_address(self, prefix: str) -> bool:

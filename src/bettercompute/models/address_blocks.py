@@ -22,7 +22,7 @@ class BlockRequest(Body):
     reason: Id
     """One line, which the customer can read."""
     duration_ms: Annotated[int, Field(ge=1_000, le=_YEAR_MS)] | None = None
-    """Lift it after this time. Null: it stays until it is lifted."""
+    """Lift it after this time. Null: it stays until it is lifted. A detector must give one of at most 24 hours."""
 
 
 class UnblockRequest(Body):
@@ -31,7 +31,7 @@ class UnblockRequest(Body):
     address: Id
     """The address, or any within its IPv6 prefix."""
     only_own: bool = False
-    """Leave a block that another token or user has set."""
+    """Leave a block that another token or user has set. For a detector, this always holds."""
 
 
 class BlockShape(Model):
@@ -53,7 +53,7 @@ class AddressBlockShape(Model):
     prefix: str
     """The address, in CIDR form."""
     state: Annotated[str, OneOf(("blocking", "blocked", "failed", "withheld", "unblocking", "unblocked"))]
-    """`blocking`, `unblocking`: its host has not confirmed. `withheld`: no instance has it, so no host announces it."""
+    """`blocking`, `unblocking`: its host has not confirmed. `withheld`: no host announces it, and nobody gets it."""
     message: str
     """What it waits for, or why it has failed. May be empty."""
     reason: str

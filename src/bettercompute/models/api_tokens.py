@@ -50,9 +50,9 @@ class ApiTokenRequest(Body):
 
     name: _Name
     """No other token may have it, unless that one is revoked."""
-    role: Annotated[Literal["viewer", "operator", "admin", "shop"], AnyCase] = "viewer"
+    role: Annotated[Literal["viewer", "operator", "admin", "shop", "detector"], AnyCase] = "viewer"
     """A viewer reads, an operator changes nodes and instances, and an admin also manages access and keys. A shop
-    manages only its customers and their instances, see docs/customers/shop.md."""
+    manages only its customers and their instances, see docs/customers/shop.md. A detector only blocks addresses."""
     ttl_ms: _TtlMs = None
     """How long it is valid. Null: until it is revoked."""
     labels: Annotated[dict[Text, Text], Field(max_length=LABELS_MAX, default_factory=dict)]

@@ -524,7 +524,7 @@ class _OfBlock(_Payload):
 
 
 class AddressBlockedPayload(_OfBlock):
-    """An admin has null-routed an address, or has given its block another reason or a later end."""
+    """An address was null-routed, or its block has got another reason or a later end."""
 
 
 class AddressUnblockedPayload(_OfBlock):

@@ -28,6 +28,8 @@ class NetworkShape(Model):
     """How many instances it has addresses for. With both families, the scarcer one counts."""
     addresses_used: int
     """How many of `addresses_total` instances have."""
+    addresses_blocked: int = 0
+    """How many of the others are null-routed, and so are given to nobody."""
     reverse_dns: str = ""
     """The pattern of its default PTR names. Empty: it has none."""
     public_ipv6: bool = False

@@ -67,6 +67,7 @@ INSTANCE_PRIVATE_MTU = "instance.private-mtu"
 INSTANCE_ADDRESSES = "instance.addresses"
 INSTANCE_CONTESTED_ADDRESSES = "instance.contested-addresses"
 INSTANCE_NULL_ROUTES = "instance.null-routes"
+HOST_NULL_ROUTES = "host.null-routes"
 INSTANCE_PORTS = "instance.ports"
 INSTANCE_DHCP = "instance.dhcp"
 INSTANCE_ADDRESS_CHANGE = "instance.address-change"
@@ -149,6 +150,7 @@ CAPABILITIES: Mapping[str, Capability] = MappingProxyType(
             Capability(INSTANCE_ADDRESSES, _INSTANCE_HOST, "`addresses assign`"),
             Capability(INSTANCE_CONTESTED_ADDRESSES, _INSTANCE_HOST, "nothing; a forced failover warns without it"),
             Capability(INSTANCE_NULL_ROUTES, _INSTANCE_HOST, "`addresses block`"),
+            Capability(HOST_NULL_ROUTES, _INSTANCE_HOST, "a null route that outlasts its instance and its host"),
             Capability(INSTANCE_PORTS, _INSTANCE_HOST, "an instance with `--publish`"),
             Capability(INSTANCE_DHCP, "a host with dnsmasq", "an instance with `--dhcp`"),
             Capability(INSTANCE_ADDRESS_CHANGE, _INSTANCE_HOST, "`instances change-address`"),

@@ -44,6 +44,7 @@ COUNTS: Mapping[str, int] = {
     "AttestedReportBody.assignments": limits.MAX_INSTANCES,
     "AttestedReportBody.instances": limits.MAX_INSTANCES,
     "AttestedReportBody.inventory": limits.MAX_INVENTORY_SECTIONS,
+    "AttestedReportBody.null_routes": limits.MAX_HOST_NULL_ROUTES,
     "AttestedReportBody.pools": limits.MAX_LABELS,
     "CommandUpdateBatch.updates": limits.MAX_UPDATES_PER_BATCH,
     "DeviceAssignment.device_ids": limits.MAX_DEVICES,

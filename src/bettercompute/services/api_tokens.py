@@ -50,6 +50,9 @@ async def create(
     owner = labels.get(OWNER_LABEL) if owner is None else owner
     if role == "shop" or customer_prefix is not None:
         _check_shop(customer_prefix, role=role, has_other_scope=bool(labels or login) or owner is not None)
+    if role == "detector" and (labels or login or owner is not None):
+        problem = "a detector's token only blocks addresses"
+        raise refuse(Reason.BAD_REQUEST, problem, fix="leave out the login, the labels and the owner")
     if owner is not None:
         _check_customer(owner, role=role, labels=labels, login=login)
         labels, login = {OWNER_LABEL: owner}, Login.NONE

@@ -262,6 +262,9 @@ def check_written_by_hand(spec: messages.NodeSpec, changed: Collection[str]) -> 
             Reason.BAD_REQUEST,
             "spec: only the control plane writes devices with `changed_at_ms`: use `better-compute bookings create`",
         )
+    if "instances" in changed and spec.instances.blocks:
+        problem = "spec: only the control plane writes null routes"
+        raise refuse(Reason.BAD_REQUEST, problem, fix="use `better-compute addresses block`")
     if "instances" in changed and any(entry.changed_at_ms for entry in spec.instances.instances):
         raise refuse(
             Reason.BAD_REQUEST,

@@ -25,6 +25,18 @@ class Block:
     changed_at_ms: int
     until_ms: int | None
 
+    @classmethod
+    def reported(cls, block: messages.AddressBlock, *, node_id: str) -> Block:
+        """Return a valid block of a host's report."""
+        return cls(
+            prefix=ip_network(block.prefix),
+            reason=block.reason,
+            blocked_by=f"node/{node_id}",
+            since_ms=block.since_ms,
+            changed_at_ms=block.changed_at_ms,
+            until_ms=block.until_ms or None,
+        )
+
     @property
     def message(self) -> messages.AddressBlock:
         """The block as an entry has it."""
@@ -50,6 +62,12 @@ async def lock(transaction: Transaction, prefix: Lease) -> int:
     """Keep other requests for an address waiting, and return the time."""
     [row] = await transaction.fetch("address_blocks.lock", prefix=str(prefix))
     return int(row["now_ms"])
+
+
+async def lock_caller(transaction: Transaction, name: str) -> set[Lease]:
+    """Keep a caller's other requests waiting, and return the addresses that it has blocked. It precedes `lock`."""
+    await transaction.fetch("address_blocks.lock", prefix=f"by {name}")
+    return {row["prefix"] for row in await transaction.fetch("address_blocks.of_caller", name=name)}
 
 
 async def get(queries: Queries, prefixes: Collection[Lease]) -> dict[Lease, Block]:
@@ -103,3 +121,16 @@ async def host_at(queries: Queries, address: str) -> str | None:
     """Return a node that has its public ports at this address, or that connects from it."""
     row = await queries.fetch_one("address_blocks.host_at", address=address)
     return None if row is None else str(row["node_id"])
+
+
+async def reports(
+    queries: Queries, node_ids: Collection[str], *, label: str
+) -> tuple[dict[tuple[str, str], messages.InstanceStatus], set[str]]:
+    """Return the statuses that hosts have signed, by host and allocation, and the hosts with a system label."""
+    rows = await queries.fetch("address_blocks.reports", node_ids=list(node_ids), label=label) if node_ids else []
+    statuses = {
+        (row["node_id"], status.allocation_id): status
+        for row in rows
+        for status in messages.AttestedReportBody.FromString(row["attested_body"] or b"").instances
+    }
+    return statuses, {row["node_id"] for row in rows if row["has_label"]}

@@ -28,7 +28,7 @@ class Login(IntEnum):
 LOGIN_NAMES: Final = tuple(login.name.lower() for login in Login)
 
 DEFAULT_LOGINS: Final[Mapping[str, Login]] = MappingProxyType(
-    {"viewer": Login.NONE, "operator": Login.USER, "admin": Login.ROOT, "shop": Login.NONE}
+    {"viewer": Login.NONE, "operator": Login.USER, "admin": Login.ROOT, "shop": Login.NONE, "detector": Login.NONE}
 )
 """The default `Login` level of a new token, by its role."""
 
@@ -40,7 +40,7 @@ def sha256_of(token: str) -> bytes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiToken:
-    """A token without its secret. `role` is viewer, operator, admin or shop."""
+    """A token without its secret. `role` is viewer, operator, admin, shop or detector."""
 
     token_id: str
     name: str

@@ -138,6 +138,11 @@ async def used(queries: Queries, ranges: Sequence[Range]) -> list[int]:
     return [row["used"] for row in await queries.fetch("networks.used", shared=SHARED, **_bounds(ranges))]
 
 
+async def blocked(queries: Queries, ranges: Sequence[Range]) -> list[int]:
+    """Return for each range how many of its unused leases are blocked."""
+    return [row["blocked"] for row in await queries.fetch("networks.blocked", **_bounds(ranges))]
+
+
 async def highest(queries: Queries, ranges: Sequence[Range]) -> list[Lease | None]:
     """Return for each range the highest lease that an instance has or had, apart from the chosen ones."""
     return [row["highest"] for row in await queries.fetch("networks.highest", **_spans(ranges))]

@@ -155,6 +155,8 @@ class MemoryHost:
         self.taps: dict[str, int] = {}
         """When each was made. It counts two bytes to the guest and one from it in each millisecond."""
         self.rules: dict[str, messages.InstanceSpec] = {}
+        self._to_announce: Sequence[messages.AddressBlock] = ()
+        self._announced: Sequence[messages.AddressBlock] = ()
         self.records: dict[str, Record] = {}
         self.secrets: dict[str, dict[str, bytes]] = {}
         # What was done to it.
@@ -193,6 +195,7 @@ class MemoryHost:
             self._close_images(allocation_id, tells=False)
         self.taps.clear()
         self.rules.clear()
+        self._announced = ()
 
     def crash(self, allocation_id: str) -> None:
         """Let a guest crash, if it runs."""
@@ -544,6 +547,15 @@ class MemoryHost:
         """Replace `rules`."""
         await self._call("apply")
         self.rules = {entry.allocation_id: entry for entry in entries}
+        self._announced = self._to_announce
+
+    def announce(self, blocks: Sequence[messages.AddressBlock]) -> None:
+        """Let the next `apply` null-route exactly these addresses, besides those of its entries."""
+        self._to_announce = blocks
+
+    def announced(self) -> Sequence[messages.AddressBlock]:
+        """Return the blocks from `announce` whose blackhole routes are in place."""
+        return self._announced
 
     def null_routed(self, allocation_id: str) -> Sequence[str]:
         """Return the blocks that `rules` has."""

@@ -212,7 +212,7 @@ def test_reverse_dns(page):
     reverse_dns.play(page)
 
 
-@plays("null-routes.md", commands=5)
+@plays("null-routes.md", commands=6)
 def test_null_routes(page):
     page.start_stack("--runtime", "files")
 

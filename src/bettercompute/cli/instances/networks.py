@@ -269,7 +269,7 @@ def list_networks(
         output.print_json_lines(found)
         return
     output.print_table(
-        ("name", "kind", "used", "total", "ranges", "selector", "nameservers"),
+        ("name", "kind", "used", "total", "ranges", "selector", "nameservers", "blocked"),
         (
             (
                 network["name"],
@@ -279,6 +279,7 @@ def list_networks(
                 output.cell(network["ranges"]),
                 network["selector"],
                 output.cell(network["nameservers"]),
+                network.get("addresses_blocked") or None,
             )
             for network in found
         ),
@@ -310,6 +311,7 @@ def show(
             "kind": _kind(network),
             "ranges": ", ".join(network["ranges"]),
             "addresses": f"{network['addresses_used']:,} of {network['addresses_total']:,} in use",
+            "unused, but blocked": network.get("addresses_blocked") or None,
             "selector": network["selector"],
             "nameservers": ", ".join(network["nameservers"]),
             "reverse DNS": network.get("reverse_dns"),

@@ -49,9 +49,10 @@ const poolsView = () => [
       name: ({ name }) => name,
       kind: ({ nat, public_ipv6 }) => public_ipv6 ? "NAT for IPv4, public IPv6" : nat ? "private, with NAT" : "public",
       ranges: ({ ranges }) => ranges.join(", "),
-      "in use": ({ addresses_used, addresses_total }) => [
-        addresses_used >= addresses_total && mark("warning"),
+      "in use": ({ addresses_used, addresses_blocked, addresses_total }) => [
+        addresses_used + addresses_blocked >= addresses_total && mark("warning"),
         `${number(addresses_used)} of ${number(addresses_total)}`,
+        addresses_blocked > 0 && `, ${number(addresses_blocked)} blocked`,
       ],
       hosts: ({ selector }) => selector || "all",
       "name servers": ({ nameservers }) => nameservers.join(", ") || SERVERS.placeholder,

@@ -395,9 +395,16 @@ class _Network:
     def __init__(self, runtime: FilesRuntime) -> None:
         self._runtime = runtime
         self._blocked: dict[str, list[str]] = {}
+        self._announced: Sequence[messages.AddressBlock] = ()
 
     async def apply(self, entries: Sequence[messages.InstanceSpec]) -> None:
         self._blocked = {entry.allocation_id: [one.prefix for one in entry.blocks] for entry in entries}
+
+    def announce(self, blocks: Sequence[messages.AddressBlock]) -> None:
+        self._announced = blocks
+
+    def announced(self) -> Sequence[messages.AddressBlock]:
+        return self._announced
 
     def null_routed(self, allocation_id: str) -> Sequence[str]:
         return self._blocked.get(allocation_id, ())

@@ -14,7 +14,7 @@ from bettercompute.daemon.instance_settings import FILES, LIBVIRT_KVM, RUNTIME_K
 from bettercompute.daemon.instances import link_identity
 from bettercompute.daemon.instances.checks import is_id
 from bettercompute.daemon.instances.examination import Verdict, examine, lacking_for_backups, lacking_for_pools
-from bettercompute.daemon.instances.folders import TRIAL, inserted_bytes
+from bettercompute.daemon.instances.folders import NULL_ROUTES, TRIAL, inserted_bytes
 from bettercompute.daemon.inventory.host import HostRoot
 from bettercompute.daemon.inventory.room import host_room, x86_level
 from bettercompute.protocol import capabilities, messages, powers
@@ -52,6 +52,7 @@ CAPABILITIES: Final = (
     capabilities.INSTANCE_PRIVATE_MTU,
     capabilities.INSTANCE_ADDRESSES,
     capabilities.INSTANCE_NULL_ROUTES,
+    capabilities.HOST_NULL_ROUTES,
     capabilities.INSTANCE_CONTESTED_ADDRESSES,
     capabilities.INSTANCE_PORTS,
     capabilities.INSTANCE_DHCP,
@@ -182,7 +183,8 @@ class LocalHosting:
             names = await asyncio.to_thread(os.listdir, self._folder)
         except (FileNotFoundError, NotADirectoryError, PermissionError):
             return False
-        return "deleted" in names or any(map(is_id, names))  # the trash must be emptied after the last one, too
+        # The trash must be emptied after the last one, too.
+        return "deleted" in names or NULL_ROUTES in names or any(map(is_id, names))
 
     def open(self) -> Ports:
         """Return the ports for a worker."""

@@ -71,6 +71,7 @@ class InstancesPart:
         self._clock = clock
         self._boot_id = boot_id
         self._lend_devices = lend_devices
+        self._is_enabled = is_enabled
         self._is_connected = is_connected
         self._config: DaemonConfig | None = None
         self._hosting: Hosting | None = None
@@ -139,7 +140,7 @@ class InstancesPart:
             self._report_due.set()
         entries = [] if refused else self._entries().instances
         if self._worker is None and self._room is not None and not refused:
-            if any(map(is_obeyed, entries)):
+            if any(map(is_obeyed, entries)) or self._entries().blocks:
                 self._begin_worker()
             else:
                 self._was_empty = True
@@ -175,6 +176,8 @@ class InstancesPart:
             body.room.lacks.extend(self._fitness.lacks)
             body.cpu_models.extend(self._fitness.cpu_models)
             body.pools.extend(map(self._pool_status, self._entries().pools))
+            if self._worker is not None:
+                body.null_routes.extend(self._worker.ports.network.announced())
 
     def guests(self) -> set[str] | None:
         """Return the allocations of the instances that are not deleted. None: they are not known."""
@@ -296,7 +299,8 @@ class InstancesPart:
             lend_devices=self._lend_devices,
             section=self._entries,
             is_connected=self._is_connected,
-            obeys=lambda: self._refusal() is None,
+            # An unsigned spec looks empty, and must not end a null route.
+            obeys=lambda: self._refusal() is None and self._is_enabled(),
         )
         self._working = asyncio.create_task(self._worker.run(), name="instances")
 

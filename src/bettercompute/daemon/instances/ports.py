@@ -231,6 +231,14 @@ class Network(Protocol):
         """Return why a guest lacks a floating address, a published port, DHCP or new connections."""
         ...
 
+    def announce(self, blocks: Sequence[messages.AddressBlock]) -> None:
+        """Let the next `apply` null-route exactly these addresses, besides those of its entries."""
+        ...
+
+    def announced(self) -> Sequence[messages.AddressBlock]:
+        """Return the blocks from `announce` whose blackhole routes are in place."""
+        ...
+
     def null_routed(self, allocation_id: str) -> Sequence[str]:
         """Return the prefixes of an entry's blocks whose blackhole routes are in place."""
         ...

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 import structlog
 
+from bettercompute.capacity.blocks import is_valid as is_valid_block
 from bettercompute.capacity.hardware import is_cpu_name
 from bettercompute.capacity.states import ISO_FAILED, ISO_HASH, ISO_PENDING
 from bettercompute.daemon.handlers import HandlerFailed
@@ -73,7 +74,7 @@ class Worker:
     ) -> None:
         """`fetch_secret` takes a reference and an allocation id, and raises `InstanceFailed`.
 
-        `section` returns the signed one, for what it says besides its entries. Its pools count while `obeys` is true.
+        `section` returns the signed one, for what it says besides its entries. That counts while `obeys` is true.
         """
         self._section = section
         self._obeys = obeys
@@ -116,6 +117,9 @@ class Worker:
         self._rules_lock = asyncio.Lock()
         self._applied: list[tuple[str, int, bool, list[str]]] | None = None
         self._null_routed: dict[str, Sequence[str]] = {}
+        self._host_blocks: list[messages.AddressBlock] = []
+        self._applied_host_blocks: list[messages.AddressBlock] = []
+        self._announced: list[messages.AddressBlock] = []
 
     def take(self, entries: Iterable[messages.InstanceSpec]) -> None:
         """Take the entries of a signed spec. An older entry changes nothing, and neither does a missing one."""
@@ -125,6 +129,9 @@ class Worker:
         if self._obeys():  # as with entries, a missing one changes nothing
             # Copies do not keep the memory of their whole spec alive.
             self._host_pools.update({one.name: deepcopy(one) for one in filter(is_usable_pool, self._section().pools)})
+            if (host_blocks := list(filter(is_valid_block, self._section().blocks))) != self._host_blocks:
+                self._host_blocks = deepcopy(host_blocks)
+                self._rules_due.set()
         if not self._loaded:
             return
         if any(entry.private_cards for entry in self._entries):
@@ -167,7 +174,7 @@ class Worker:
         for allocation_id, refusal in self._refused.items():
             found.setdefault(allocation_id, messages.InstanceStatus()).MergeFrom(refusal)
         statuses = [status for _, status in sorted(found.items())]
-        rules.fit(statuses)
+        rules.fit(statuses, beside=self.ports.network.announced())
         return statuses
 
     def pool_status(self, pool: messages.HostPool) -> messages.PoolStatus:
@@ -265,8 +272,9 @@ class Worker:
 
     def _report_null_routes(self) -> None:
         found = {key: prefixes for key in self._instances if (prefixes := self.ports.network.null_routed(key))}
-        if found != self._null_routed:
-            self._null_routed = found
+        announced = list(self.ports.network.announced())
+        if (found, announced) != (self._null_routed, self._announced):
+            self._null_routed, self._announced = found, announced
             self._changed()
 
     def _has_open(self, allocation_id: str, disk_id: str) -> bool:
@@ -429,8 +437,9 @@ class Worker:
                 (one.entry.allocation_id, one.entry.changed_at_ms, is_here, [each.prefix for each in its])
                 for one, its, is_here in zip(records, blocks, here, strict=True)
             ]
-            if versions != self._applied:
-                self._applied = None
+            if (versions, self._host_blocks) != (self._applied, self._applied_host_blocks):
+                self._applied, self._applied_host_blocks = None, self._host_blocks
+                self.ports.network.announce(self._host_blocks)
                 await self.ports.network.apply(list(map(rules.for_network, records, blocks, here)))
                 self._applied = versions
                 self._report_null_routes()

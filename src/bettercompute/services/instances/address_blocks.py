@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Final
+from typing import Final, Literal
 
-from bettercompute import telemetry
 from bettercompute.capacity import addresses, blocks, handover
 from bettercompute.capacity.addresses import Lease
 from bettercompute.capacity.states import State
-from bettercompute.models.times import rfc3339
 from bettercompute.protocol import capabilities, messages
 from bettercompute.protocol.limits import MAX_ADDRESS_BLOCKS
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import editing, guards, networks, relocation
+from bettercompute.services.instances import block_announcers, block_entries, editing, guards, networks, relocation
 from bettercompute.services.instances.editing import Asker
 from bettercompute.store import address_blocks as stored
 from bettercompute.store import (
@@ -30,6 +28,7 @@ from bettercompute.store import (
 )
 from bettercompute.store import networks as pools
 from bettercompute.store.address_blocks import Block
+from bettercompute.store.block_announcers import Announcer
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 
@@ -38,6 +37,9 @@ __all__: list[str] = []
 _CONTROLLER: Final = "the instances controller"
 # A detector calls again within seconds when it has the attack's details. That is the same request.
 _SAME_END_MS: Final = 60_000
+# What the thief of a detector's token can take offline, and for how long after the token is revoked.
+_DETECTOR_BLOCKS_MAX: Final = 32
+_DETECTOR_HOURS_MAX: Final = 24
 _HOSTS_MAX: Final = 100_000
 _GONE: Final = (State.DELETING, State.DELETED)
 
@@ -66,9 +68,13 @@ class Standing:
     owner: str
 
 
-async def block(asker: Asker, transaction: Transaction, text: str, *, duration_ms: int | None) -> Lease:
+async def block(
+    asker: Asker, transaction: Transaction, text: str, *, duration_ms: int | None, is_detector: bool = False
+) -> Lease:
     """Block an address for the asker's reason. A block that would last longer keeps its reason and its end."""
     prefix = await _public_lease(transaction, text)
+    if is_detector:
+        await _check_detector(transaction, asker.name, prefix, duration_ms=duration_ms)
     now_ms = await stored.lock(transaction, prefix)
     present = (await stored.get(transaction, [prefix])).get(prefix)
     wanted = Block(
@@ -79,14 +85,28 @@ async def block(asker: Asker, transaction: Transaction, text: str, *, duration_m
         changed_at_ms=now_ms if present is None else max(now_ms, present.changed_at_ms + 1),
         until_ms=None if duration_ms is None else now_ms + duration_ms,
     )
+    if is_detector and present is not None and wanted.blocked_by != asker.name:
+        wanted = replace(wanted, reason=present.reason)
     if present is not None and not _replaces(wanted, present, now_ms=now_ms):
         if wanted.blocked_by == present.blocked_by:
             return prefix
         wanted = replace(wanted, reason=present.reason, until_ms=present.until_ms)
     await stored.put(transaction, wanted)
     await _spread(asker, transaction, prefix)
-    await _record(asker, transaction, wanted, "block", telemetry.EVENT_ADDRESS_BLOCKED)
+    await _record(asker, transaction, wanted, "block")
     return prefix
+
+
+async def _check_detector(transaction: Transaction, name: str, prefix: Lease, *, duration_ms: int | None) -> None:
+    if duration_ms is None or duration_ms > _DETECTOR_HOURS_MAX * 3_600_000:
+        problem = f"a detector's token blocks an address for at most {_DETECTOR_HOURS_MAX} hours"
+        raise refuse(
+            Reason.ACCESS_DENIED, problem, fix="give a time such as --for 2h, and repeat the block to extend it"
+        )
+    own = await stored.lock_caller(transaction, name)
+    if prefix not in own and len(own) >= _DETECTOR_BLOCKS_MAX:
+        problem = f"{name} has blocked {len(own)} addresses, and a detector's token may block {_DETECTOR_BLOCKS_MAX}"
+        raise conflict(Code.LIMIT_REACHED, problem, "lift one, or let an admin block this address")
 
 
 def _callers(present: Block | None, name: str, *, now_ms: int) -> str:
@@ -128,6 +148,7 @@ async def find(queries: Queries, text: str) -> Lease:
     """Return the lease that an address names. A block outlives the range of its address."""
     around = addresses.leases_around(text)
     known = [*await stored.get(queries, around), *(one.prefix for one in await stored.involved(queries, around))]
+    known += await block_announcers.planned(queries, around)
     return known[0] if known else await _public_lease(queries, text)
 
 
@@ -144,12 +165,25 @@ async def check_kept(queries: Queries, prefix: Lease) -> None:
         raise blocks.must_stay(prefix)
 
 
+async def check_not_evaded(queries: Queries, entry: messages.InstanceSpec, prefix: Lease) -> None:
+    """Keep a customer from bringing a blocked instance back with a further floating address."""
+    leases, carried = blocks.public_leases(entry), blocks.carried(entry)
+    if not carried or prefix in leases or prefix in carried:
+        return
+    # A floating address counts after it was unassigned. An address that the provider has replaced does not.
+    owned = await floating_addresses.get(queries, [*carried])
+    for blocked in carried:
+        if blocked in leases or (blocked in owned and owned[blocked].owner == entry.owner):
+            raise blocks.prevents(blocked, f"instance {entry.name} gets no further address")
+
+
 async def standings(queries: Queries, prefixes: Sequence[Lease]) -> list[Standing]:
     """Return how each of these addresses stands."""
     found, owned = await stored.get(queries, prefixes), await floating_addresses.get(queries, prefixes)
     involved = await stored.involved(queries, prefixes)
     by_id = {one.instance_id: one for one in await _instances(queries, involved)}
-    hosts, result = _Hosts(), []
+    announcers = await block_announcers.planned(queries, prefixes)
+    hosts, result = await _Hosts.of(queries, by_id.values()), []
     for prefix in prefixes:
         its = {one.instance_id: one.is_carrier for one in involved if one.prefix == prefix and one.instance_id}
         living = [one for key in its if (one := by_id.get(key)) and one.state not in _GONE]
@@ -157,11 +191,14 @@ async def standings(queries: Queries, prefixes: Sequence[Lease]) -> list[Standin
         reachable = [one for one in living if not one.given_up]
         if prefix in found:
             # Traffic goes to the holder's host. Any other only repeats the announcement.
-            stage, message = await _blocking(queries, hosts, [holder] if holder in reachable else reachable, prefix)
+            stage, message = _blocking(hosts, [holder] if holder in reachable else reachable, prefix)
         else:
-            stage, message = await _unblocking(
-                queries, hosts, [one for one in reachable if its[one.instance_id]], prefix
-            )
+            stage, message = _unblocking(hosts, [one for one in reachable if its[one.instance_id]], prefix)
+        # The holder's host must also drop what the guest sends, which no announcer can do for it.
+        if prefix not in found or holder not in reachable:
+            stage, message = _with_announcers(stage, message, announcers.get(prefix, ()))
+        elif stage is Stage.BLOCKING and any(one.confirmed for one in announcers.get(prefix, ())):
+            message += ", but the null route is announced"
         owner = owned[prefix].owner if prefix in owned else "" if holder is None else holder.entry.owner
         result.append(
             Standing(prefix=prefix, block=found.get(prefix), stage=stage, message=message, holder=holder, owner=owner)
@@ -169,50 +206,60 @@ async def standings(queries: Queries, prefixes: Sequence[Lease]) -> list[Standin
     return result
 
 
+@dataclass(frozen=True, slots=True)
 class _Hosts:
-    """What hosts have signed. Each one's report is read once."""
+    """What the hosts of some instances have signed, by host and allocation, and which of them can null-route."""
 
-    def __init__(self) -> None:
-        self._reports: dict[str, Sequence[messages.InstanceStatus]] = {}
+    statuses: Mapping[tuple[str, str], messages.InstanceStatus]
+    capable: Collection[str]
 
-    async def status_of(self, queries: Queries, instance: Instance) -> messages.InstanceStatus:
-        if instance.node_id not in self._reports:
-            host = await instances.host(queries, instance.node_id, condition="")
-            self._reports[instance.node_id] = () if host is None or host.statement is None else host.statement.instances
-        own = (one for one in self._reports[instance.node_id] if one.allocation_id == instance.entry.allocation_id)
-        return next(own, messages.InstanceStatus())
+    @classmethod
+    async def of(cls, queries: Queries, found: Iterable[Instance]) -> _Hosts:
+        label = capabilities.LABEL_PREFIX + capabilities.INSTANCE_NULL_ROUTES
+        return cls(*await stored.reports(queries, {one.node_id for one in found}, label=label))
 
-    async def has_dropped(self, queries: Queries, instance: Instance, prefix: Lease) -> bool:
-        status = await self.status_of(queries, instance)
+    def status_of(self, instance: Instance) -> messages.InstanceStatus:
+        return self.statuses.get((instance.node_id, instance.entry.allocation_id), messages.InstanceStatus())
+
+    def has_dropped(self, instance: Instance, prefix: Lease) -> bool:
+        status = self.status_of(instance)
         is_current = status.changed_at_ms >= instance.entry.changed_at_ms
         return prefix not in blocks.carried(instance.entry) and is_current and str(prefix) not in status.null_routed
 
 
-async def _blocking(
-    queries: Queries, hosts: _Hosts, carriers: Sequence[Instance | None], prefix: Lease
-) -> tuple[Stage, str]:
-    verdict = (Stage.WITHHELD, "no instance has it, so no host null-routes it; it is given to nobody new")
+def _blocking(hosts: _Hosts, carriers: Sequence[Instance | None], prefix: Lease) -> tuple[Stage, str]:
+    verdict = (Stage.WITHHELD, "it was never in use, or no host can announce it; it is given to nobody new")
     for one in filter(None, carriers):
         if one.state is State.IMPORTING:
             verdict = (Stage.WITHHELD, f"{one.entry.name} is being imported, so no host null-routes it until it starts")
-        elif not await relocation.claims(queries, one.node_id, capabilities.INSTANCE_NULL_ROUTES):
+        elif one.node_id not in hosts.capable:
             verdict = (Stage.FAILED, f"the bcd of {one.node_id} is too old to null-route it: upgrade that")
-        elif prefix in blocks.carried(one.entry) and str(prefix) in (await hosts.status_of(queries, one)).null_routed:
+        elif prefix in blocks.carried(one.entry) and str(prefix) in hosts.status_of(one).null_routed:
             return Stage.BLOCKED, "" if one.host_away_since_ms is None else f"{one.node_id} has gone offline since"
         else:
             verdict = (Stage.BLOCKING, _unconfirmed(one))
     return verdict
 
 
-async def _unblocking(
-    queries: Queries, hosts: _Hosts, carriers: Sequence[Instance], prefix: Lease
-) -> tuple[Stage, str]:
+def _unblocking(hosts: _Hosts, carriers: Sequence[Instance], prefix: Lease) -> tuple[Stage, str]:
     for one in carriers:
-        if not await hosts.has_dropped(queries, one, prefix):
+        if not hosts.has_dropped(one, prefix):
             if one.entry.HasField("move"):
                 return Stage.UNBLOCKING, "it is lifted when the live migration has ended"
             return Stage.UNBLOCKING, _unconfirmed(one)
     return Stage.UNBLOCKED, ""
+
+
+def _with_announcers(stage: Stage, message: str, announcers: Sequence[Announcer]) -> tuple[Stage, str]:
+    """Return how an address stands, given how it does with the hosts of instances alone."""
+    if stage is Stage.UNBLOCKED and announcers:
+        return Stage.UNBLOCKING, f"{announcers[0].node_id} has not confirmed it"
+    active = [one for one in announcers if one.block is not None]
+    if confirmed := [one.node_id for one in active if one.confirmed]:
+        return Stage.BLOCKED, f"it is announced by {' and '.join(confirmed)}"
+    if active and stage is not Stage.BLOCKED:
+        return Stage.BLOCKING, f"{active[0].node_id} has not confirmed it"
+    return stage, message
 
 
 def _unconfirmed(instance: Instance) -> str:
@@ -254,7 +301,7 @@ async def _public_lease(queries: Queries, text: str) -> Lease:
 async def _lift(asker: Asker, transaction: Transaction, present: Block) -> None:
     await stored.delete(transaction, present.prefix)
     await _spread(asker, transaction, present.prefix)
-    await _record(asker, transaction, present, "unblock", telemetry.EVENT_ADDRESS_UNBLOCKED)
+    await _record(asker, transaction, present, "unblock")
 
 
 async def _spread(asker: Asker, transaction: Transaction, prefix: Lease) -> None:
@@ -270,13 +317,11 @@ async def _spread(asker: Asker, transaction: Transaction, prefix: Lease) -> None
         for held in await instances.get_many(transaction, [one.instance_id for one in stale]):
             if held.node_id in node_ids and _is_stale(held, prefix, present):
                 await _rewrite(asker, transaction, held, present)
-    hosts = _Hosts()
+    hosts = await _Hosts.of(transaction, found)
     remaining = {
         one.entry.allocation_id
         for one in found
-        if one in stale
-        or prefix in blocks.carried(one.entry)
-        or not (one.given_up or await hosts.has_dropped(transaction, one, prefix))
+        if one in stale or prefix in blocks.carried(one.entry) or not (one.given_up or hosts.has_dropped(one, prefix))
     }
     done = [one.allocation_id for one in involved if one.is_carrier and one.allocation_id not in remaining]
     await stored.forget_carriers(transaction, prefix, done)
@@ -309,26 +354,17 @@ async def _rewrite(asker: Asker, transaction: Transaction, held: Instance, prese
         await editing.record(asker, transaction, entry, node_id=held.node_id, verb="set", details=changed)
 
 
-async def _record(asker: Asker, transaction: Transaction, block: Block, verb: str, event_type: str) -> None:
+async def _record(asker: Asker, transaction: Transaction, block: Block, verb: Literal["block", "unblock"]) -> None:
     [standing] = await standings(transaction, [block.prefix])
-    holder, context = standing.holder, asker.context
-    node_id = None if holder is None else holder.node_id
-    payload = {
-        "prefix": str(block.prefix),
-        "reason": block.reason,
-        "until": rfc3339(block.until_ms),
-        "owner": standing.owner,
-        "instanceId": None if holder is None else holder.instance_id,
-        "instanceName": None if holder is None else holder.entry.name,
-        "by": asker.name,
-    }
-    await context.announce(transaction, event_type, payload, node_id=node_id)
-    await context.record(
+    holder = standing.holder
+    await block_entries.record(
+        asker.context,
         transaction,
-        actor=asker.name,
-        action=f"address.{verb}",
-        target=f"address/{blocks.text_of(block.prefix)}",
+        block,
+        verb,
+        owner=standing.owner,
+        holder=None if holder is None else holder.entry,
+        node_id=None if holder is None else holder.node_id,
+        by=asker.name,
         why=asker.why,
-        details={"owner": standing.owner, "instance_id": payload["instanceId"], "until": payload["until"]},
-        node_ids=[] if node_id is None else [node_id],
     )

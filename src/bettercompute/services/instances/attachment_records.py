@@ -259,7 +259,7 @@ _BY_KIND: Final[Mapping[str, Records | None]] = {
         reserve=None,
         arrive=None,
         before_write=lambda transaction, write: block_entries.follow(
-            transaction, write.items, node_id=write.node_id, before=write.before
+            write.context, transaction, write.items, node_id=write.node_id, before=write.before, by=write.by
         ),
         after_write=None,
         adopt=None,  # `block_entries.follow` does that

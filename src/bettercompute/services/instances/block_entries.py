@@ -7,10 +7,15 @@ those of addresses that it has given up, because an attack does not end when its
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Literal
 
-from bettercompute.capacity import blocks
+from bettercompute import telemetry
+from bettercompute.capacity import blocks, floating
 from bettercompute.capacity.sections import Learned
+from bettercompute.models.times import rfc3339
 from bettercompute.protocol import messages
+from bettercompute.services.context import ServiceContext
 from bettercompute.store import address_blocks, address_uses, recovery
 from bettercompute.store.address_blocks import Block
 from bettercompute.store.database import Transaction
@@ -20,7 +25,13 @@ __all__: list[str] = []
 
 
 async def follow(
-    transaction: Transaction, items: Sequence[Learned], *, node_id: str, before: Mapping[str, Instance]
+    context: ServiceContext,
+    transaction: Transaction,
+    items: Sequence[Learned],
+    *,
+    node_id: str,
+    before: Mapping[str, Instance],
+    by: str,
 ) -> None:
     """Add blocks to new specs, and record the blocks of adopted ones. Call it before the specs are stored."""
     for item in items:
@@ -31,11 +42,69 @@ async def follow(
         if item.adopted:
             await _adopt(transaction, entry, had, node_id=node_id)
         elif entry.changed_at_ms != had.changed_at_ms:
+            if entry.instance_id == had.instance_id and entry.allocation_id != had.allocation_id:
+                await _inherit(context, transaction, entry, had, node_id=node_id, by=by)
             found = await address_blocks.get(transaction, {*blocks.public_leases(entry), *blocks.carried(entry)})
             blocks.put(entry, (one.message for one in found.values()))
         is_same = (entry.allocation_id, entry.blocks) == (had.allocation_id, had.blocks)
         if (entry.blocks or had.blocks) and not is_same:
             await address_blocks.carry(transaction, entry.allocation_id, entry.blocks)
+
+
+async def record(
+    context: ServiceContext,
+    transaction: Transaction,
+    block: Block,
+    verb: Literal["block", "unblock"],
+    *,
+    owner: str,
+    holder: messages.InstanceSpec | None,
+    node_id: str | None,
+    by: str,
+    why: str,
+) -> None:
+    """Publish the event of a block or of its end, and write the audit entry."""
+    payload = {
+        "prefix": str(block.prefix),
+        "reason": block.reason,
+        "until": rfc3339(block.until_ms),
+        "owner": owner,
+        "instanceId": None if holder is None else holder.instance_id,
+        "instanceName": None if holder is None else holder.name,
+        "by": by,
+    }
+    event_type = telemetry.EVENT_ADDRESS_BLOCKED if verb == "block" else telemetry.EVENT_ADDRESS_UNBLOCKED
+    await context.announce(transaction, event_type, payload, node_id=node_id)
+    await context.record(
+        transaction,
+        actor=by,
+        action=f"address.{verb}",
+        target=f"address/{blocks.text_of(block.prefix)}",
+        why=why,
+        details={"owner": owner, "instance_id": payload["instanceId"], "until": payload["until"]},
+        node_ids=[] if node_id is None else [node_id],
+    )
+
+
+async def _inherit(
+    context: ServiceContext,
+    transaction: Transaction,
+    entry: messages.InstanceSpec,
+    had: messages.InstanceSpec,
+    *,
+    node_id: str,
+    by: str,
+) -> None:
+    """Block the addresses that a recovery gives in place of blocked ones: a failed host is no decision to unblock."""
+    old, new = set(floating.public_leases(had)), set(floating.public_leases(entry))
+    for former in (await address_blocks.get(transaction, old - new)).values():
+        for prefix in (one for one in new - old if one.version == former.prefix.version):
+            block = replace(former, prefix=prefix, since_ms=entry.changed_at_ms, changed_at_ms=entry.changed_at_ms)
+            await address_blocks.put(transaction, block)
+            why = f"it replaces {blocks.text_of(former.prefix)} in a recovery"
+            await record(
+                context, transaction, block, "block", owner=entry.owner, holder=entry, node_id=node_id, by=by, why=why
+            )
 
 
 async def _adopt(
@@ -59,13 +128,5 @@ async def _adopt(
             use.prefix for use in await address_uses.lasting(transaction, [*carried]) if use.node_id != node_id
         }
         carried = {prefix: one for prefix, one in carried.items() if prefix not in known and prefix not in elsewhere}
-    for prefix, one in carried.items():
-        block = Block(
-            prefix=prefix,
-            reason=one.reason,
-            blocked_by=f"node/{node_id}",
-            since_ms=one.since_ms,
-            changed_at_ms=one.changed_at_ms,
-            until_ms=one.until_ms or None,
-        )
-        await address_blocks.put(transaction, block)
+    for one in carried.values():
+        await address_blocks.put(transaction, Block.reported(one, node_id=node_id))

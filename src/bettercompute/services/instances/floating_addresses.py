@@ -223,6 +223,7 @@ async def _check_target(asker: Asker, queries: Queries, address: Floating, insta
     changes.check_usable(entry, instance.state)
     if asker.is_customer:
         rights.check_not_suspended(entry)
+        await address_blocks.check_not_evaded(queries, entry, address.prefix)
     if (workflow := await reassignments.move_of(queries, instance)) is not None:
         raise workflows.busy(instance, workflow)
     floating.check_fits(entry, address.prefix)

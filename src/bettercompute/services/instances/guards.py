@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple
 
 from bettercompute.billing.meters import grows_uncounted, growth, holding_of
-from bettercompute.capacity import attachments, imports, pool_disks, sections
+from bettercompute.capacity import attachments, blocks, imports, pool_disks, sections
 from bettercompute.errors import ToldToCustomers
-from bettercompute.protocol.messages import INSTANCE_STATE_DELETED, InstanceSpec
+from bettercompute.protocol.messages import INSTANCE_STATE_DELETED, INSTANCE_STATE_RUNNING, InstanceSpec
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
 from bettercompute.services import owners
-from bettercompute.services.instances import backup_rights, planned_backups, rights, workflows
+from bettercompute.services.instances import backup_rights, block_announcers, planned_backups, rights, workflows
 from bettercompute.services.instances.rights import Actor, Asker
 from bettercompute.services.pools import disks
 from bettercompute.store import clusters, images, instances
@@ -102,6 +102,17 @@ async def deletion(_: Transaction, change: Change) -> None:
         attachments.check_request(change.before, "delete")
 
 
+async def null_routes(transaction: Transaction, change: Change) -> None:
+    """Refuse to end the announcement of a block, or to run a blocked instance's old disk at an open address."""
+    before, after = change.before, change.after
+    if not (carried := list(blocks.carried(before))):
+        return
+    if after.state == INSTANCE_STATE_DELETED != before.state:
+        await block_announcers.check_announced(transaction, carried)
+    elif before.left_over and after.state == INSTANCE_STATE_RUNNING and not blocks.own(before):
+        raise blocks.prevents(carried[0], f"instance {before.name} cannot start at another address")
+
+
 async def unbilled_growth(_: Transaction, change: Change) -> None:
     """Refuse to give more to an instance that nobody pays for."""
     if grows_uncounted(change.before, change.after):
@@ -168,6 +179,7 @@ GUARDS: Final[Mapping[Guard, Actor]] = {
     unfinished_cluster: Actor.CUSTOMER,
     running_workflow: Actor.ANYBODY,
     deletion: Actor.CUSTOMER,
+    null_routes: Actor.CUSTOMER,
     unbilled_growth: Actor.CUSTOMER,
     quota: Actor.ANYBODY,
     deleted_disks: Actor.CUSTOMER | Actor.SHOP,

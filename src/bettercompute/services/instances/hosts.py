@@ -22,8 +22,8 @@ from bettercompute.services import specs
 from bettercompute.services.bookings import hosts as bookings
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import booked as booked_instances
 from bettercompute.services.instances import (
+    block_announcers,
     contests,
     damage,
     departures,
@@ -36,6 +36,7 @@ from bettercompute.services.instances import (
     rebuilds,
     rows,
 )
+from bettercompute.services.instances import booked as booked_instances
 from bettercompute.services.instances.attachment_records import RECORDS
 from bettercompute.services.instances.rows import OUT_OF_STEP
 from bettercompute.services.ledger import traffic
@@ -100,6 +101,8 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
         withheld = await left_behind.still_needed(transaction, node_id)
         live = [entry for entry in live if entry.instance_id not in withheld]
     section = sections.compose(await _fill_in_disks(context, transaction, node_id, live))
+    report = host.statement if lost is None else None
+    section.blocks.extend(await block_announcers.take_report(transaction, node_id, report))
     section.pools.extend(one.message for one in memberships)
     if section.pools and taken.complete and host.statement is not None:
         await forgotten.release(transaction, node_id, host.statement)
@@ -239,6 +242,8 @@ async def _publish(
         host.enabled
         or section.instances
         or section.pools
+        or section.blocks
+        or current.instances.blocks
         or any(entry.changed_at_ms for entry in current.instances.instances)
     ):
         spec.instances.CopyFrom(section)

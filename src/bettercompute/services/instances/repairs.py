@@ -153,6 +153,7 @@ async def plan(
         loses=handover.losses(repaired, backup_at_ms=backup_at_ms, keeps_address=keeps_address),
         old_name=old_name,
         warnings=[
+            *blocks.recovery_warnings(entry, keeps_address=keeps_address),
             *await contests.warnings(transaction, kept, node_id=node_id),
             *await _unused_data(transaction, repaired, source),
         ],

@@ -10,11 +10,17 @@ SELECT prefix, reason, blocked_by, to_ms(since) AS since_ms, to_ms(changed_at) A
        to_ms(until) AS until_ms
   FROM address_blocks WHERE prefix = ANY (:prefixes::cidr[]);
 
+-- name: address_blocks.of_caller
+-- other: read under the caller's lock
+SELECT prefix FROM address_blocks WHERE :name::text = ANY (string_to_array(blocked_by, ', '));
+
 -- name: address_blocks.page
 -- other: read; also the addresses whose blocks are being lifted
 SELECT prefix FROM address_blocks WHERE prefix > :after::cidr
 UNION
 SELECT prefix FROM address_block_carriers WHERE prefix > :after::cidr
+UNION
+SELECT prefix FROM block_announcers WHERE prefix > :after::cidr
 ORDER BY prefix LIMIT :page_size;
 
 -- name: address_blocks.put
@@ -78,3 +84,10 @@ SELECT node_id::text FROM port_ranges WHERE host(address) = :address::text
 UNION
 SELECT node_id::text COLLATE "C" FROM node_sessions WHERE peer_address = :address::text
 LIMIT 1;
+
+-- name: address_blocks.reports
+-- other: read; the signed reports of these hosts, and whether each has a label
+SELECT asked.node_id, (SELECT t.attested_body FROM node_status t WHERE t.node_id = asked.node_id) AS attested_body,
+       (SELECT true FROM node_labels l
+         WHERE l.node_id = asked.node_id AND l.source = 'system' AND l.key = :label) AS has_label
+  FROM unnest(:node_ids::text[]) AS asked (node_id);

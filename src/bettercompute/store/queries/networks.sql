@@ -63,6 +63,14 @@ SELECT (SELECT count(*) FROM addresses a
   FROM unnest(:firsts::cidr[], :lasts::cidr[]) WITH ORDINALITY AS span (first, last, position)
  ORDER BY span.position;
 
+-- name: networks.blocked
+-- other: read; how many addresses of each range would be free without their null routes
+SELECT (SELECT count(*) FROM address_blocks b
+         WHERE b.prefix BETWEEN span.first AND span.last
+           AND (SELECT a.instance_id FROM addresses a WHERE a.address = b.prefix) IS NULL) AS blocked
+  FROM unnest(:firsts::cidr[], :lasts::cidr[]) WITH ORDINALITY AS span (first, last, position)
+ ORDER BY span.position;
+
 -- name: networks.longest_free
 -- other: read under networks.lock; an address rests until DNS servers and caches have dropped its PTR name
 SELECT oldest.address

@@ -32,3 +32,15 @@ async def test_the_block_of_a_stopped_instance_is_confirmed_only_in_place_and_re
 async def test_a_malformed_block_is_refused(bench):
     await bench.put(entry(blocks=[messages.AddressBlock(prefix="0.0.0.0/0", since_ms=1, changed_at_ms=1)]))
     assert bench.state() == (FAILED, "bad-entry")
+
+
+@on_bench
+async def test_a_host_without_instances_announces_the_valid_blocks_of_its_section(bench):
+    bench.blocks = [*BLOCKS, messages.AddressBlock(prefix="0.0.0.0/0", since_ms=1, changed_at_ms=1)]
+    await bench.put()
+    assert list(bench.reports[-1].null_routes) == BLOCKS
+    await bench.restart(reboot=True)
+    assert list(bench.statement().null_routes) == BLOCKS
+    bench.blocks = []
+    await bench.put()
+    assert not bench.reports[-1].null_routes

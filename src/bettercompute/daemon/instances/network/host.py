@@ -95,7 +95,7 @@ _LOCKS: Final = weakref.WeakValueDictionary[Path, asyncio.Lock]()
 
 
 class HostNetwork:
-    """Taps, routes and rules, by `ip` and `nft`. Nothing is touched before `apply` has an entry."""
+    """Taps, routes and rules, by `ip` and `nft`. Nothing is touched before `apply` has an entry or a null route."""
 
     def __init__(
         self,
@@ -114,7 +114,8 @@ class HostNetwork:
         self._kernel = kernel_settings.KernelSettings(settings.folder / _SETTINGS_FILE)
         self._lock = _LOCKS.setdefault(settings.folder, asyncio.Lock())
         self._counters = Counters()
-        self._null_routes = NullRoutes(self._look)
+        self._null_routes = NullRoutes(self._look, folder=settings.folder)
+        self._to_announce: Sequence[messages.AddressBlock] = ()
         self._early_probes = EarlyProbes(self._look)
         self._announcements = Announcements()
         self._ndp_proxy = NdpProxy()
@@ -145,7 +146,8 @@ class HostNetwork:
                 card = card_of(entry)
                 cards[card.tap] = card
         async with self._lock:
-            if self._null_routes.want(entries):
+            if self._null_routes.want(entries, self._to_announce):
+                self._began.set()
                 with _as_failure():
                     await self._null_routes.enforce()
             if cards == self._asked and self._applied:
@@ -180,6 +182,14 @@ class HostNetwork:
             return None
         tap = tap_name(allocation_id)
         return self._troubles.get(tap) or (_AT_LIMIT if tap in self._counters.limited else None)
+
+    def announce(self, blocks: Sequence[messages.AddressBlock]) -> None:
+        """Let the next `apply` null-route exactly these addresses, besides those of its entries."""
+        self._to_announce = blocks
+
+    def announced(self) -> Sequence[messages.AddressBlock]:
+        """Return the blocks from `announce` whose blackhole routes are in place."""
+        return self._null_routes.announced()
 
     def null_routed(self, allocation_id: str) -> Sequence[str]:
         """Return the prefixes of an entry's blocks whose blackhole routes are in place."""
@@ -392,6 +402,7 @@ class HostNetwork:
 
     async def _repair(self) -> None:
         if not (self._asked or self._kernel.in_use()):
+            await self._null_routes.enforce()
             return
         routing = await self._look()
         before, cards = self._cards, await self._grant(routing)

@@ -7,21 +7,26 @@ metadata service and the guest's ARP requests go on working. See docs/vms/null-r
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from ipaddress import ip_network
+from pathlib import Path
 from typing import Final
 
 import structlog
 
 from bettercompute.capacity import blocks
 from bettercompute.capacity.floating import address_in
+from bettercompute.daemon.blocking import run_blocking
+from bettercompute.daemon.instances.folders import NULL_ROUTES, make_folder
 from bettercompute.daemon.instances.network import kernel_settings
 from bettercompute.daemon.instances.network.cards import TAP_PREFIX, Card, Prefix
 from bettercompute.daemon.instances.network.routing import PROTOCOL, Route, Routing, blackholing, parse_route, run_ip
 from bettercompute.daemon.instances.programs import ProgramFailed
 from bettercompute.protocol import messages
-from bettercompute.protocol.limits import MAX_ADDRESS_BLOCKS
+from bettercompute.protocol.limits import MAX_ADDRESS_BLOCKS, MAX_HOST_NULL_ROUTES
 
 __all__: list[str] = []
 
@@ -35,21 +40,31 @@ _OF_HOST: Final = f"iif lo table {_TABLE}"
 
 
 class NullRoutes:
-    """The blocks of a host's entries. The caller holds the network's lock."""
+    """The blocks of a host and of its entries. The caller holds the network's lock."""
 
-    def __init__(self, look: Callable[[], Awaitable[Routing]]) -> None:
+    def __init__(self, look: Callable[[], Awaitable[Routing]], *, folder: Path) -> None:
         self._look = look
+        self._marker = folder / NULL_ROUTES
+        # The host's own. None until the first `want`.
+        self._to_announce: dict[Prefix, messages.AddressBlock] | None = None
+        self._announced: dict[Prefix, messages.AddressBlock] = {}
         # Both by allocation.
         self._wanted: dict[str, frozenset[Prefix]] = {}
         self._in_place: dict[str, frozenset[Prefix]] = {}
         # An earlier daemon may have left some.
         self._may_have_any = True
 
-    def want(self, entries: Sequence[messages.InstanceSpec]) -> bool:
-        """Take the blocks of these entries. Return whether they differ from the last ones."""
+    def want(self, entries: Sequence[messages.InstanceSpec], of_host: Sequence[messages.AddressBlock]) -> bool:
+        """Take the blocks of these entries and of the host. Return whether `enforce` has something to change."""
+        had, self._to_announce = self._to_announce, {ip_network(one.prefix): one for one in of_host}
+        may_have_leftovers = had is None and os.access(self._marker, os.F_OK)
         before, valid = self._wanted, (one for one in entries if one.blocks and blocks.are_valid(one))
         self._wanted = {one.allocation_id: frozenset(blocks.carried(one)) for one in valid}
-        return self._wanted != before
+        return self._wanted != before or self._to_announce != (had or {}) or may_have_leftovers
+
+    def announced(self) -> list[messages.AddressBlock]:
+        """Return the host's own blocks that are null-routed."""
+        return list(self._announced.values())[:MAX_HOST_NULL_ROUTES]
 
     def in_place(self, allocation_id: str) -> list[str]:
         """Return the prefixes that are null-routed for an allocation."""
@@ -61,10 +76,13 @@ class NullRoutes:
 
     async def enforce(self) -> None:
         """Make the kernel null-route exactly the wanted addresses. A failure keeps no guest from starting."""
-        if not (self._wanted or self._may_have_any):
+        of_host = self._to_announce or {}
+        if not (self._wanted or of_host or self._may_have_any):
             return
+        if of_host and not os.access(self._marker, os.F_OK):
+            await run_blocking(self._leave_marker)
         self._may_have_any, routing = True, await self._look()
-        leases = {one for wanted in self._wanted.values() for one in wanted if not _would_cut_off(one, routing)}
+        leases = {one for one in set(of_host).union(*self._wanted.values()) if not _would_cut_off(one, routing)}
         # The route to a guest's own IPv6 address is longer than its prefix, so it needs a blackhole of its own.
         holes = {prefix for lease in leases for prefix in (lease, ip_network(address_in(lease)))}
         is_done = await _run(blackholing(holes, routing))
@@ -79,7 +97,15 @@ class NullRoutes:
             for key in {*self._wanted, *self._in_place}
             if (found := frozenset({*self._wanted.get(key, ()), *self._in_place.get(key, ())}.intersection(present)))
         }
+        self._announced = {prefix: one for prefix, one in (self._announced | of_host).items() if prefix in present}
+        if is_done:  # an entry may keep the route of an address that the host has withdrawn
+            self._announced = {prefix: one for prefix, one in self._announced.items() if prefix in of_host}
         self._may_have_any = bool(leases) or not is_done
+
+    def _leave_marker(self) -> None:
+        with contextlib.suppress(OSError):  # a full disk must not let an attack through
+            make_folder(self._marker.parent)
+            self._marker.touch()
 
 
 def _would_cut_off(lease: Prefix, routing: Routing) -> bool:

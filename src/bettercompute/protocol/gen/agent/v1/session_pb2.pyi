@@ -1878,6 +1878,7 @@ class InstancesSection(_message.Message):
     SEGMENTS_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
     cpu_model: _builtins.str
     """The processor that guests get when they boot, as libvirt names it; empty: the host's own."""
     @_builtins.property
@@ -1896,6 +1897,10 @@ class InstancesSection(_message.Message):
     def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostPool]:
         """The storage pools that it may use, by name."""
 
+    @_builtins.property
+    def blocks(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressBlock]:
+        """Addresses that it null-routes whether or not one of its instances has them. Needs `host.null-routes`."""
+
     def __init__(
         self,
         *,
@@ -1904,10 +1909,11 @@ class InstancesSection(_message.Message):
         segments: _abc.Iterable[Global___PrivateSegment] | None = ...,
         peers: _abc.Iterable[Global___PrivatePeer] | None = ...,
         pools: _abc.Iterable[Global___HostPool] | None = ...,
+        blocks: _abc.Iterable[Global___AddressBlock] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_model", b"cpu_model", "instances", b"instances", "peers", b"peers", "pools", b"pools", "segments", b"segments"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cpu_model", b"cpu_model", "instances", b"instances", "peers", b"peers", "pools", b"pools", "segments", b"segments"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4531,6 +4537,7 @@ class AttestedReportBody(_message.Message):
     KNOWS_ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     CPU_MODELS_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
+    NULL_ROUTES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
     boot_id: _builtins.str
@@ -4573,6 +4580,10 @@ class AttestedReportBody(_message.Message):
     def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___PoolStatus]:
         """The storage pools of its spec."""
 
+    @_builtins.property
+    def null_routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AddressBlock]:
+        """The `blocks` of the section `instances` whose blackhole routes are in place."""
+
     def __init__(
         self,
         *,
@@ -4590,10 +4601,11 @@ class AttestedReportBody(_message.Message):
         knows_assignments: _builtins.bool = ...,
         cpu_models: _abc.Iterable[_builtins.str] | None = ...,
         pools: _abc.Iterable[Global___PoolStatus] | None = ...,
+        null_routes: _abc.Iterable[Global___AddressBlock] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "assignments", b"assignments", "at_ms", b"at_ms", "boot_id", b"boot_id", "cpu_models", b"cpu_models", "daemon_version", b"daemon_version", "instances", b"instances", "inventory", b"inventory", "knows_assignments", b"knows_assignments", "node_id", b"node_id", "pools", b"pools", "room", b"room", "session_id", b"session_id", "spec_sha256", b"spec_sha256"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "assignments", b"assignments", "at_ms", b"at_ms", "boot_id", b"boot_id", "cpu_models", b"cpu_models", "daemon_version", b"daemon_version", "instances", b"instances", "inventory", b"inventory", "knows_assignments", b"knows_assignments", "node_id", b"node_id", "null_routes", b"null_routes", "pools", b"pools", "room", b"room", "session_id", b"session_id", "spec_sha256", b"spec_sha256"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
