@@ -133,7 +133,8 @@ def _values(request: PlanChange) -> dict[str, Any]:
 async def _shapes(queries: Queries, plans: Sequence[Plan], caller: Principal) -> list[PlanShape]:
     hidden = {} if caller.is_staff else {"selector": "", "pool": ""}
     currency = (await ledger.state(queries)).currency
-    reach = {name: _reach(await networks.get(queries, name)) for name in {plan.network for plan in plans}}
+    found = await networks.get_many(queries, [plan.network for plan in plans])
+    reach = {plan.network: _reach(found.get(plan.network)) for plan in plans}
     return [PlanShape(**catalog.terms_of(plan) | hidden | reach[plan.network], currency=currency) for plan in plans]
 
 

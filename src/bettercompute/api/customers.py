@@ -22,7 +22,7 @@ from bettercompute.models.customers import (
     LinkShape,
     SuspensionRequest,
 )
-from bettercompute.models.fields import Id
+from bettercompute.models.fields import Id, Text
 from bettercompute.models.model import Model
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol.statuses import Reason, refuse
@@ -69,10 +69,11 @@ async def list_customers(
     caller: _Viewer,
     after: Annotated[Id | None, Query(description="The previous page's `next`.")] = None,
     limit: Limit = PAGE_ROWS,
+    search: Annotated[Text, Query(description="Only those with this in their name, in any case.")] = "",
 ) -> Page[CustomerShape]:
     """List customers by name. Owners without a record are not among them."""
     page = await customers.page(
-        context.database, after=after or "", page_size=limit, prefix=caller.customer_prefix or ""
+        context.database, after=after or "", page_size=limit, prefix=caller.customer_prefix or "", search=search
     )
     items = await _shapes(context.database, page, caller)
     return Page(items=items, next=next_cursor(page, limit, lambda last: last.name))
@@ -196,15 +197,16 @@ async def _read(queries: Queries, name: str, caller: Principal) -> CustomerShape
 async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal) -> list[CustomerShape]:
     state = await ledger.state(queries)
     month = charges.day_at(state.now_ms).replace(day=1)
-    booked = await ledger.booked(
-        queries, [one.name for one in found], from_day=month, until_day=charges.month_after(month)
-    )
+    names = [one.name for one in found]
+    booked = await ledger.booked(queries, names, from_day=month, until_day=charges.month_after(month))
+    owned, held = await customers.belongings_of_each(queries, names), await customers.holding_of_each(queries, names)
+    suspended = [one.name for one in found if one.state is CustomerState.SUSPENDED]
+    not_off = await customers.not_off_of_each(queries, suspended, page_size=_NOT_OFF_MAX)
     on_sale, prices = await stored_catalog.plans(queries), await catalog.prices(queries)
     pooled, shapes = {plan.name for plan in on_sale if plan.pool}, []
     for one in found:
         unlimited = loopholes.find(one.terms, on_sale=on_sale, prices=prices) if caller.is_staff else []
-        belongings, is_suspended = await customers.belongings(queries, one.name), one.state is CustomerState.SUSPENDED
-        held = await customers.holding(queries, one.name, with_bookings=belongings["bookings"] > 0)
+        belongings, is_suspended = owned[one.name], one.state is CustomerState.SUSPENDED
         shapes.append(
             CustomerShape(
                 name=one.name,
@@ -213,13 +215,13 @@ async def _shapes(queries: Queries, found: Sequence[Customer], caller: Principal
                 why=one.why if is_suspended and caller.is_staff else "",
                 plans=list(one.plans),
                 quotas=dict(one.quotas),
-                held=held._asdict(),
+                held=held[one.name]._asdict(),
                 bookings=belongings["bookings"],
                 machines=belongings["machines"],
                 volumes_offered=belongings["volumes"] > 0 or not pooled.isdisjoint(one.plans),
                 settled=not one.unsettled,
                 operation_id=operations.of_suspension(one.name, one.state, since_ms=one.state_since_ms),
-                not_off=await customers.not_off(queries, one.name, page_size=_NOT_OFF_MAX) if is_suspended else [],
+                not_off=not_off.get(one.name, []),
                 booked_amount=exact(booked[one.name]),
                 currency=state.currency,
                 created_at=rfc3339(one.created_at_ms),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated
 
 from fastapi import APIRouter, Depends
@@ -12,7 +13,6 @@ from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_curso
 from bettercompute.models.fences import FencedInstanceShape, FenceShape
 from bettercompute.models.times import rfc3339
 from bettercompute.store import fences, instances
-from bettercompute.store.database import Queries
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.workflows.fence import FenceData
 
@@ -30,13 +30,16 @@ async def list_fences(
 ) -> Page[FenceShape]:
     """List the fences of hosts in storage pools, the newest first. Lifted ones are kept as long as commands."""
     page = await fences.list_page(context.database, before=after, page_size=limit)
-    shapes = [await _shape(context.database, one) for one in page]
+    instance_ids = {
+        key for one in page for data in [FenceData.of(one.data)] for key in (*data.waiting, *data.restarted)
+    }
+    names = {one.instance_id: one.entry.name for one in await instances.get_many(context.database, list(instance_ids))}
+    shapes = [_shape(one, names) for one in page]
     return Page(items=shapes, next=next_cursor(page, limit, lambda last: last.workflow_id))
 
 
-async def _shape(queries: Queries, workflow: Workflow) -> FenceShape:
+def _shape(workflow: Workflow, names: Mapping[str, str]) -> FenceShape:
     data = FenceData.of(workflow.data)
-    found = {one.instance_id: one.entry for one in await instances.get_many(queries, [*data.waiting, *data.restarted])}
     return FenceShape(
         fence_id=workflow.workflow_id,
         node_id=workflow.node_ids[0],
@@ -49,7 +52,7 @@ async def _shape(queries: Queries, workflow: Workflow) -> FenceShape:
         instances=[
             FencedInstanceShape(
                 instance_id=key,
-                name=found[key].name if key in found else "",
+                name=names.get(key, ""),
                 node_id=data.restarted.get(key),
                 message=data.waiting.get(key, ""),
             )

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends, Path, Query
 
@@ -39,6 +40,9 @@ from bettercompute.store.firewalls import Use
 __all__: list[str] = []
 
 router = APIRouter(prefix="/v1", tags=["firewalls"])
+
+_WAIT_POLLS: Final = 40
+_POLL_S: Final = 0.25
 
 _Name = Annotated[Id, Path(description="The firewall's name or id.")]
 _Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
@@ -105,7 +109,10 @@ async def update_firewall(
     owner: _Owner = None,
     why: _Why = "",
 ) -> ChangedFirewallShape:
-    """Change a firewall on all its instances or on none. No guest restarts, and offline hosts follow later."""
+    """Change a firewall on all its instances or on none. No guest restarts, and offline hosts follow later.
+
+    The answer waits up to 10 seconds for many instances. After that, `pending_count` says how many are left.
+    """
     asker = asker_of(context, caller, why=why)
     asked = Change(
         name=request.name,
@@ -123,7 +130,8 @@ async def update_firewall(
         changed = await firewalls.change(asker, transaction, firewall, asked, dry_run=request.dry_run)
         return await _changed_shape(transaction, changed)
 
-    return await once(ChangedFirewallShape, work)
+    shape = await once(ChangedFirewallShape, work)
+    return shape if request.dry_run else await _await_members(context.database, shape)
 
 
 @router.delete("/firewalls/{name}", status_code=204)
@@ -150,7 +158,7 @@ async def recover_firewall(
         changed = await firewalls.recover(asker, transaction, firewall_id.lower(), owner=owner, name=name)
         return await _changed_shape(transaction, changed)
 
-    return await once(ChangedFirewallShape, work)
+    return await _await_members(context.database, await once(ChangedFirewallShape, work))
 
 
 @router.post("/firewall-previews")
@@ -161,6 +169,17 @@ async def preview_firewalls(
     instance = await lookup.find(context.database, request.instance, scope_of(caller))
     settings = Settings(**request.model_dump(exclude={"instance"}))
     return _change_shape(await firewall_members.preview(context.database, instance, settings))
+
+
+async def _await_members(queries: Queries, shape: ChangedFirewallShape) -> ChangedFirewallShape:
+    """A program that reads a member after its change expects the new rules there."""
+    firewall = Firewall(firewall_id=shape.firewall_id, owner=shape.owner, name=shape.name)
+    for _ in range(_WAIT_POLLS):
+        if not shape.pending_count:
+            break
+        await asyncio.sleep(_POLL_S)
+        shape.pending_count = (await stored.uses(queries, [firewall]))[0].pending
+    return shape
 
 
 def _rules(asked: Sequence[FirewallRuleRequest]) -> Rules:
@@ -181,6 +200,7 @@ def _shape(firewall: Firewall, use: Use) -> FirewallShape:
         rules=[_rule_shape(firewall, text) for text in firewall.rules],
         inbound=inbound_shape(inbound.of_rules(list(firewall.rules))),
         member_count=use.members,
+        pending_count=use.pending,
         outdated=use.is_outdated,
         created_at=rfc3339(firewall.created_at_ms),
     )

@@ -17,7 +17,7 @@ from bettercompute.api.paging import PAGE_ROWS, Limit, Page, next_cursor
 from bettercompute.capacity import iso_files
 from bettercompute.capacity.images import without_query
 from bettercompute.capacity.labels import LabelChange
-from bettercompute.models.fields import Id
+from bettercompute.models.fields import Id, Text
 from bettercompute.models.images import (
     BackupShape,
     ImageCheckRequest,
@@ -62,6 +62,10 @@ async def list_images(
     kind: Annotated[
         Literal["disk", "iso", "all"], Query(description="`iso` lists only ISO files, and `disk` everything else.")
     ] = "disk",
+    backups: Annotated[bool | None, Query(description="True lists only backups, and false everything else.")] = None,
+    owner: Annotated[
+        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
+    ] = None,
 ) -> Page[ImageShape]:
     """List images by name. A customer sees its own, and those without an owner that are no backups.
 
@@ -69,15 +73,23 @@ async def list_images(
     """
     database, scope = context.database, scope_of(caller)
     if backup_of is None:
-        owner = None if caller.is_staff else caller.owner or ""
+        customer = None if caller.is_staff else caller.owner or ""
         page = await stored_images.list_page(
-            database, owner=owner, after=after or "", page_size=limit, isos=_ISOS[kind]
+            database,
+            owner=customer,
+            after=after or "",
+            page_size=limit,
+            isos=_ISOS[kind],
+            backups=backups,
+            owned_by=owner,
         )
     else:
         instance = await lookup.find(database, backup_of, scope)
         found = await stored_images.backups(database, instance.instance_id, of_any_owner=True)
-        later = (image for image in found if image.name > (after or "") and caller.owner in {None, image.owner})
-        page = sorted(later, key=lambda image: image.name)[:limit] if kind != "iso" else []
+        later = (
+            image for image in found if image.name > (after or "") and {caller.owner, owner} <= {None, image.owner}
+        )
+        page = sorted(later, key=lambda image: image.name)[:limit] if kind != "iso" and backups is not False else []
     sources = await images.sources(database, page, labels=scope.labels)
     streamed = await _backup_shapes(database, [one.name for one in page if one.backup_of or one.is_template], caller)
     return Page(

@@ -29,7 +29,6 @@ from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_curso
 from bettercompute.billing import overrides
 from bettercompute.billing.charges import start_ms
 from bettercompute.billing.meters import Kind
-from bettercompute.billing.plans import Plan
 from bettercompute.capacity import (
     blocks,
     cd_drives,
@@ -110,12 +109,12 @@ from bettercompute.services.instances import (
     lookup,
     passwords,
     reinstalls,
-    sales,
 )
 from bettercompute.services.instances.creation import Placing
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.sales import Order
 from bettercompute.store import backup_plans, instance_workflows, instances, intervals, sites
+from bettercompute.store import catalog as stored_catalog
 from bettercompute.store.backup_plans import Member
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
@@ -529,7 +528,8 @@ async def shapes_of(queries: Queries, found: Sequence[Instance], caller: Princip
     """Return instances with their workflows, as the caller sees them."""
     ids = [one.instance_id for one in found]
     workflows, planned = await instance_workflows.latest(queries, ids), await backup_plans.members(queries, ids)
-    sold: dict[tuple[str, int], Plan | None] = {}
+    versions = {(one.entry.plan, one.entry.plan_version) for one in found if one.entry.plan and caller.is_staff}
+    sold = await stored_catalog.plan_versions(queries, versions)
     titles = await sites.titles(queries)
     shapes = []
     for one in found:
@@ -537,9 +537,8 @@ async def shapes_of(queries: Queries, found: Sequence[Instance], caller: Princip
         shapes.append(shape := instance_shape(one, caller, workflows.get(one.instance_id), member))
         shape.location = titles.get(one.site, one.site)
         if entry.plan and caller.is_staff:
-            if (version := (entry.plan, entry.plan_version)) not in sold:
-                sold[version] = await sales.plan_of(queries, entry)
-            own = overrides.found_in(entry, sold[version], backup_plan=member.plan if member else "")
+            plan = sold.get((entry.plan, entry.plan_version))
+            own = overrides.found_in(entry, plan, backup_plan=member.plan if member else "")
             shape.overrides = OverridesShape(**{field.name: value for field, value in own.ListFields()})
     return shapes
 

@@ -47,6 +47,19 @@ async def check_batch(queries: Queries, caller: Principal, batch_id: str) -> Non
     await check_rollout(queries, caller, batch_id)
 
 
+async def rollouts_within(
+    queries: Queries, caller: Principal, found: Sequence[rollouts.StoredRollout]
+) -> list[rollouts.StoredRollout]:
+    """Return those of these rollouts that `check_rollout` would not refuse to one of the provider's tokens."""
+    if caller.labels is None:
+        return list(found)
+    scope = requirements(caller)
+    within = await rollouts.within(queries, scope, [one.rollout_id for one in found if one.type not in ON_MACHINES])
+    return [
+        one for one in found if (one.rollout_id in within if one.follows is None else stays_within(one.follows, scope))
+    ]
+
+
 async def check_rollout(queries: Queries, caller: Principal, rollout_id: str) -> None:
     """Refuse a rollout that includes a node outside the caller's scope. Machines are outside every scope."""
     if caller.labels is not None:

@@ -187,10 +187,17 @@ async def get_drain(
     node_id: ScopedNodeId,
     context: Context,
     caller: Annotated[Principal, Depends(require(Role.VIEWER, LabelScope.BY_ID))],
+    forecast: Annotated[
+        bool,
+        Query(
+            description="False is for polling, and plans nothing: only an instance that is moving has a `node_id`, "
+            "and only one that the drain has given up for now has a `reason`."
+        ),
+    ] = True,
 ) -> DrainShape:
     """Return what is left on a host that is drained, and why."""
     if (drain := await stored_drains.get(context.database, node_id)) is None:
-        return await _drain_shape(context, caller, DrainRequest(node_id=node_id), since_ms=None)
+        return await _drain_shape(context, caller, DrainRequest(node_id=node_id), since_ms=None, forecast=forecast)
     # Not validated: with the scope of its token, the selector may be longer than a request's.
     request = DrainRequest.model_construct(
         node_id=node_id,
@@ -199,29 +206,32 @@ async def get_drain(
         leave_stopped=drain.leaves_stopped,
         new_ports=drain.new_ports,
     )
-    return await _drain_shape(context, caller, request, since_ms=drain.since_ms)
+    return await _drain_shape(context, caller, request, since_ms=drain.since_ms, forecast=forecast)
 
 
 async def _drain_shape(
-    context: ApiContext, caller: Principal, request: DrainRequest, *, since_ms: int | None
+    context: ApiContext, caller: Principal, request: DrainRequest, *, since_ms: int | None, forecast: bool = True
 ) -> DrainShape:
     database, node_id = context.database, request.node_id
     await drains.check_host(database, node_id)
     # Read on both sides, so that a move which ends meanwhile does not make the host look empty.
     was_moving = await stored_drains.count_moves(database, node_id) > 0
-    found = await drains.forecast(
-        context,
-        node_id,
-        selector=request.selector or "",
-        scope=label_scopes.requirements(caller),
-        since_ms=since_ms,
-        live=request.live,
-        leaves_stopped=request.leave_stopped,
-        new_ports=request.new_ports,
-    )
+    drain = await stored_drains.get(database, node_id)
+    if forecast:
+        found = await drains.forecast(
+            context,
+            node_id,
+            selector=request.selector or "",
+            scope=label_scopes.requirements(caller),
+            since_ms=since_ms,
+            live=request.live,
+            leaves_stopped=request.leave_stopped,
+            new_ports=request.new_ports,
+        )
+    else:
+        found = await drains.progress(database, node_id, drain)
     leaving = [_leaving_shape(one, Destination()) for one in found]
     booked = await bookings.search(database, bookings.Filter(node_id=node_id), page_size=_BOOKINGS_MAX)
-    drain = await stored_drains.get(database, node_id)
     verdict = await drains.ask(database, node_id, None if since_ms is None else drain)
     return DrainShape(
         node_id=node_id,

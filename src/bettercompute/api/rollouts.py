@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Annotated, Any
 
@@ -21,7 +22,6 @@ from bettercompute.api.programs import program_of
 from bettercompute.api.schemas import rfc3339
 from bettercompute.api.spec_json import read_parts
 from bettercompute.capacity.occupancy import summarize
-from bettercompute.errors import Refused
 from bettercompute.models.fields import Text
 from bettercompute.models.model import OneOf
 from bettercompute.models.rollouts import ExcludeNode, NewRollout, NodeCounts, ResumeRollout, RolloutNode, RolloutShape
@@ -136,11 +136,9 @@ async def list_rollouts(
         ]
     else:
         page = await rollouts.page(context.database, before=after or NEWEST, page_size=limit)
-    visible = [
-        rollout for rollout in page if caller.labels is None or await _is_in_scope(context, caller, rollout.rollout_id)
-    ]
+    visible = await label_scopes.rollouts_within(context.database, caller, page)
     counts = await rollouts.counts(context.database, rollout_ids=[rollout.rollout_id for rollout in visible])
-    shapes = {rollout.rollout_id: await _shape(context, rollout, counts[rollout.rollout_id]) for rollout in visible}
+    shapes = await _shapes(context, visible, counts)
     for rollout_id, outline in (await run_groups.outlines(context.database, run_ids=list(shapes))).items():
         shapes[rollout_id].program = program_of(outline.kind, outline.payload, login=caller.login)
         shapes[rollout_id].first_nodes = list(outline.first_nodes)
@@ -255,21 +253,13 @@ async def exclude(
     return await read(context, rollout_id)
 
 
-async def _is_in_scope(context: ApiContext, caller: Principal, rollout_id: str) -> bool:
-    try:
-        await label_scopes.check_rollout(context.database, caller, rollout_id)
-    except Refused:
-        return False
-    return True
-
-
 async def read(context: ApiContext, rollout_id: str) -> RolloutShape:
     """Return the status of one rollout, with the fields that lists omit."""
     found = await services.find(context.database, rollout_id)
     counts = await rollouts.counts(context.database, rollout_ids=[rollout_id])
     may_be_away = counts[rollout_id].get("waiting") and found.state in OPEN
     away = await rollouts.count_away(context.database, rollout_id=rollout_id) if may_be_away else 0
-    shape = await _shape(context, found, {**counts[rollout_id], "away": away})
+    shape = (await _shapes(context, [found], {rollout_id: {**counts[rollout_id], "away": away}}))[rollout_id]
     progress = await rollouts.progress(context.database, rollout_id=rollout_id)
     shape.failures_left = found.failures_max - progress.failed
     shape.canaries_left = bool(
@@ -280,7 +270,21 @@ async def read(context: ApiContext, rollout_id: str) -> RolloutShape:
     return shape
 
 
-async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, int]) -> RolloutShape:
+async def _shapes(
+    context: ApiContext, found: Sequence[StoredRollout], counts: Mapping[str, dict[str, int]]
+) -> dict[str, RolloutShape]:
+    batches = await approvers.batches_by_id(context.database, [one.rollout_id for one in found if one.held])
+    current = await approvers.current(context.database) if batches else None
+    threshold = 0 if current is None else current.approvers.threshold
+    return {
+        one.rollout_id: _shape(one, counts[one.rollout_id], batches.get(one.rollout_id), threshold) for one in found
+    }
+
+
+def _shape(
+    rollout: StoredRollout, counts: dict[str, int], batch: approvers.ApprovalBatch | None, threshold: int
+) -> RolloutShape:
+    is_waiting = rollout.state == RolloutState.RUNNING and services.approval_in(batch, rollout) == approvers.WAITING
     total = sum(count for state, count in counts.items() if state != "away")
     if rollout.state == RolloutState.CANCELLED and counts.get("waiting"):  # the controller is still marking them
         counts = counts | {"waiting": 0, "cancelled": counts.get("cancelled", 0) + counts["waiting"]}
@@ -300,7 +304,7 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         nodes=NodeCounts(total=total, **counts),
         max_concurrency=rollout.at_once,
         max_failures=rollout.failures_max,
-        pace_binding=await approved_pace.is_binding(context.database, rollout),
+        pace_binding=approved_pace.binds(batch),
         canaries=rollout.canaries,
         soak_ms=rollout.soak_ms,
         pause_ms=rollout.pause_ms,
@@ -310,7 +314,7 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         timeout_ms=rollout.timeout_ms,
         not_before=rfc3339(rollout.not_before_ms),
         not_after=rfc3339(snapshot_of(rollout).not_after_ms),
-        approvals_required=await _approvals_required(context, rollout),
+        approvals_required=threshold if is_waiting else 0,
         why=rollout.why,
         created_by=rollout.created_by,
         created_at=rfc3339(rollout.created_at_ms),
@@ -321,15 +325,6 @@ async def _shape(context: ApiContext, rollout: StoredRollout, counts: dict[str, 
         skip_occupied=rollout.skip_occupied,
         drain=rollout.type == WorkflowType.DRAIN,
     )
-
-
-async def _approvals_required(context: ApiContext, rollout: StoredRollout) -> int:
-    if rollout.state != RolloutState.RUNNING or not rollout.held:
-        return 0
-    if await services.approval_of(context.database, rollout) != approvers.WAITING:
-        return 0
-    current = await approvers.current(context.database)
-    return 0 if current is None else current.approvers.threshold
 
 
 def snapshot_of(rollout: StoredRollout) -> RolloutSnapshot:

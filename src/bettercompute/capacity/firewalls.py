@@ -23,7 +23,7 @@ __all__: list[str] = []
 
 PER_OWNER_MAX: Final = 100
 MEMBERS_MAX: Final = 500
-"""A change holds the locks of all their hosts."""
+"""A request that changes the firewall checks them all."""
 
 # A host takes no rules for "open". ICMP reaches a public IP address anyway.
 _CLOSED: Final = ("icmp",)
@@ -138,9 +138,21 @@ def put(entry: messages.InstanceSpec, copies: Iterable[messages.InstanceFirewall
     entry.network_policy.ingress.extend(rules.ingress(allow or _CLOSED))
 
 
-def follow(entry: messages.InstanceSpec, firewall: Firewall) -> None:
-    """Give a member the present version of one of its firewalls."""
-    put(entry, [firewall.copy if one.firewall_id == firewall.firewall_id else one for one in entry.firewalls])
+def follow(entry: messages.InstanceSpec, *changed: Firewall) -> None:
+    """Give a member the present versions of some of its firewalls."""
+    copies = {one.firewall_id: one.copy for one in changed}
+    put(entry, [copies.get(one.firewall_id, one) for one in entry.firewalls])
+
+
+def lacks(entry: messages.InstanceSpec, firewall: Firewall) -> bool:
+    """Return whether an instance is a member of a firewall, and has another copy of it."""
+    is_member = entry.owner == firewall.owner and firewall.firewall_id in memberships(entry)
+    return is_member and copy_in(entry, firewall.firewall_id) != firewall.copy
+
+
+def is_behind(entry: messages.InstanceSpec, firewall: Firewall) -> bool:
+    """Return whether an instance is a member of a firewall, and has an older version of it."""
+    return lacks(entry, firewall) and memberships(entry)[firewall.firewall_id] < firewall.changed_at_ms
 
 
 def copy_in(entry: messages.InstanceSpec, firewall_id: str) -> messages.InstanceFirewall | None:

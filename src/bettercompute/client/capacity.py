@@ -101,9 +101,9 @@ class Capacity(Area[Transport]):
         return await self._session.once(DrainShape, target, given(node_id=node_id, **fields), key=idempotency_key)
 
     @call
-    async def get_drain(self, node_id: str) -> DrainShape:
-        """Return how far the drain of a host has got."""
-        return await self._session.get(DrainShape, path_of("capacity", node_id, "drain"))
+    async def get_drain(self, node_id: str, *, forecast: bool | None = None) -> DrainShape:
+        """Return how far the drain of a host has got. Poll with `forecast=False`, which plans no migration."""
+        return await self._session.get(DrainShape, path_of("capacity", node_id, "drain"), forecast=forecast)
 
     @call
     async def declare_lost(self, node_id: str, *, why: str, idempotency_key: str | None = None) -> CapacityShape:

@@ -54,9 +54,9 @@ class Customers(Area[Transport]):
         return await self._session.once(CustomerShape, path, body, key=idempotency_key, method="PATCH")
 
     @listing
-    def list(self) -> AsyncGenerator[CustomerShape]:
-        """List customers by name."""
-        return self._session.pages(CustomerShape, "/v1/customers")
+    def list(self, *, search: str | None = None) -> AsyncGenerator[CustomerShape]:
+        """List customers by name, or only those whose name contains `search`."""
+        return self._session.pages(CustomerShape, "/v1/customers", search=search)
 
     @call
     async def get(self, name: str) -> CustomerShape:

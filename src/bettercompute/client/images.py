@@ -35,10 +35,17 @@ class Images(Area[Transport]):
 
     @listing
     def list(
-        self, *, backup_of: str | None = None, kind: Literal["disk", "iso", "all"] | None = None
+        self,
+        *,
+        backup_of: str | None = None,
+        kind: Literal["disk", "iso", "all"] | None = None,
+        backups: bool | None = None,
+        owner: str | None = None,
     ) -> AsyncGenerator[ImageShape]:
-        """List images by name, or only the backups of one instance. ISO files need a `kind`."""
-        return self._session.pages(ImageShape, "/v1/images", backup_of=backup_of, kind=kind)
+        """List images and backups by name, or with `backups` only either. ISO files need a `kind`."""
+        return self._session.pages(
+            ImageShape, "/v1/images", backup_of=backup_of, kind=kind, backups=backups, owner=owner
+        )
 
     @call
     async def get(self, name: str) -> ImageShape:

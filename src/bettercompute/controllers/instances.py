@@ -18,12 +18,13 @@ from bettercompute.services.instances import (
     block_announcers,
     clusters,
     contest_endings,
+    firewall_updates,
     floating_addresses,
     hosts,
     private_networks,
 )
 from bettercompute.store import address_blocks as stored_blocks
-from bettercompute.store import bookings
+from bettercompute.store import bookings, firewalls
 from bettercompute.store import clusters as stored_clusters
 from bettercompute.store import floating_addresses as stored_addresses
 from bettercompute.store.private_networks import has_news
@@ -50,6 +51,7 @@ class InstancesController:
         self._hosts = SubjectLoop(NAME, step=self._step, report=report, world=context.world)
         self._blocks = SubjectLoop(NAME, step=self._step_block, report=_only_log, world=context.world)
         self._announcers = SubjectLoop(NAME, step=self._step_announcers, report=_only_log, world=context.world)
+        self._firewalls = SubjectLoop(NAME, step=self._step_firewall, report=_only_log, world=context.world)
         self._addresses = WorkflowLoop(NAME, context, _TYPES, floating_addresses.lock)
         self._old_requests = SubjectLoop(NAME, step=self._step_address, report=_only_log, world=context.world)
         self._contests = SubjectLoop(NAME, step=self._step_contest, report=_only_log, world=context.world)
@@ -63,6 +65,8 @@ class InstancesController:
         blocked = await stored_blocks.due(self._context.database, page_size=_HOSTS_MAX)
         more = await self._blocks.run(list(map(str, blocked)))
         more |= await self._announcers.run(["null routes"])
+        updated = await firewalls.claim_update(self._context.database, for_ms=firewall_updates.RETRY_MS)
+        more |= await self._firewalls.run(updated)
         more |= await self._hosts.run(await room.marked(self._context.database, limit=_HOSTS_MAX))
         unsettled = await stored_clusters.unsettled(self._context.database, page_size=_HOSTS_MAX)
         more |= await self._clusters.run(unsettled)
@@ -71,6 +75,12 @@ class InstancesController:
         due = await stored_addresses.due(self._context.database, page_size=_HOSTS_MAX)
         more |= await self._old_requests.run(list(map(str, due)))
         return await self._contests.run(await contest_endings.due(self._context.database, page_size=_HOSTS_MAX)) or more
+
+    async def _step_firewall(self, firewall_id: str) -> bool:
+        await self._context.database.retrying(
+            partial(firewall_updates.take_step, self._context, firewall_id=firewall_id)
+        )
+        return True
 
     async def _step_contest(self, instance_id: str) -> bool:
         await self._context.database.retrying(partial(contest_endings.end, self._context, instance_id=instance_id))
@@ -100,4 +110,4 @@ class InstancesController:
 
 
 async def _only_log(_subject: str, _error: str) -> None:
-    """The loop has logged it, and the address or the cluster shows that it is waiting."""
+    """The loop has logged it, and the address, the cluster or the firewall shows that it is waiting."""

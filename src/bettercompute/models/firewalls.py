@@ -208,6 +208,8 @@ class FirewallShape(Model):
     """How many instances have it."""
     members: list[FirewallMemberShape] = Field(default_factory=list)
     """Those instances, by name. A list of firewalls leaves them out."""
+    pending_count: int = 0
+    """How many of them have yet to get its last change. They follow host by host."""
     outdated: bool
     """A restored database has forgotten its last change. It cannot be changed or attached until it is recovered."""
     created_at: Time

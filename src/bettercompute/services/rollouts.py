@@ -569,6 +569,11 @@ async def find(queries: Queries, rollout_id: str) -> StoredRollout:
 async def approval_of(queries: Queries, rollout: StoredRollout) -> str:
     """Return the approval state of a rollout, or "" if it needs no approval."""
     batch = await approvers.batch(queries, batch_id=rollout.rollout_id) if rollout.held else None
+    return approval_in(batch, rollout)
+
+
+def approval_in(batch: approvers.ApprovalBatch | None, rollout: StoredRollout) -> str:
+    """Return `approval_of` a rollout whose batch was read."""
     if batch is None:
         return ""
     overdue = batch.state == approvers.WAITING and rollout.now_ms >= rollout.not_after_ms

@@ -168,8 +168,13 @@ async def insert_batch(
 
 async def batch(queries: Queries, *, batch_id: str) -> ApprovalBatch | None:
     """Return one batch. None: it does not exist, or it neither needs approval nor is stepwise."""
-    row = await queries.fetch_one("approvers.batch", batch_id=batch_id)
-    return None if row is None else _batch(row)
+    return (await batches_by_id(queries, [batch_id])).get(batch_id)
+
+
+async def batches_by_id(queries: Queries, batch_ids: Sequence[str]) -> dict[str, ApprovalBatch]:
+    """Return the `batch` of those ids that have one."""
+    rows = await queries.fetch("approvers.batch", batch_ids=list(batch_ids)) if batch_ids else []
+    return {row["batch_id"]: _batch(row) for row in rows}
 
 
 async def lock_batch(transaction: Transaction, *, batch_id: str) -> ApprovalBatch | None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace
 
 from bettercompute.billing.plans import Plan
 from bettercompute.billing.tariff import PriceList, Tariff
+from bettercompute.store.columns import columns
 from bettercompute.store.database import Queries, Row, Transaction
 
 __all__ = ["add_plan", "lock", "plan", "plans", "price_lists", "put_prices", "tariff", "withdraw_plan"]
@@ -16,6 +17,14 @@ __all__ = ["add_plan", "lock", "plan", "plans", "price_lists", "put_prices", "ta
 async def lock(transaction: Transaction) -> None:
     """Wait for other changes of plans and prices."""
     await transaction.execute("catalog.lock")
+
+
+async def plan_versions(queries: Queries, versions: Collection[tuple[str, int]]) -> dict[tuple[str, int], Plan]:
+    """Return plans by name and version. A restored database may lack some."""
+    rows = (
+        await queries.fetch("catalog.plan_versions", **columns(list(versions), "names", "versions")) if versions else []
+    )
+    return {(row["name"], row["version"]): _plan(row) for row in rows}
 
 
 async def plans(queries: Queries, *, with_former: bool = False) -> list[Plan]:

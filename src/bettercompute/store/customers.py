@@ -90,9 +90,10 @@ async def is_suspended(queries: Queries, owner: str) -> bool:
     return found is not None and (found.name, found.state) == (owner, CustomerState.SUSPENDED)
 
 
-async def page(queries: Queries, *, after: str, page_size: int, prefix: str = "") -> list[Customer]:
-    """Return the customers that are not removed and whose names begin with `prefix`, by name."""
-    return list(map(_customer, await queries.fetch("customers.page", after=after, prefix=prefix, page_size=page_size)))
+async def page(queries: Queries, *, after: str, page_size: int, prefix: str = "", search: str = "") -> list[Customer]:
+    """Return the customers that are not removed and whose names begin with `prefix` and have `search`, by name."""
+    rows = await queries.fetch("customers.page", after=after, prefix=prefix, search=search, page_size=page_size)
+    return list(map(_customer, rows))
 
 
 async def set_terms(transaction: Transaction, name: str, *, plans: Sequence[str], quotas: Quotas) -> None:
@@ -148,23 +149,42 @@ async def out_of_step(queries: Queries, name: str, *, suspended: bool, page_size
 
 async def not_off(queries: Queries, name: str, *, page_size: int) -> list[str]:
     """Return the names of a customer's instances whose guests may be running."""
-    return [row["name"] for row in await queries.fetch("customers.not_off", name=name, page_size=page_size)]
+    return (await not_off_of_each(queries, [name], page_size=page_size))[name]
+
+
+async def not_off_of_each(queries: Queries, names: Sequence[str], *, page_size: int) -> dict[str, list[str]]:
+    """Return `not_off` of each customer."""
+    found: dict[str, list[str]] = {name: [] for name in names}
+    for row in await queries.fetch("customers.not_off", names=list(names), page_size=page_size) if names else ():
+        found[row["customer"]].append(row["name"])
+    return found
 
 
 async def holding(
     queries: Queries, name: str, *, with_bookings: bool = True, with_backups: bool = True, with_networking: bool = True
 ) -> Holding:
     """Return what counts against a customer's quotas. Each of the options costs a statement."""
-    [row] = await queries.fetch("customers.held_by_instances", name=name)
-    held = {key: int(value or 0) for key, value in dict(row).items()}
+    parts = {"with_bookings": with_bookings, "with_backups": with_backups, "with_networking": with_networking}
+    return (await holding_of_each(queries, [name], **parts))[name]
+
+
+async def holding_of_each(
+    queries: Queries,
+    names: Sequence[str],
+    *,
+    with_bookings: bool = True,
+    with_backups: bool = True,
+    with_networking: bool = True,
+) -> dict[str, Holding]:
+    """Return the `holding` of each customer."""
+    rows = await queries.fetch("customers.held_by_instances", names=list(names))
     if with_bookings:
-        held["gpus"] += (await queries.fetch("customers.booked_gpus", name=name))[0]["gpus"]
+        rows += await queries.fetch("customers.booked_gpus", names=list(names))
     if with_backups:
-        held["backups"] = (await queries.fetch("customers.backups", name=name))[0]["backups"]
+        rows += await queries.fetch("customers.backups", names=list(names))
     if with_networking:
-        [row] = await queries.fetch("customers.networking", name=name)
-        held |= {key: held.get(key, 0) + count for key, count in dict(row).items()}
-    return Holding(**held)
+        rows += await queries.fetch("customers.networking", names=list(names))
+    return {name: Holding(**sums) for name, sums in _sums_by_customer(rows).items()}
 
 
 async def finished_backups(queries: Queries, name: str) -> int:
@@ -175,8 +195,12 @@ async def finished_backups(queries: Queries, name: str) -> int:
 
 async def belongings(queries: Queries, name: str) -> dict[str, int]:
     """Count a customer's instances, bookings, backups, images, machines, networks, addresses and volumes."""
-    [row] = await queries.fetch("customers.belongings", name=name)
-    return dict(row)
+    return (await belongings_of_each(queries, [name]))[name]
+
+
+async def belongings_of_each(queries: Queries, names: Sequence[str]) -> dict[str, dict[str, int]]:
+    """Return the `belongings` of each customer."""
+    return _sums_by_customer(await queries.fetch("customers.belongings", names=list(names)))
 
 
 async def spellings(queries: Queries, name: str) -> list[str]:
@@ -201,3 +225,12 @@ def _customer(row: Row) -> Customer:
 
 def _limits(row: Row) -> dict[str, Mapping[str, int | None]]:
     return {"quotas": {**DEFAULTS, **json.loads(row["quotas"])}, "booking_limits": json.loads(row["booking_limits"])}
+
+
+def _sums_by_customer(rows: Sequence[Row]) -> dict[str, dict[str, int]]:
+    found: dict[str, dict[str, int]] = {}
+    for row in rows:
+        counts = dict(row)
+        sums = found.setdefault(counts.pop("customer"), {})
+        sums |= {key: sums.get(key, 0) + int(count or 0) for key, count in counts.items()}
+    return found

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from bettercompute.store import channels
+from bettercompute.store import channels, json_columns
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.notifications import notify_after_commit
 
@@ -29,6 +30,8 @@ class Drain:
     """Instances with public ports move too, and get others."""
     obstacle: str = field(default="", compare=False)
     """Why no further instance could move at the last look."""
+    skipped: Mapping[str, str] = field(default_factory=dict, compare=False)
+    """Why instances could not move at the last plan, by id. An empty reason: its move was refused only for now."""
 
 
 async def begin(
@@ -57,7 +60,7 @@ async def begin(
 async def get(queries: Queries, node_id: str) -> Drain | None:
     """Return a host's drain. None: it has none."""
     row = await queries.fetch_one("drains.get", node_id=node_id)
-    return None if row is None else Drain(**{name: row[name] for name in Drain.__dataclass_fields__})
+    return None if row is None else Drain(**dict(row) | {"skipped": json_columns.decode(row["skipped"])})
 
 
 async def due(queries: Queries) -> list[str]:
@@ -78,9 +81,14 @@ async def end_of_caller(transaction: Transaction, name: str) -> list[str]:
 
 
 async def postpone(queries: Queries, node_id: str, drain: Drain, *, after_ms: int | None, obstacle: str = "") -> None:
-    """Let the controller look at a drain again after some time. None: never, because the host is empty."""
+    """Store what a drain has skipped, and look at it again after some time. None: never, because the host is empty."""
     await queries.execute(
-        "drains.postpone", node_id=node_id, since_ms=drain.since_ms, after_ms=after_ms, obstacle=obstacle
+        "drains.postpone",
+        node_id=node_id,
+        since_ms=drain.since_ms,
+        after_ms=after_ms,
+        obstacle=obstacle,
+        skipped=json_columns.encode(dict(drain.skipped)),
     )
 
 

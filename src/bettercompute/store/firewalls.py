@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 from bettercompute.capacity.firewalls import Firewall, memberships
 from bettercompute.protocol import messages
-from bettercompute.store import json_columns
+from bettercompute.store import channels, json_columns
 from bettercompute.store.database import Queries, Row, Transaction
+from bettercompute.store.notifications import notify_after_commit
 
 __all__: list[str] = []
 
@@ -19,6 +20,16 @@ class Use(NamedTuple):
     members: int = 0
     is_outdated: bool = False
     """One has a newer version than the database, which was restored."""
+    pending: int = 0
+    """How many have an older version."""
+
+
+class Update(NamedTuple):
+    """A change that some members have yet to get."""
+
+    firewall: Firewall
+    asked_by: str
+    why: str
 
 
 class Member(NamedTuple):
@@ -61,6 +72,12 @@ async def named(queries: Queries, text: str, *, owner: str | None) -> list[Firew
     return list(map(_firewall, await queries.fetch("firewalls.named", text=text, owner=owner)))
 
 
+async def get_many(queries: Queries, firewall_ids: Sequence[str], *, owner: str) -> list[Firewall]:
+    """Return those of an owner's firewalls that have these ids."""
+    rows = await queries.fetch("firewalls.get", firewall_ids=list(firewall_ids), owner=owner) if firewall_ids else []
+    return list(map(_firewall, rows))
+
+
 async def page(queries: Queries, *, owner: str | None, after: str, page_size: int) -> list[Firewall]:
     """Return firewalls, the oldest first."""
     return list(map(_firewall, await queries.fetch("firewalls.page", owner=owner, after=after, page_size=page_size)))
@@ -85,7 +102,7 @@ async def delete_of_owner(transaction: Transaction, owner: str) -> None:
 async def uses(queries: Queries, firewalls: Sequence[Firewall]) -> list[Use]:
     """Return the use of each firewall, in their order."""
     rows = await queries.fetch("firewalls.uses", firewall_ids=[one.firewall_id for one in firewalls])
-    found = {row["firewall_id"]: Use(row["members"], row["is_outdated"]) for row in rows}
+    found = {row["firewall_id"]: Use(row["members"], row["is_outdated"], row["pending"]) for row in rows}
     return [found.get(one.firewall_id, Use()) for one in firewalls]
 
 
@@ -119,6 +136,52 @@ async def forgotten(queries: Queries, *, owner: str) -> str | None:
 async def out_of_step(queries: Queries, *, at_most: int) -> list[OutOfStep]:
     """Return the firewalls about which the database and a host disagree, as only a restore brings about."""
     return [OutOfStep(**dict(row)) for row in await queries.fetch("firewalls.out_of_step", at_most=at_most)]
+
+
+async def begin_update(transaction: Transaction, firewall: Firewall, *, asked_by: str, why: str) -> None:
+    """Let the controller give this version to all members, and wake it after the commit."""
+    version = {"firewall_id": firewall.firewall_id, "changed_at_ms": firewall.changed_at_ms}
+    await transaction.execute("firewalls.begin_update", **version, asked_by=asked_by, why=why)
+    notify_after_commit(transaction, {channels.CAPACITY: [""]})
+
+
+async def claim_update(queries: Queries, *, for_ms: int) -> list[str]:
+    """Return the id of the firewall whose update has waited longest, if any. It is not due again for some time."""
+    return [row["firewall_id"] for row in await queries.fetch("firewalls.claim_update", for_ms=for_ms)]
+
+
+async def update_of(queries: Queries, firewall_id: str) -> Update | None:
+    """Return a firewall's update. None: it has ended."""
+    if (row := await queries.fetch_one("firewalls.update_of", firewall_id=firewall_id)) is None:
+        return None
+    found = await get_many(queries, [firewall_id], owner=row["owner"])
+    return Update(found[0], row["asked_by"], row["why"]) if found else None
+
+
+async def due_members(queries: Queries, firewall_id: str, *, at_most: int) -> dict[str, str]:
+    """Return the hosts of the members that an update takes next, by instance id and in its order."""
+    rows = await queries.fetch("firewalls.due_members", firewall_id=firewall_id, at_most=at_most)
+    return {row["instance_id"]: row["node_id"] for row in rows}
+
+
+async def postpone_members(
+    transaction: Transaction, firewall_id: str, instance_ids: Sequence[str], *, after_ms: int
+) -> None:
+    """Let an update skip these members for some time."""
+    await transaction.execute(
+        "firewalls.postpone_members", firewall_id=firewall_id, instance_ids=list(instance_ids), after_ms=after_ms
+    )
+
+
+async def continue_update(transaction: Transaction, firewall_id: str) -> None:
+    """Make a claimed update due again, behind those that are waiting."""
+    await transaction.execute("firewalls.continue_update", firewall_id=firewall_id)
+
+
+async def end_update(transaction: Transaction, firewall: Firewall) -> None:
+    """End an update if all members have this version, and there is no newer one."""
+    version = {"firewall_id": firewall.firewall_id, "changed_at_ms": firewall.changed_at_ms}
+    await transaction.execute("firewalls.end_update", **version, owner=firewall.owner)
 
 
 def _firewall(row: Row) -> Firewall:

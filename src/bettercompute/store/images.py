@@ -159,10 +159,22 @@ async def hold(queries: Queries, name: str) -> bool:
 
 
 async def list_page(
-    queries: Queries, *, owner: str | None, after: str, page_size: int, isos: bool | None = False
+    queries: Queries,
+    *,
+    owner: str | None,
+    after: str,
+    page_size: int,
+    isos: bool | None = False,
+    backups: bool | None = None,
+    owned_by: str | None = None,
 ) -> list[Image]:
-    """Return images by name: ISO files, all others, or with None both. With an `owner`, only those that it may use."""
-    rows = await queries.fetch("images.list_page", owner=owner, after=after, page_size=page_size, isos=isos)
+    """Return images by name: with an `owner`, only those that it may use.
+
+    `isos` and `backups` each choose only such images, only the others, or with None both.
+    """
+    rows = await queries.fetch(
+        "images.list_page", owner=owner, after=after, page_size=page_size, isos=isos, backups=backups, owned_by=owned_by
+    )
     return [_image(row) for row in rows]
 
 

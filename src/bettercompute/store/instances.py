@@ -147,6 +147,8 @@ class Host:
     """The time of the last report that was taken into the rows."""
     unreported_after_ms: int | None = None
     """The time of its last report before a restore. None: the rows account for all of a later one."""
+    taken_digests: bytes = b""
+    """See `capacity.unchanged`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -294,15 +296,32 @@ async def lock_imports(transaction: Transaction) -> None:
     await transaction.execute("instances.lock_imports")
 
 
-async def of_host(queries: Queries, node_id: str, *, statuses: Sequence[messages.InstanceStatus]) -> list[Instance]:
+async def of_host(
+    queries: Queries,
+    node_id: str,
+    *,
+    statuses: Sequence[messages.InstanceStatus],
+    except_allocations: Sequence[str] = (),
+) -> list[Instance]:
     """Return a host's instances that are not deleted, and every instance that shares an id with one of the statuses."""
     rows = await queries.fetch(
         "instances.of_host",
         node_id=node_id,
         instance_ids=[status.instance_id for status in statuses],
         allocation_ids=[status.allocation_id for status in statuses],
+        except_allocations=list(except_allocations),
     )
     return await get_many(queries, [row["instance_id"] for row in rows])
+
+
+async def steady_on_host(queries: Queries, node_id: str) -> list[tuple[bytes, int]]:
+    """Return the serialized spec and the reported state of those instances whose host has nothing left to do."""
+    return [(row["entry"], row["reported"]) for row in await queries.fetch("instances.steady_on_host", node_id=node_id)]
+
+
+async def set_taken_digests(transaction: Transaction, node_id: str, digests: bytes) -> None:
+    """Record which statuses of a locked host's report the rows have taken."""
+    await transaction.execute("instances.set_taken_digests", node_id=node_id, digests=digests)
 
 
 async def of_booking(queries: Queries, booking_id: str, *, node_id: str) -> list[Instance]:
@@ -318,8 +337,13 @@ async def has_allocation(queries: Queries, allocation_id: str) -> bool:
 
 async def weight_of_host(queries: Queries, node_id: str) -> int:
     """Return how much of `sections.HOST_BYTES_MAX` a host's entries take."""
-    [row] = await queries.fetch("instances.weight", node_id=node_id)
-    return weight(entries_bytes=row["entries_bytes"], count=row["count"])
+    return (await weights_of_hosts(queries, [node_id]))[node_id]
+
+
+async def weights_of_hosts(queries: Queries, node_ids: Sequence[str]) -> dict[str, int]:
+    """Return the `weight_of_host` of each host."""
+    rows = await queries.fetch("instances.weight", node_ids=list(node_ids))
+    return {row["node_id"]: weight(entries_bytes=row["entries_bytes"], count=row["count"]) for row in rows}
 
 
 async def count_addresses(queries: Queries, instance_ids: Sequence[str]) -> dict[str, int]:
@@ -402,6 +426,7 @@ async def host(queries: Queries, node_id: str, *, condition: str) -> Host | None
         now_ms=row["now_ms"],
         reported_at_ms=row["reported_at_ms"],
         unreported_after_ms=row["unreported_after_ms"],
+        taken_digests=row["taken_digests"],
     )
 
 

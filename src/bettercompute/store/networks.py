@@ -76,8 +76,12 @@ class Network:
 
 async def get(queries: Queries, name: str) -> Network | None:
     """Return one network."""
-    row = await queries.fetch_one("networks.get", name=name)
-    return None if row is None else _network(row)
+    return (await get_many(queries, [name])).get(name)
+
+
+async def get_many(queries: Queries, names: Sequence[str]) -> dict[str, Network]:
+    """Return those of these networks that exist, by name."""
+    return {row["name"]: _network(row) for row in await queries.fetch("networks.get", names=list(names))}
 
 
 async def lock(transaction: Transaction, name: str) -> Network | None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
 from bettercompute.delivery.commands import CommandState
+from bettercompute.delivery.selectors import Requirement
 from bettercompute.protocol.statuses import Reason
 from bettercompute.protocol.versions import UPGRADE_KIND
 from bettercompute.rollouts.pace import RolloutProgress
@@ -14,6 +15,7 @@ from bettercompute.rollouts.workflows import INSTALLS_RELEASE, READS_REPORT, Wor
 from bettercompute.store import channels, json_columns
 from bettercompute.store.database import Queries, Row, Transaction
 from bettercompute.store.errors import Conflict, StatementFailed
+from bettercompute.store.label_matching import scope_arguments
 from bettercompute.store.notifications import notify_after_commit
 
 INSERT_ROWS = 5_000
@@ -637,6 +639,12 @@ async def nodes(
         "rollouts.nodes", rollout_id=rollout_id, after=after, page_size=page_size, state=state, since=since
     )
     return [NodeOfRollout(**dict(row) | {"progress": json_columns.decode(row["progress"])}) for row in rows]
+
+
+async def within(queries: Queries, scope: Sequence[Requirement], rollout_ids: Sequence[str]) -> set[str]:
+    """Return those of these rollouts that have nodes, none of which is outside a token's scope."""
+    rows = await queries.fetch("rollouts.within", rollout_ids=list(rollout_ids), **scope_arguments(scope))
+    return {row["rollout_id"] for row in rows}
 
 
 async def subjects(queries: Queries, *, rollout_id: str) -> list[str]:

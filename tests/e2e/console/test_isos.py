@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 from bettercompute.console.app import WEB
 from tests.e2e.conftest import dev_stack, until
 from tests.e2e.console.conftest import assert_accessible, sign_in
-from tests.e2e.console.steps import button, headline, link, more, run_as_command, running, show, submit
+from tests.e2e.console.steps import button, headline, link, more, run_as_command, running, submit
 
 pytestmark = [
     pytest.mark.foreign,
@@ -223,7 +223,9 @@ def test_a_provider_adds_an_iso_with_a_price_and_makes_a_template(stack, page):
 
     running(stack, "model", image="", isos=["firewall"], owner="umbrella")
     stack.run("instances", "backup", "model", "--name", "installed", "--wait")
-    show(page, "instances/model?tab=backups")
+    page.get_by_role("navigation", name="tabs").get_by_role("link", name="Backups").click()
+    page.get_by_role("row", name="installed").get_by_role("link", name="model").click()
+    expect(page.get_by_role("heading", level=1)).to_contain_text("model")
     expect(button(page, "Make a template…")).to_be_visible()
     assert_accessible(page)
     button(page, "Make a template…").click()

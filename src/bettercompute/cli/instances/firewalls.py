@@ -85,6 +85,7 @@ def show(name: _Name, owner: _Owner = None, api: Api = None, json: Json = False)
             "description": firewall["description"],
             "allow": "\n".join(rules) or _allowed(firewall),
             "outdated": "a restored database has forgotten its last change" if firewall["outdated"] else "",
+            "pending": _pending(firewall),
             "instances": ", ".join(one["name"] for one in firewall["members"]) or "none",
             "created": dated(firewall["created_at"]),
         }
@@ -186,3 +187,10 @@ def _print_changed(firewall: Mapping[str, Any], *, json: bool) -> None:
     for line in () if json else open_ports.summary(firewall["changes"]):
         output.console.print(line, markup=False)
     open_ports.warn(firewall["changes"])
+    if pending := _pending(firewall):
+        output.note(f"{pending}: `better-compute firewalls show {firewall['name']}` shows how many are left")
+
+
+def _pending(firewall: Mapping[str, Any]) -> str:
+    count = firewall.get("pending_count")
+    return f"the last change has yet to reach {output.pluralize(count, 'instance')}" if count else ""

@@ -48,14 +48,16 @@ class Build:
     """The other fields of the request, such as the owner."""
 
 
-def every_image(client: ApiClient) -> list[Image]:
-    """Return all images, backups and ISO files."""
-    try:
-        return list(client.pages("/v1/images", kind="all"))
-    except Refused as refused:
-        if refused.reason != Reason.BAD_REQUEST:
-            raise
-        return list(client.pages("/v1/images"))  # an older API has no ISO files, and refuses the parameter
+def every_image(client: ApiClient, *, backups: bool | None) -> list[Image]:
+    """Return all backups, or all other images with the ISO files, or with None both."""
+    query = {"kind": "all"} | ({} if backups is None else {"backups": str(backups).lower()})
+    while True:
+        try:
+            return [one for one in client.pages("/v1/images", **query) if backups in {None, bool(one.get("backup_of"))}]
+        except Refused as refused:
+            if refused.reason != Reason.BAD_REQUEST or not query:
+                raise
+            query.popitem()  # an older API refuses the newer parameters
 
 
 def has_copy(image: Image) -> bool:

@@ -160,7 +160,7 @@ def add(
     options.check(names)
     client = ApiClient.from_environment(api)
     # A wrong token or a taken name should show before a long download.
-    existing = {image["name"]: image for image in every_image(client)}
+    existing = {image["name"]: image for image in every_image(client, backups=False)}
     added, exit_code = [], 0
     for one in names:
         try:
@@ -312,7 +312,7 @@ def refresh(
 
 
 def _refresh_each(client: ApiClient, names: Sequence[str], *, json: bool) -> int:
-    sourced = {image["name"]: image for image in every_image(client) if image.get("source")}
+    sourced = {image["name"]: image for image in every_image(client, backups=False) if image.get("source")}
     if not (names or sourced):
         output.note("there is nothing to refresh: no image was added from the catalog or with --checksums URL")
     exit_code = 0
@@ -341,6 +341,9 @@ def list_images(
     backup_of: Annotated[
         str | None, typer.Option(metavar="INSTANCE", help="Only this instance's backups. A deleted one needs its id.")
     ] = None,
+    backups: Annotated[
+        bool | None, typer.Option("--backups/--no-backups", help="Only backups, or everything else.")
+    ] = None,
 ) -> None:
     """List images, ISO files, templates and backups.
 
@@ -349,7 +352,12 @@ def list_images(
       better-compute images list --backup-of web-1
     """
     client = ApiClient.from_environment(api)
-    found = every_image(client) if backup_of is None else list(client.pages("/v1/images", backup_of=backup_of))
+    if backup_of is None:
+        found = every_image(client, backups=backups)
+    elif backups is False:
+        raise typer.BadParameter("--backup-of lists only backups: leave out --no-backups")
+    else:
+        found = list(client.pages("/v1/images", backup_of=backup_of))
     if json:
         output.print_json_lines(found)
         return
@@ -364,6 +372,8 @@ def list_images(
         "sha256": "sha256",
     }
     empty = "no images: `better-compute images catalog` lists those that `images add` knows by name"
+    if backups:
+        empty = "no backups: `better-compute instances backup NAME` makes one"
     if backup_of is not None:
         found.sort(key=lambda image: image["created_at"])
         empty = f"no backups: `better-compute instances backup {backup_of}` makes one"
@@ -518,12 +528,14 @@ def remove(
 ) -> None:
     """Remove images, and delete backups and templates from their storage. Their instances are not affected."""
     client = ApiClient.from_environment(api)
-    if should_prompt(yes=yes):
-        found = [
-            one["name"]
-            for one in client.pages("/v1/images")
-            if one["name"] in name and (one.get("backup_of") or one.get("template"))
-        ]
-        if found:
-            confirm(f"This deletes {output.pluralize(len(found), 'backup')} from the store: {', '.join(found)}")
+    if should_prompt(yes=yes) and (found := [one for one in sorted(set(name)) if _is_in_store(client, one)]):
+        confirm(f"This deletes {output.pluralize(len(found), 'backup')} from the store: {', '.join(found)}")
     remove_each(client, "images", name, json=json)
+
+
+def _is_in_store(client: ApiClient, name: str) -> bool:
+    try:
+        image = client.get(path_of("images", name))
+    except Refused:  # an older API only lists them
+        image = next((one for one in client.pages("/v1/images") if one["name"] == name), {})
+    return bool(image.get("backup_of") or image.get("template"))

@@ -319,7 +319,7 @@ def drain(
         print_forecast(answer)
     if wait is not None and not dry_run:
         leaving = {one["instance_id"] for one in answer["instances"]}
-        answer = watch(lambda: client.get(path_of("capacity", node, "drain")), _has_drained, until_s=deadline(wait))
+        answer = _await_drain(client, answer, until_s=deadline(wait))
         for instance_id in sorted(leaving - {one["instance_id"] for one in answer["instances"]}) if not json else ():
             with contextlib.suppress(Refused, Unavailable):  # the outcome of the drain matters more
                 _note_remark(client.get(path_of("instances", instance_id)))
@@ -333,6 +333,22 @@ def drain(
         empty = "disabled, and runs no guest" if leave_stopped else "disabled, and has no instances"
         output.console.print(f"{node}: {'draining' if answer['instances'] else empty}")
         output.note(f"`better-compute capacity enable {node}` ends the drain, and lets it take instances again")
+
+
+def _await_drain(client: ApiClient, begun: Mapping[str, Any], *, until_s: float) -> Any:
+    """Return the forecast at a drain's end, or when the time is up. It is costly, so the polls do without it."""
+    path = path_of("capacity", begun["node_id"], "drain")
+
+    def has_ended() -> bool:
+        with contextlib.suppress(Refused):  # an older API refuses the parameter
+            brief = client.get(path, forecast="false")
+            if brief["moving"] or (brief["draining"] and not all(one["reason"] for one in brief["instances"])):
+                return False
+        return _has_drained(client.get(path))
+
+    if not _has_drained(begun):
+        watch(has_ended, bool, until_s=until_s)
+    return watch(lambda: client.get(path), _has_drained, until_s=until_s)
 
 
 def _has_drained(answer: Mapping[str, Any]) -> bool:

@@ -9,56 +9,66 @@ import { priceButton, templateButton } from "./image_offers.js";
 import { entries } from "./inputs.js";
 import { ownerLink } from "./instances_page.js";
 import { licenceList } from "./licences.js";
-import { missing, pages, quiet, section, table, time, top, withCode } from "./lists.js";
+import { missing, pages, quiet, section, table, tabs, time, top, withCode } from "./lists.js";
 import { shellLine } from "./run_request.js";
 import { size } from "./words.js";
 
 const OPERATOR = { needs: "operator", whole: true };
 
-const FIRST_PAGE = "/v1/images?kind=all&limit=100";
+const FIRST_PAGE = "/v1/images?kind=all&backups=false&limit=100";
 
 /** The names of the catalog that are ticked. @type {Record<string, boolean>} */
 const ticked = {};
 
 export const imagesPage = () => [
   top("Images and backups", offer("Add an image…", OPERATOR, addImageDialog)),
-  pages(
-    FIRST_PAGE,
-    "There is no image yet.",
-    (images) =>
-      table(images, "name", {
-        name: ({ name }) => name,
-        title: ({ title }) => title,
-        kind: (one) =>
-          one.backup_of
-            ? h(
-              "a",
-              { class: "link", href: `/console/instances/${one.backup_of}?tab=backups` },
-              `backup of ${one.backup_of_name}`,
-            )
-            : kindOf(one),
-        ...images.some(({ licences }) => licences.length) && { licences: ({ licences }) => licenceList(licences) },
-        for: ({ owner, backup_of }) => ownerLink(owner) || (backup_of ? "" : "everybody"),
-        disk: ({ disk_bytes }) => disk_bytes && size(disk_bytes),
-        "build added": ({ created_at }) => time(created_at),
-        copy: ({ url, backup_of, template }) => !backup_of && (template || hasCopy(url) ? "in backup storage" : "none"),
-        from: ({ url, source, backup_of, template }) => !backup_of && origin(template ? null : source?.url ?? url),
-        "": (one) =>
-          h(
-            "div",
-            { class: "acts" },
-            templateButton(one),
-            priceButton(one),
-            offer(
-              "Remove…",
-              one.format === "ramdisk" ? { needs: "admin" } : OPERATOR,
-              () => removeDialog(one),
-            ),
-          ),
-      }),
-  ),
+  tabs({ Images: imagesTab, Backups: backupsTab }),
+];
+
+const backupsTab = () =>
+  pages("/v1/images?backups=true&limit=100", "There is no backup yet.", (backups) =>
+    table(backups, "name", {
+      name: ({ name }) => name,
+      title: ({ title }) => title,
+      "backup of": (one) =>
+        h("a", { class: "link", href: `/console/instances/${one.backup_of}?tab=backups` }, one.backup_of_name),
+      ...licenceColumn(backups),
+      for: ({ owner }) => ownerLink(owner),
+      disk: ({ disk_bytes }) => disk_bytes && size(disk_bytes),
+      made: ({ created_at }) => time(created_at),
+      "": acts,
+    }));
+
+const imagesTab = () => [
+  pages(FIRST_PAGE, "There is no image yet.", (images) =>
+    table(images, "name", {
+      name: ({ name }) => name,
+      title: ({ title }) => title,
+      kind: kindOf,
+      ...licenceColumn(images),
+      for: ({ owner }) => ownerLink(owner) || "everybody",
+      disk: ({ disk_bytes }) => disk_bytes && size(disk_bytes),
+      "build added": ({ created_at }) => time(created_at),
+      copy: ({ url, template }) => template || hasCopy(url) ? "in backup storage" : "none",
+      from: ({ url, source, template }) => origin(template ? null : source?.url ?? url),
+      "": acts,
+    })),
   !refusal(OPERATOR) && read(FIRST_PAGE).value?.items.length === 0 && section("Start from the catalog", catalogView()),
 ];
+
+/** @param {any[]} images */
+const licenceColumn = (images) =>
+  images.some(({ licences }) => licences.length) && { licences: (/** @type {any} */ one) => licenceList(one.licences) };
+
+/** @param {any} image */
+const acts = (image) =>
+  h(
+    "div",
+    { class: "acts" },
+    templateButton(image),
+    priceButton(image),
+    offer("Remove…", image.format === "ramdisk" ? { needs: "admin" } : OPERATOR, () => removeDialog(image)),
+  );
 
 /** @param {import("./instance_media.js").Image} image */
 function kindOf({ format, firmware, template, os }) {

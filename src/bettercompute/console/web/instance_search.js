@@ -6,14 +6,14 @@ import { h } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { go, refusal } from "./frame.js";
 import { icon } from "./icons.js";
-import { marked, query, quiet, readAll } from "./lists.js";
+import { marked, query, quiet } from "./lists.js";
 import { Preview } from "./preview.js";
 
 /** @typedef {import("./instance_dialog.js").Detail} Detail */
 
 /** A customer or a node. @typedef {{name: string, kind: string, href: string}} Other */
 
-const FOUND_MAX = 8, OTHERS_MAX = 3, CUSTOMERS_EVERY_MS = 60_000;
+const FOUND_MAX = 8, OTHERS_MAX = 3, CUSTOMERS_MAX = 50;
 
 export const searchButton = () =>
   h(
@@ -23,17 +23,22 @@ export const searchButton = () =>
     "Find a VM",
   );
 
-/** @param {string} search @returns {Promise<{items: Detail[], next?: string}>} */
-const find = async (search) =>
-  search ? await ask(query("/v1/instances", { search, limit: String(FOUND_MAX) })) : { items: [] };
+/** @param {string} search @returns {Promise<{items: Detail[], next?: string, customers?: {name: string}[]}>} */
+async function find(search) {
+  if (!search) return { items: [] };
+  const [instances, customers] = await Promise.all([
+    ask(query("/v1/instances", { search, limit: String(FOUND_MAX) })),
+    refusal({ whole: true }) ? null : ask(query("/v1/customers", { search, limit: String(CUSTOMERS_MAX) })),
+  ]);
+  return { ...instances, customers: customers?.items };
+}
 
 /** @param {Detail} instance */
 const pageOf = ({ instance_id }) => `/console/instances/${instance_id}`;
 
 /** The customers and nodes with this in their names, the closest of each first.
- * @param {string} text @returns {Other[]} */
-function othersNamed(text) {
-  const customers = refusal({ whole: true }) ? [] : readAll("/v1/customers", CUSTOMERS_EVERY_MS).value ?? [];
+ * @param {string} text @param {{name: string}[]} customers @returns {Other[]} */
+function othersNamed(text, customers = []) {
   /** @param {string[]} names */
   const matching = (names) =>
     names.filter((name) => text && name.toLowerCase().includes(text.toLowerCase()))
@@ -59,7 +64,7 @@ export function openSearch() {
     if (!isEntered || !found.current) return;
     isEntered = false;
     const [first] = best(found.current.items, text());
-    const href = first ? pageOf(first) : othersNamed(text())[0]?.href;
+    const href = first ? pageOf(first) : othersNamed(text(), found.current.customers)[0]?.href;
     if (!href) return;
     closeDialog();
     go(href);
@@ -67,7 +72,7 @@ export function openSearch() {
   openDialog("Find a VM", () => {
     found.watch();
     queueMicrotask(enter);
-    const { items = [], next = "" } = found.value ?? {}, others = othersNamed(text());
+    const { items = [], next = "" } = found.value ?? {}, others = othersNamed(text(), found.value?.customers);
     return h(
       "form",
       { role: "search", onsubmit, onkeydown: moveFocus },

@@ -5,14 +5,19 @@ import { choice, field, fields } from "./dialog.js";
 import { h } from "./dom.js";
 import { imageOption, isosOf, readIsos } from "./instance_media.js";
 import { arePricesKnown, licenceNote } from "./licences.js";
-import { missing, quiet, withCode } from "./lists.js";
+import { missing, quiet, readAll, withCode } from "./lists.js";
 
 /** @typedef {Record<string, any>} Values */
 /** @typedef {import("./instance_media.js").Image} Image */
 
 const ZONES = ["UTC", ...Intl.supportedValuesOf("timeZone")];
+const BACKUPS_EVERY_MS = 30_000;
 
-const readDisks = () => read("/v1/images?limit=500");
+const readDisks = () => read("/v1/images?backups=false&limit=500");
+
+/** @param {string} owner @returns {Image[]} */
+const backupsOf = (owner) =>
+  readAll(`/v1/images?backups=true&owner=${encodeURIComponent(owner)}`, BACKUPS_EVERY_MS).value ?? [];
 
 /** The images that an owner's instance may use, and with `installers` the ISO files. It chooses the first if the chosen
  * one is not among them, but never a backup, which has somebody's data.
@@ -26,10 +31,10 @@ export function imageChoice(values, owner, { except = "", installers = false } =
     .filter((image) => (!image.owner || image.owner === owner) && image.name !== except && image.format !== "ramdisk");
   const isos = (installers ? isosOf(owner) : []).map(imageOption);
   const plain = [
-    ...images.filter((image) => !image.backup_of).map(imageOption),
+    ...images.map(imageOption),
     ...isos.map(({ value, text }) => ({ value, text: `ISO: ${text}` })),
   ];
-  const backups = images.filter((image) => image.backup_of).map(({ name }) => ({
+  const backups = backupsOf(owner).filter(({ name }) => name !== except).map(({ name }) => ({
     value: name,
     text: `backup ${name}`,
   }));
@@ -42,12 +47,12 @@ export function imageChoice(values, owner, { except = "", installers = false } =
   return quiet(withCode(`There is no ${except ? "other " : ""}image. Add one under “Images”.`));
 }
 
-/** The image or ISO of a name, once it is known. @param {string} [typed] @returns {Image | undefined} */
+/** The image, backup or ISO of a name, once it is known. @param {string} [typed] @returns {Image | undefined} */
 function imageNamed(typed = "") {
   const name = typed.trim(), disks = readDisks().value;
   if (!name || !disks) return undefined;
   const listed = [...disks.items, ...readIsos().value?.items ?? []].find((image) => image.name === name);
-  return listed ?? (disks.next ? read(`/v1/images/${encodeURIComponent(name)}`).value : undefined);
+  return listed ?? read(`/v1/images/${encodeURIComponent(name)}`).value;
 }
 
 /** @param {Values} values */

@@ -243,11 +243,11 @@ class WorkflowForm {
   }
 
   #imageChoice() {
-    const reading = read("/v1/images?limit=500"), { values } = this;
+    const reading = read("/v1/images?backups=false&limit=500"), { values } = this;
     if (!reading.value) return missing(reading);
     if (reading.value.next) return field("Image", values, "image");
     const names = /** @type {any[]} */ (reading.value.items)
-      .filter(({ owner, backup_of, format }) => !owner && !backup_of && format !== "ramdisk").map(({ name }) => name);
+      .filter(({ owner, format }) => !owner && format !== "ramdisk").map(({ name }) => name);
     if (!names.includes(values.image)) values.image = names[0] ?? "";
     return choice("Image", values, "image", names);
   }

@@ -94,7 +94,7 @@ export function closureNote(host) {
 
 /** @param {string} node_id */
 function drainNote(node_id) {
-  const drain = read(`/v1/capacity/${node_id}/drain`).value;
+  const drain = read(`/v1/capacity/${node_id}/drain?forecast=false`).value;
   if (!drain?.draining) return false;
   const moving = drain.instances.filter((/** @type {any} */ one) => one.moving).map((/** @type {any} */ one) =>
     one.name
@@ -105,7 +105,8 @@ function drainNote(node_id) {
       moving.length ? `; ${listed(moving)} is migrating` : ""
     }`,
     drain.waits_for && quiet("It waits: ", withCode(drain.waits_for)),
-    stuck(drain.instances).slice(0, STUCK_MAX).map(({ name, reason }) => quiet(`${name} stays: `, withCode(reason))),
+    stuck(drain.instances).filter(({ reason }) => reason).slice(0, STUCK_MAX)
+      .map(({ name, reason }) => quiet(`${name} stays: `, withCode(reason))),
   ];
 }
 

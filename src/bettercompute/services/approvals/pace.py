@@ -36,6 +36,11 @@ async def is_binding(queries: Queries, rollout: StoredRollout) -> bool:
     The limits bind before the first signature too, because an approver may be reading them at this moment.
     """
     batch = await approvers.batch(queries, batch_id=rollout.rollout_id) if rollout.held else None
+    return binds(batch)
+
+
+def binds(batch: approvers.ApprovalBatch | None) -> bool:
+    """Return `is_binding` for the rollout of this batch."""
     return batch is not None and (batch.state == approvers.WAITING or bool(batch.signatures))
 
 

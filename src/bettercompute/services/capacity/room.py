@@ -66,12 +66,7 @@ async def place(transaction: Transaction, demand: Demand, *, allocation_id: str)
         Refused: NO_ROOM with the reasons; NOT_FOUND if the demand names a node that does not exist.
     """
     found: Fit | Outcome | None = None
-    # The hosts with most free memory say nothing about where GPUs fit best.
-    if demand.node_id is None and not demand.gpus:
-        node_ids = await capacity.roomiest(
-            transaction, demand.requirements, dedicated=demand.dedicated, page_size=FIRST_HOSTS
-        )
-        first = await capacity.hosts(transaction, node_ids=node_ids, label_keys=demand.label_keys)
+    if first := await shortlist(transaction, demand):
         found = await _lock_best(transaction, first, demand, seed=allocation_id)
     if not isinstance(found, Fit):
         everyone = await _candidates(transaction, demand)
@@ -89,6 +84,14 @@ async def place(transaction: Transaction, demand: Demand, *, allocation_id: str)
         placement=found.share.placement,
         device_ids=tuple(device.device_id for device in found.devices),
     )
+
+
+async def shortlist(queries: Queries, demand: Demand) -> list[Host]:
+    """Return the hosts with most free memory. One of them usually fits, and then the fleet need not be read."""
+    if demand.node_id is not None or demand.gpus:  # free memory says nothing about where GPUs fit best
+        return []
+    node_ids = await capacity.roomiest(queries, demand.requirements, dedicated=demand.dedicated, page_size=FIRST_HOSTS)
+    return await capacity.hosts(queries, node_ids=node_ids, label_keys=demand.label_keys)
 
 
 async def demand_like(queries: Queries, entry: messages.InstanceSpec) -> Demand:

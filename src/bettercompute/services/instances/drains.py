@@ -1,12 +1,12 @@
 """Empty a host: disable it, and move its instances away one after another. See docs/vms/patching-hosts.md.
 
-A drain has no list of its own. Each step looks at what is on the host, so it goes on after any interruption.
+Each step looks at what is on the host, so a drain goes on after any interruption. A step places only the next instance.
+Only if that one cannot move, it plans them all, and later steps skip those that must stay.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -144,14 +144,19 @@ async def forecast(
     One whose move has failed or was cancelled since `since_ms` is not tried again. None is, after a failure that would
     repeat itself.
     """
-    queries = context.database
-    residents = await residents_of(queries, node_id, leaves_stopped=leaves_stopped)
-    latest = await instance_workflows.latest(queries, [one.instance_id for one in residents], workflow_type=moves.TYPE)
-    halt = _why_halted(node_id, latest.values(), since_ms=since_ms)
-    found = [_by_last_move(one, latest.get(one.instance_id), since_ms=since_ms) for one in residents]
-    found = [one if one.is_moving else replace(one, reason=one.reason or halt) for one in found]
+    found = await _remaining(context.database, node_id, since_ms=since_ms, leaves_stopped=leaves_stopped)
     destination = Destination(selector=_requirements(selector), scope=tuple(scope), new_ports=new_ports)
     return await foresee(context, found, destination, live=live)
+
+
+async def progress(queries: Queries, node_id: str, drain: Drain | None) -> list[Leaving]:
+    """Return what `forecast` does, as far as the drain has found out. Only one that is moving has its new host."""
+    if drain is None:
+        return await _remaining(queries, node_id, since_ms=None, leaves_stopped=False)
+    return [
+        one if one.is_moving or one.reason else replace(one, reason=drain.skipped.get(one.instance.instance_id, ""))
+        for one in await _remaining(queries, node_id, since_ms=drain.since_ms, leaves_stopped=drain.leaves_stopped)
+    ]
 
 
 async def foresee(
@@ -218,23 +223,19 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
         return False
     if not all(host.is_reported for host in await capacity.hosts(database, node_ids=[node_id])):
         return False  # as after a restore. A move would stop its guest, and then wait for that report
-    left = await forecast(
-        context,
-        node_id,
-        selector=drain.selector,
-        since_ms=drain.since_ms,
-        live=drain.live,
-        leaves_stopped=drain.leaves_stopped,
-        new_ports=drain.new_ports,
-    )
+    left = await _remaining(database, node_id, since_ms=drain.since_ms, leaves_stopped=drain.leaves_stopped)
     if any(leaving.is_restarting for leaving in left):
         return False
-    for leaving in left:
-        if leaving.node_id is not None:
-            # It is being backed up, say, or another has taken the room.
-            with contextlib.suppress(Refused):
-                await database.retrying(partial(_move, context, instance=leaving.instance, drain=drain))
-                return True
+    first = next((one for one in left if not one.reason and one.instance.instance_id not in drain.skipped), None)
+    if first is not None and await _try_move(context, first.instance, drain):
+        return True
+    left = await foresee(context, left, _destination(drain), live=drain.live)
+    drain = replace(drain, skipped={one.instance.instance_id: one.reason for one in left if one.node_id is None})
+    for instance in (one.instance for one in left if one.node_id is not None):
+        if await _try_move(context, instance, drain):
+            return True
+        # It is being backed up, say, or another has taken the room.
+        drain = replace(drain, skipped={**drain.skipped, instance.instance_id: ""})
     is_stuck = left and not any(one.node_id for one in left)
     await drains.postpone(
         database,
@@ -246,8 +247,28 @@ async def take_step(context: ServiceContext, node_id: str) -> bool:
     return False
 
 
+async def _remaining(queries: Queries, node_id: str, *, since_ms: int | None, leaves_stopped: bool) -> list[Leaving]:
+    residents = await residents_of(queries, node_id, leaves_stopped=leaves_stopped)
+    latest = await instance_workflows.latest(queries, [one.instance_id for one in residents], workflow_type=moves.TYPE)
+    halt = _why_halted(node_id, latest.values(), since_ms=since_ms)
+    found = [_by_last_move(one, latest.get(one.instance_id), since_ms=since_ms) for one in residents]
+    return [one if one.is_moving else replace(one, reason=one.reason or halt) for one in found]
+
+
+def _destination(drain: Drain) -> Destination:
+    return Destination(selector=_requirements(drain.selector), new_ports=drain.new_ports)
+
+
+async def _try_move(context: ServiceContext, instance: Instance, drain: Drain) -> bool:
+    try:
+        await context.database.retrying(partial(_move, context, instance=instance, drain=drain))
+    except Refused:
+        return False
+    return True
+
+
 async def _move(context: ServiceContext, transaction: Transaction, *, instance: Instance, drain: Drain) -> None:
-    destination = Destination(selector=_requirements(drain.selector), new_ports=drain.new_ports)
+    destination = _destination(drain)
     if drain.live is None:
         await live_moves.begin_either(context, transaction, instance, destination, asked_by=drain.asked_by)
     else:

@@ -9,19 +9,19 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from bettercompute.capacity import changes, firewalls, handover, inbound, sections
+from bettercompute.capacity import changes, firewalls, handover, inbound
 from bettercompute.capacity.changes import Settings
 from bettercompute.capacity.firewalls import Firewall
 from bettercompute.capacity.inbound import InboundChange
 from bettercompute.capacity.states import State
 from bettercompute.errors import Refused
 from bettercompute.protocol import messages
-from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
+from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners
 from bettercompute.services.instances import editing, guards
 from bettercompute.services.instances.editing import Asker
-from bettercompute.store import capacity, instance_workflows, instances
 from bettercompute.store import firewalls as stored
+from bettercompute.store import instance_workflows, instances
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.text.quoting import shown
@@ -104,30 +104,16 @@ async def read(queries: Queries, firewall_id: str, *, owner: str) -> list[Instan
     return sorted(members, key=lambda one: one.entry.name)
 
 
-async def lock(transaction: Transaction, firewall_id: str, *, owner: str) -> list[Instance]:
-    """Lock the hosts of a firewall's members, and return the members as they are under those locks."""
-    node_ids = {one.node_id for one in await read(transaction, firewall_id, owner=owner)}
-    await capacity.lock(transaction, node_ids=sorted(node_ids))
-    members = await read(transaction, firewall_id, owner=owner)
-    if moved := next((one for one in members if one.node_id not in node_ids), None):
-        raise conflict(Code.CHANGED_MEANWHILE, f"instance {moved.entry.name} has just been migrated", "try again")
-    return members
-
-
-def edits_for(members: Sequence[Instance], firewall: Firewall, *, now_ms: int) -> list[Edit]:
-    """Return the next specs of the members that lack this version. Refuses if one cannot take it."""
-    edits, copy = [], firewall.copy
-    for held in members:
-        if firewalls.copy_in(held.entry, firewall.firewall_id) != copy:
-            # As after any change, a guest that has turned itself off counts as stopped.
-            state = messages.INSTANCE_STATE_STOPPED if held.state is State.OFF else held.entry.state
-            entry = handover.later(held.entry, now_ms=now_ms, state=state)
-            firewalls.follow(entry, firewall)
-            if entry.HasField("move"):
-                _check_may_abort_migration(held, firewall)
-                entry.move.cancelled = True  # the new host has the old rules, so it must not get the guest
-            edits.append(Edit(held, entry))
-    return edits
+def following(held: Instance, firewall: Firewall, others: Sequence[Firewall], *, now_ms: int) -> messages.InstanceSpec:
+    """Return a member's spec with this version, and with those of `others` that are newer than its own, or refuse."""
+    # As after any change, a guest that has turned itself off counts as stopped.
+    state = messages.INSTANCE_STATE_STOPPED if held.state is State.OFF else held.entry.state
+    entry = handover.later(held.entry, now_ms=now_ms, state=state)
+    firewalls.follow(entry, firewall, *(one for one in others if firewalls.is_behind(entry, one)))
+    if entry.HasField("move"):
+        _check_may_abort_migration(held, firewall)
+        entry.move.cancelled = True  # the new host has the old rules, so it must not get the guest
+    return entry
 
 
 async def write(asker: Asker, transaction: Transaction, edits: Sequence[Edit], *, firewall: Firewall) -> None:
@@ -142,9 +128,6 @@ async def write(asker: Asker, transaction: Transaction, edits: Sequence[Edit], *
         if changed := await editing.write(asker, transaction, entry, before=held):
             details = {"firewall": firewall.name, **changed}
             await editing.record(asker, transaction, entry, node_id=held.node_id, verb="firewall", details=details)
-    grown = {held.node_id: entry for held, entry in edits if entry.ByteSize() > held.entry.ByteSize()}
-    for node_id, entry in grown.items():
-        await _check_fits(transaction, entry, node_id=node_id)
 
 
 def not_found(name: str, *, owner: str | None) -> Refused:
@@ -171,13 +154,3 @@ def _check_may_abort_migration(held: Instance, firewall: Firewall) -> None:
         problem = f"instance {held.entry.name} has firewall {firewall.name}, and is being migrated live"
         fix = f"wait, or run `better-compute instances move {held.entry.name} --cancel`"
         raise conflict(Code.INSTANCE_BUSY, problem, fix, customer_fix="try again in a few minutes")
-
-
-async def _check_fits(queries: Queries, entry: messages.InstanceSpec, *, node_id: str) -> None:
-    if await instances.weight_of_host(queries, node_id) > sections.HOST_BYTES_MAX - guards.KEPT_FOR_ACCESS_BYTES:
-        raise conflict(
-            Code.LIMIT_REACHED,
-            f"the spec of node {node_id}, which has instance {entry.name}, holds no more rules",
-            "use fewer rules, or migrate some of its instances",
-            for_customer=f"instance {entry.name} can get no more rules: use fewer, or {ASK_PROVIDER}",
-        )

@@ -6,15 +6,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from bettercompute.capacity import entries, firewalls, inbound, labels
+from bettercompute.capacity import entries, firewalls, labels
 from bettercompute.capacity.firewalls import Change, Firewall
 from bettercompute.capacity.inbound import InboundChange
 from bettercompute.errors import Refused
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners
-from bettercompute.services.instances import firewall_members
+from bettercompute.services.instances import firewall_members, firewall_updates
 from bettercompute.services.instances.editing import Asker
-from bettercompute.services.instances.firewall_members import Edit
 from bettercompute.store import firewalls as stored
 from bettercompute.store import recovery
 from bettercompute.store.database import Queries, Transaction
@@ -73,22 +72,22 @@ async def add(asker: Asker, transaction: Transaction, wanted: Change, *, owner: 
 async def change(
     asker: Asker, transaction: Transaction, firewall: Firewall, asked: Change, *, dry_run: bool = False
 ) -> Changed:
-    """Change a firewall and all its members, or nothing. A dry run locks no host, and writes nothing."""
+    """Change a firewall, unless a member cannot follow. A dry run locks no host, and writes nothing."""
     before, now_ms = await _hold(asker, transaction, firewall)
     after = firewalls.changed(before, asked, now_ms=now_ms)
     await _check_name_is_free(transaction, after)
-    get_members = firewall_members.read if dry_run else firewall_members.lock
-    members = await get_members(transaction, before.firewall_id, owner=before.owner)
+    members = await firewall_members.read(transaction, before.firewall_id, owner=before.owner)
     if _newest_ms(members, before.firewall_id) > before.changed_at_ms:
         raise firewall_members.outdated(before)
-    edits = firewall_members.edits_for(members, after, now_ms=now_ms)
-    if edits or after.copy != before.copy:
+    members = [one for one in members if firewalls.lacks(one.entry, after)]
+    changes = await firewall_updates.check(transaction, after, members)
+    if members or after.copy != before.copy:
         await _check_hosts_have_reported(transaction)
-    if not dry_run and (edits or after != before or after.copy != before.copy):
+    if not dry_run and (members or after != before or after.copy != before.copy):
         await stored.put(transaction, after)
-        await firewall_members.write(asker, transaction, edits, firewall=after)
-        await _record(asker, transaction, after, "set", before=_values(before), members=len(edits))
-    return Changed(after, _inbound_changes(edits))
+        await firewall_updates.begin(asker, transaction, after, members)
+        await _record(asker, transaction, after, "set", before=_values(before), members=len(members))
+    return Changed(after, changes)
 
 
 async def remove(asker: Asker, transaction: Transaction, firewall: Firewall) -> None:
@@ -116,7 +115,7 @@ async def recover(
     owner = await _owner_of(transaction, firewall_id, asked=owner)
     now_ms = await firewall_members.hold(transaction, owner)
     known = next(iter(await stored.named(transaction, firewall_id, owner=None)), None)
-    members = await firewall_members.lock(transaction, firewall_id, owner=owner)
+    members = await firewall_members.read(transaction, firewall_id, owner=owner)
     if not members or (known is not None and known.owner != owner):
         raise firewall_members.not_found(firewall_id, owner=owner)
     await _check_hosts_have_reported(transaction)
@@ -127,11 +126,11 @@ async def recover(
     # The version is never a host's, which could be the highest that there is.
     after = firewalls.newer(firewalls.changed(before, wanted, now_ms=now_ms), now_ms=now_ms)
     await _check_name_is_free(transaction, after)
-    edits = firewall_members.edits_for(members, after, now_ms=now_ms)
+    changes = await firewall_updates.check(transaction, after, members)
     await stored.put(transaction, after)
-    await firewall_members.write(asker, transaction, edits, firewall=after)
-    await _record(asker, transaction, after, "recover", before=known and _values(known), members=len(edits))
-    return Changed(after, _inbound_changes(edits))
+    await firewall_updates.begin(asker, transaction, after, members)
+    await _record(asker, transaction, after, "recover", before=known and _values(known), members=len(members))
+    return Changed(after, changes)
 
 
 async def _hold(asker: Asker, transaction: Transaction, firewall: Firewall) -> tuple[Firewall, int]:
@@ -183,15 +182,6 @@ def _forgotten(firewall_id: str) -> Refused:
 
 def _newest_ms(members: Sequence[Instance], firewall_id: str) -> int:
     return max((firewalls.memberships(one.entry)[firewall_id] for one in members), default=0)
-
-
-def _inbound_changes(edits: Sequence[Edit]) -> list[InboundChange]:
-    changes = (inbound.change_of(held.entry, entry) for held, entry in edits)
-    return [
-        one
-        for one in changes
-        if set(one.before.open) != set(one.after.open) or one.before.published != one.after.published
-    ]
 
 
 def _values(firewall: Firewall) -> Mapping[str, Any]:

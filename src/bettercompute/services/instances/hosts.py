@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from bettercompute import telemetry
-from bettercompute.capacity import pool_disks, sections
+from bettercompute.capacity import pool_disks, sections, unchanged
 from bettercompute.capacity.sections import Held, Learned, Reading
 from bettercompute.capacity.states import State, state_of
 from bettercompute.delivery.desired_state import overtaken_by
@@ -86,7 +86,7 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
         return
     booked = await bookings.take(context, transaction, node_id, statement=host.statement, now_ms=host.now_ms)
     if (lost := await losses.take(context, transaction, node_id)) is None:
-        taken = await _take_report(context, transaction, node_id, host, knows_bookings=booked.complete)
+        taken = await _take_news(context, transaction, node_id, host, knows_bookings=booked.complete)
     else:
         taken = _Taken(live=lost)
     live, awaited = taken.live, await forgotten_moves.take_up(context, transaction, node_id, taken.live)
@@ -123,8 +123,33 @@ async def report_failure(queries: Queries, node_id: str, error: str) -> None:
     await _set_condition(queries, node_id, reason="controller-failed", message=error)
 
 
-async def _take_report(
+async def _take_news(
     context: ServiceContext, transaction: Transaction, node_id: str, host: Host, *, knows_bookings: bool
+) -> _Taken:
+    """Take a report, without the instances about which it repeats the last one."""
+    skipped: Sequence[messages.InstanceSpec] = ()
+    digests = b""
+    if host.statement is not None and host.statement.instances and host.unreported_after_ms is None:
+        steady = await instances.steady_on_host(transaction, node_id)
+        skipped, news, digests = unchanged.compare(host.statement, steady, taken=host.taken_digests)
+        host = replace(host, statement=news)
+    skipped_ids = [entry.allocation_id for entry in skipped]
+    taken = await _take_report(context, transaction, node_id, host, skipped_ids, knows_bookings=knows_bookings)
+    if taken.refused or not taken.complete:
+        digests = b""
+    if digests != host.taken_digests:
+        await instances.set_taken_digests(transaction, node_id, digests)
+    return replace(taken, live=[*skipped, *taken.live])
+
+
+async def _take_report(
+    context: ServiceContext,
+    transaction: Transaction,
+    node_id: str,
+    host: Host,
+    skipped_ids: Sequence[str],
+    *,
+    knows_bookings: bool,
 ) -> _Taken:
     body, refused = host.statement, []
     is_usable = body is not None and body.HasField("room")
@@ -136,7 +161,8 @@ async def _take_report(
     statuses = body.instances if body is not None and is_usable and body.room.runtimes else ()
     if any(status.HasField("spec") for status in statuses):
         await instances.lock_adoptions(transaction)
-    before = {one.instance_id: one for one in await instances.of_host(transaction, node_id, statuses=statuses)}
+    found = await instances.of_host(transaction, node_id, statuses=statuses, except_allocations=skipped_ids)
+    before = {one.instance_id: one for one in found}
     for key in [key for key, one in before.items() if one.awaits_host]:
         before[key] = await rows.hold_hostless(transaction, key) or before[key]
     before |= await losses.take_back(transaction, [one for one in before.values() if one.node_id == node_id])

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 
-from bettercompute.capacity import handover, sections
+from bettercompute.capacity import handover, placement, sections
 from bettercompute.capacity.attachments import KeptBy
 from bettercompute.capacity.placement import Demand, Destination
 from bettercompute.errors import Refused
@@ -59,7 +60,12 @@ async def demand(
 
 async def choose(queries: Queries, entry: messages.InstanceSpec, needed: Demand) -> str:
     """Return the best host that can take an instance from another, or refuse. It locks nothing."""
-    outcome = await room.preview(queries, needed)
+    with contextlib.suppress(Refused):
+        return await _best_of(queries, entry, placement.choose(await room.shortlist(queries, needed), needed))
+    return await _best_of(queries, entry, await room.preview(queries, needed))
+
+
+async def _best_of(queries: Queries, entry: messages.InstanceSpec, outcome: placement.Outcome) -> str:
     refusal = outcome.refusal()
     for fit in outcome.fits:
         if (entry.made or entry.image.authorization_ref) and await is_old(queries, fit.node_id):

@@ -46,7 +46,7 @@ VALUES (:batch_id, :kind, :scope_root, :scope_size, at_ms(:not_after_ms::bigint)
 SELECT batch_id, kind, scope_root, scope_size, to_ms(not_after) AS not_after_ms, trust_domain, state, asked_by,
        to_ms(asked_at) AS asked_at_ms, signatures, to_ms(decided_at) AS decided_at_ms, decided_by, why,
        stepwise, to_ms(compute_now()) AS now_ms
-  FROM approval_batches WHERE batch_id = :batch_id;
+  FROM approval_batches WHERE batch_id = ANY (:batch_ids::text[]);
 
 -- name: approvers.lock_batch
 -- other: serializes the approvals of one batch

@@ -8,6 +8,11 @@ SELECT pg_advisory_xact_lock(hashtextextended('catalog', 1));
 -- other: read
 SELECT name, version, terms::text AS terms FROM plans WHERE on_sale OR :with_former::boolean ORDER BY name, version;
 
+-- name: catalog.plan_versions
+-- other: read
+SELECT name, version, terms::text AS terms FROM plans
+ WHERE (name, version) IN (SELECT * FROM unnest(:names::text[], :versions::integer[]));
+
 -- name: catalog.plan
 -- other: read; without a version, the one that is on sale
 SELECT name, version, terms::text AS terms FROM plans

@@ -22,6 +22,7 @@ SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettl
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
        booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms
   FROM customers WHERE name > :after AND name >= :prefix AND starts_with(name, :prefix) AND state <> 'removed'
+   AND strpos(lower(name), lower(:search::text COLLATE "C")) > 0
  ORDER BY name LIMIT :page_size;
 
 -- name: customers.set_terms
@@ -71,31 +72,36 @@ SELECT i.instance_id,
 
 -- name: customers.not_off
 -- other: read; the guests of which no host has signed that they are off
-SELECT name FROM instances
- WHERE owner = :name AND state <> 'deleted' AND part_of IS NULL AND state NOT IN ('stopped', 'off', 'lost', 'importing')
- ORDER BY name LIMIT :page_size;
+SELECT c.customer, its.* FROM unnest(:names::text[]) AS c (customer) CROSS JOIN LATERAL (
+  SELECT name FROM instances
+   WHERE owner = c.customer AND state <> 'deleted' AND part_of IS NULL AND state NOT IN ('stopped', 'off', 'lost', 'importing')
+   ORDER BY name LIMIT :page_size) its;
 
 -- name: customers.held_by_instances
 -- other: read under the row's lock; with the volumes that outlive instances, which no instance counts
-SELECT sum(held_instances) AS instances, sum(held_vcpus) AS vcpus, sum(held_memory_bytes) AS memory_bytes,
-       sum(held_addresses) AS addresses, sum(held_gpus) AS gpus, sum(held_snapshots) AS snapshots,
-       coalesce(sum(held_disk_bytes), 0) + (SELECT coalesce(sum(size_bytes), 0) FROM pool_disks
-                                             WHERE owner = :name AND volume_name <> '' AND NOT deleted) AS disk_bytes
-  FROM instances WHERE owner = :name AND state <> 'deleted' AND part_of IS NULL;
+SELECT c.customer, its.* FROM unnest(:names::text[]) AS c (customer) CROSS JOIN LATERAL (
+  SELECT sum(held_instances) AS instances, sum(held_vcpus) AS vcpus, sum(held_memory_bytes) AS memory_bytes,
+         sum(held_addresses) AS addresses, sum(held_gpus) AS gpus, sum(held_snapshots) AS snapshots,
+         coalesce(sum(held_disk_bytes), 0) + (SELECT coalesce(sum(size_bytes), 0) FROM pool_disks
+                                               WHERE owner = c.customer AND volume_name <> '' AND NOT deleted) AS disk_bytes
+    FROM instances WHERE owner = c.customer AND state <> 'deleted' AND part_of IS NULL) its;
 
 -- name: customers.booked_gpus
 -- other: read under the row's lock; a repair's old node counts no more
-SELECT count(*) AS gpus
-  FROM bookings b JOIN allocations a USING (booking_id) JOIN allocation_devices d USING (allocation_id)
- WHERE b.owner = :name AND b.state <> 'ended' AND a.state <> 'ended' AND a.replaced_by IS NULL;
+SELECT c.customer, its.* FROM unnest(:names::text[]) AS c (customer) CROSS JOIN LATERAL (
+  SELECT count(*) AS gpus
+    FROM bookings b JOIN allocations a USING (booking_id) JOIN allocation_devices d USING (allocation_id)
+   WHERE b.owner = c.customer AND b.state <> 'ended' AND a.state <> 'ended' AND a.replaced_by IS NULL) its;
 
 -- name: customers.backups
 -- other: read under the row's lock; those that were asked for singly, also if they are still running
-SELECT (SELECT count(*) FROM images
-         WHERE owner = :name AND owner <> '' AND backup_of IS NOT NULL AND NOT starts_with(created_by, 'backup-plan/'))
+SELECT c.customer,
+       (SELECT count(*) FROM images
+         WHERE owner = c.customer AND owner <> '' AND backup_of IS NOT NULL AND NOT starts_with(created_by, 'backup-plan/'))
      + (SELECT count(*) FROM instances i JOIN workflows w ON w.subject = 'instance/' || i.instance_id
-         WHERE i.owner = :name AND i.state <> 'deleted' AND i.part_of IS NULL
-           AND w.rollout_id IS NULL AND w.ended_at IS NULL AND w.type = 'backup' AND NOT w.data ? 'plan') AS backups;
+         WHERE i.owner = c.customer AND i.state <> 'deleted' AND i.part_of IS NULL
+           AND w.rollout_id IS NULL AND w.ended_at IS NULL AND w.type = 'backup' AND NOT w.data ? 'plan') AS backups
+  FROM unnest(:names::text[]) AS c (customer);
 
 -- name: customers.finished_backups
 -- other: read under the row's lock; those of customers.backups that have ended
@@ -104,21 +110,25 @@ SELECT count(*) AS backups FROM images
 
 -- name: customers.networking
 -- other: read under the row's lock; an address or a port counts until no host has it any more
-SELECT (SELECT count(*) FROM private_networks WHERE owner = :name) AS networks,
-       (SELECT count(*) FROM floating_addresses WHERE owner = :name) AS floating,
-       (SELECT count(*) FROM floating_addresses WHERE owner = :name AND family(prefix) = 4) AS addresses,
-       (SELECT count(*) FROM address_uses WHERE owner = :name AND until IS NULL AND port > 0) AS ports;
+SELECT c.customer,
+       (SELECT count(*) FROM private_networks WHERE owner = c.customer) AS networks,
+       (SELECT count(*) FROM floating_addresses WHERE owner = c.customer) AS floating,
+       (SELECT count(*) FROM floating_addresses WHERE owner = c.customer AND family(prefix) = 4) AS addresses,
+       (SELECT count(*) FROM address_uses WHERE owner = c.customer AND until IS NULL AND port > 0) AS ports
+  FROM unnest(:names::text[]) AS c (customer);
 
 -- name: customers.belongings
 -- other: read
-SELECT (SELECT count(*) FROM instances WHERE owner = :name AND state <> 'deleted' AND part_of IS NULL) AS instances,
-       (SELECT count(*) FROM bookings WHERE owner = :name AND state <> 'ended') AS bookings,
-       (SELECT count(*) FROM images WHERE owner = :name AND owner <> '' AND backup_of IS NOT NULL) AS backups,
-       (SELECT count(*) FROM images WHERE owner = :name AND owner <> '' AND backup_of IS NULL) AS images,
-       (SELECT count(*) FROM machines WHERE tenant = :name AND tenant <> '') AS machines,
-       (SELECT count(*) FROM private_networks WHERE owner = :name) AS networks,
-       (SELECT count(*) FROM floating_addresses WHERE owner = :name) AS addresses,
-       (SELECT count(*) FROM pool_disks WHERE owner = :name AND volume_name <> '' AND NOT deleted) AS volumes;
+SELECT c.customer,
+       (SELECT count(*) FROM instances WHERE owner = c.customer AND state <> 'deleted' AND part_of IS NULL) AS instances,
+       (SELECT count(*) FROM bookings WHERE owner = c.customer AND state <> 'ended') AS bookings,
+       (SELECT count(*) FROM images WHERE owner = c.customer AND owner <> '' AND backup_of IS NOT NULL) AS backups,
+       (SELECT count(*) FROM images WHERE owner = c.customer AND owner <> '' AND backup_of IS NULL) AS images,
+       (SELECT count(*) FROM machines WHERE tenant = c.customer AND tenant <> '') AS machines,
+       (SELECT count(*) FROM private_networks WHERE owner = c.customer) AS networks,
+       (SELECT count(*) FROM floating_addresses WHERE owner = c.customer) AS addresses,
+       (SELECT count(*) FROM pool_disks WHERE owner = c.customer AND volume_name <> '' AND NOT deleted) AS volumes
+  FROM unnest(:names::text[]) AS c (customer);
 
 -- name: customers.was_counted
 -- other: read; whether the ledger has anything of an owner or may get it, or a deleted instance is still listed

@@ -29,13 +29,28 @@ SELECT name FROM images WHERE name = :name FOR KEY SHARE;
 
 -- name: images.list_page
 -- other: read; with an owner, that owner's images and those of nobody, except backups and the ramdisk
+-- Each part has its own index: the images, one owner's backups, and everybody's backups.
 SELECT name, owner, url, sha256, format, firmware, disk_bytes, created_by, to_ms(created_at) AS created_at_ms,
        backup_of, size_bytes, volumes, mdadm, origin_sha256, title, default_user, x86_level, source_url, checksums_url,
        catalog, published_hash, rejected_hash, previous::text, to_ms(coalesce(checked_at, created_at)) AS checked_at_ms,
        os, licences, cloud_init, labels::text, origin_name
   FROM images
- WHERE name > :after AND (:isos::boolean IS NULL OR (format = 'iso') = :isos)
-   AND (:owner::text IS NULL OR CASE WHEN owner = '' THEN backup_of IS NULL AND format <> 'ramdisk' ELSE owner = :owner END)
+ WHERE name = ANY (ARRAY (
+   (SELECT name FROM images
+     WHERE :backups::boolean IS NOT TRUE AND backup_of IS NULL AND name > :after
+       AND (:isos::boolean IS NULL OR (format = 'iso') = :isos) AND (:owned_by::text IS NULL OR owner = :owned_by)
+       AND (:owner::text IS NULL OR CASE WHEN owner = '' THEN format <> 'ramdisk' ELSE owner = :owner END)
+     ORDER BY name LIMIT :page_size)
+   UNION ALL
+   (SELECT name FROM images
+     WHERE :backups IS NOT FALSE AND :isos IS NOT TRUE AND backup_of IS NOT NULL AND name > :after
+       AND owner = coalesce(:owned_by, :owner) AND (:owner IS NULL OR :owner <> '' AND :owner = coalesce(:owned_by, :owner))
+     ORDER BY name LIMIT :page_size)
+   UNION ALL
+   (SELECT name FROM images
+     WHERE :backups IS NOT FALSE AND :isos IS NOT TRUE AND backup_of IS NOT NULL AND name > :after
+       AND coalesce(:owned_by, :owner) IS NULL
+     ORDER BY name LIMIT :page_size)))
  ORDER BY name LIMIT :page_size;
 
 -- name: images.backups

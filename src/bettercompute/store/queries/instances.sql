@@ -75,7 +75,7 @@ SELECT pg_advisory_xact_lock(hashtextextended(:owner::text || '/' || :name::text
 -- name: instances.of_host
 -- other: read under the host's lock; its instances, and those whose ids its report names
 SELECT i.instance_id FROM allocations a JOIN instances i USING (allocation_id)
- WHERE a.node_id = :node_id AND a.state <> 'ended'
+ WHERE a.node_id = :node_id AND a.state <> 'ended' AND a.allocation_id NOT IN (SELECT unnest(:except_allocations::text[]))
 UNION
 SELECT i.instance_id FROM allocations a JOIN instances i USING (allocation_id) WHERE a.node_id = :node_id AND a.given_up
    AND i.reason <> 'host-unknown'
@@ -84,15 +84,25 @@ SELECT instance_id FROM instances WHERE instance_id = ANY (:instance_ids::text[]
 UNION
 SELECT instance_id FROM instances WHERE allocation_id = ANY (:allocation_ids::text[]);
 
+-- name: instances.steady_on_host
+-- other: read under the host's lock
+SELECT i.entry, i.reported FROM allocations a JOIN instances i USING (allocation_id)
+ WHERE a.node_id = :node_id AND a.state <> 'ended' AND i.state IN ('running', 'stopped', 'off') AND i.part_of IS NULL;
+
+-- name: instances.set_taken_digests
+-- other: under the host's lock
+UPDATE capacity SET taken_digests = :digests WHERE node_id = :node_id;
+
 -- name: instances.has_allocation
 -- other: read
 SELECT instance_id FROM instances WHERE allocation_id = :allocation_id;
 
 -- name: instances.weight
 -- other: read under the host's lock
-SELECT count(*) AS count, coalesce(sum(octet_length(i.entry)), 0) AS entries_bytes
-  FROM allocations a JOIN instances i USING (allocation_id)
- WHERE a.node_id = :node_id AND a.state <> 'ended';
+SELECT h.node_id, its.* FROM unnest(:node_ids::text[]) AS h (node_id) CROSS JOIN LATERAL (
+  SELECT count(*) AS count, coalesce(sum(octet_length(i.entry)), 0) AS entries_bytes
+    FROM allocations a JOIN instances i USING (allocation_id)
+   WHERE a.node_id = h.node_id AND a.state <> 'ended') its;
 
 -- name: instances.count_addresses
 -- other: read under the host's lock
@@ -165,7 +175,7 @@ SELECT pg_advisory_xact_lock(hashtextextended('imports', 1)) AS locked;
 -- name: instances.host
 -- other: read under the host's lock
 SELECT c.enabled, c.cpu_model, t.attested_body, to_ms(compute_now()) AS now_ms,
-       coalesce(to_ms(c.reported_at), 0) AS reported_at_ms, c.unreported_after_ms,
+       coalesce(to_ms(c.reported_at), 0) AS reported_at_ms, c.unreported_after_ms, c.taken_digests,
        (SELECT d.reason || ': ' || d.message FROM node_conditions d
          WHERE d.node_id = :node_id AND d.type = :condition AND d.status = 'true') AS problem
   FROM capacity c

@@ -13,7 +13,7 @@ SELECT name, ranges, nat, public_ipv6, selector, nameservers, reverse_dns, old_g
 -- name: networks.get
 -- other: read
 SELECT name, ranges, nat, public_ipv6, selector, nameservers, reverse_dns, old_gateways, reserved FROM networks
- WHERE name = :name;
+ WHERE name = ANY (:names::text[]);
 
 -- name: networks.page
 -- other: read

@@ -310,6 +310,11 @@ SELECT w.subject, w.canary, w.state, w.reason, w.message, w.command_id, w.tries,
    AND (:state::text IS NULL OR w.state = :state)
  ORDER BY w.subject LIMIT (SELECT :page_size::bigint);
 
+-- name: rollouts.within
+-- other: read
+SELECT r.rollout_id FROM unnest(:rollout_ids::text[]) AS r (rollout_id)
+ WHERE NOT (SELECT bool_or({outside_scope w.subject}) FROM workflows w WHERE w.rollout_id = r.rollout_id);
+
 -- name: rollouts.subjects
 -- other: read; all nodes of a rollout, as one array, which the driver decodes far faster than rows
 SELECT ARRAY (SELECT subject FROM workflows WHERE rollout_id = :rollout_id ORDER BY subject) AS subjects;

@@ -13,8 +13,8 @@ import { deleteDialog } from "./server_backups.js";
 const EVERY_MS = 15_000;
 
 export const backupsTab = () =>
-  loaded(readAll("/v1/images", EVERY_MS), (/** @type {Backup[]} */ images) => {
-    const byServer = [...Map.groupBy(images.filter((one) => one.backup_of), (one) => one.backup_of).values()];
+  loaded(readAll("/v1/images?backups=true", EVERY_MS), (/** @type {Backup[]} */ backups) => {
+    const byServer = [...Map.groupBy(backups, (one) => one.backup_of).values()];
     if (!byServer.length) return panel("", {}, emptyState("backup", "No backups", "Each server has a tab for them."));
     return panel(
       "Backups",

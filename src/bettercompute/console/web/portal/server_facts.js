@@ -33,8 +33,10 @@ const LEFT_TO_PROVIDER = "Your provider does this for you.";
 
 export const readPlans = () => readAll("/v1/plans", RARELY_MS);
 
-/** The account's operating systems, ISO files and backups. */
-export const readImages = () => readAll("/v1/images?kind=all", RARELY_MS);
+/** The account's operating systems and ISO files. */
+export const readImages = () => readAll("/v1/images?kind=all&backups=false", RARELY_MS);
+
+export const readImagesAndBackups = () => readAll("/v1/images?kind=all", RARELY_MS);
 
 /** It may have been removed since a server was made from it. @param {string} name @returns {Image | undefined} */
 export const imageNamed = (name) => readImages().value?.find((image) => image.name === name);

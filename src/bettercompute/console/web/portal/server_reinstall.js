@@ -11,7 +11,7 @@ import { size } from "../words.js";
 import { chargeDialog, quotePath } from "./charges.js";
 import { loaded, panel, tiles } from "./parts.js";
 import { passwordFields } from "./password_fields.js";
-import { action, hindrance, nameOf, readImages, whyNot } from "./server_facts.js";
+import { action, hindrance, nameOf, readImagesAndBackups, whyNot } from "./server_facts.js";
 import { addKeyDialog, readKeys } from "./ssh_keys.js";
 import { titleOf } from "./systems.js";
 
@@ -30,7 +30,7 @@ export function reinstallTab(server) {
   return panel(
     "Reinstall",
     { lead: "This erases the server's disk and installs a fresh system. It keeps its IP addresses and volumes." },
-    whyNot(why) || loaded(readImages(), (images) => form(server, images)),
+    whyNot(why) || loaded(readImagesAndBackups(), (images) => form(server, images)),
   );
 }
 

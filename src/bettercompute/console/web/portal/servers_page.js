@@ -19,7 +19,8 @@ const ROWS_STEP = 200, ROW_LABELS_MAX = 3;
 let every_ms = FEW_EVERY_MS, rowsMax = ROWS_STEP;
 
 export function serversPage() {
-  const servers = readAll("/v1/instances", every_ms), images = readAll("/v1/images?kind=all", IMAGES_EVERY_MS);
+  const servers = readAll("/v1/instances", every_ms);
+  const images = readAll("/v1/images?kind=all&backups=false", IMAGES_EVERY_MS);
   const count = servers.value?.length ?? 0;
   every_ms = count > FEW ? MANY_EVERY_MS : FEW_EVERY_MS;
   const titles = new Map(images.value?.map(({ name, title }) => [name, title]));
