@@ -13,7 +13,7 @@ export UV_SYSTEM_CERTS ?= 1
 unexport PYTHONDONTWRITEBYTECODE
 UV := VIRTUAL_ENV=$(CURDIR)/$(VENV) $(BIN)/uv
 # Each prints one line a figure; together they take nearly two hours on 2 quiet cores.
-BENCHES := scale_connect scale_ratios continuous_backup database_growth events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel placement instances guest_start pools forwarding private_network floating_address network_members bookings booking_room ledger gpu_calendar machine_list machine_rollout console portal openstack caller_limit client_import herd herd_sim overload timings
+BENCHES := scale_connect scale_ratios continuous_backup database_growth events webhooks journal bcd_idle site_agent bmc_status deploy_image tunnel placement instances vm_growth guest_start pools forwarding private_network floating_address network_members bookings booking_room ledger gpu_calendar machine_list machine_rollout console portal openstack caller_limit client_import herd herd_sim overload timings
 # The folder of the commit that the benches compare with. A name such as HEAD~1 moves, so the hash is used.
 EARLIER := $(if $(AGAINST),$(PACKAGED)/against/$(or $(shell git rev-parse --verify --quiet --short=12 '$(AGAINST)^{commit}'),$(error AGAINST=$(AGAINST) is no commit of this repository)))
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
