@@ -31,7 +31,9 @@ async def test_nothing_is_repaired_by_itself_and_the_old_guests_are_kept_when_th
 
     await moving.cut_off("h1")
     assert "which is offline" in await moving.refused("POST", "instances/db/move")
-    await moving.ask("POST", "instances/web/rebuild")  # it waits for the host, and must not reach the old disks
+    # It waits for the host, and must not reach the old disks.
+    code, _, told = await moving.site.run("instances", "rebuild", "web", "--hostname", "www.example.com", "--yes")
+    assert code == 0, told
     plan = await repair(moving, "db", dry_run=True)
     assert (plan["node_id"], plan["image"], plan["keeps_address"]) == ("h2", "last-night", False)
     assert "since backup last-night" in plan["loses"][0]
@@ -53,6 +55,7 @@ async def test_nothing_is_repaired_by_itself_and_the_old_guests_are_kept_when_th
     assert moving.disks(new_db) == {"": b"boot\nboot\n", volume_id: b"boot\nsaved\nboot\n"}
     assert (new_db["node_id"], new_db["protected"], new_web["addresses"]) == ("h2", True, web["addresses"])
     assert new_db["addresses"] != db["addresses"]
+    assert new_web["hostname"] == "www.example.com"
 
     moving.site.nodes["h1"].start()
     listed = await moving.listed()
