@@ -1,0 +1,86 @@
+"""No list runs a statement for each of its rows."""
+
+import base64
+import itertools
+import json
+from pathlib import Path
+
+from bettercompute.store import images, outbox
+from tests.instances.shop import DAY_MS, api_context, context, folder, shop, store
+from tests.statement_log import logged
+
+__all__ = ["api_context", "context", "folder", "shop", "store"]
+
+ROWS = 3
+FENCE = {"node_ids": ["h1"], "asked_by": "", "step": "lifted", "cancelled_by": "", "stays_stopped": False}
+EXEMPT = {
+    "locations": "it asks for each plan whether that is sold out, and keeps the answer for customers",
+    "pools": "it reads the agents' last check of each pool, and a provider has a handful",
+}
+# Lists of which this test makes too few rows to tell. A new list gets rows in `add_one_of_each`.
+UNFILLED = """
+address-history approvals batches/{batch_id}/nodes booking-sites booking-usage bookings deleted-disks gateways
+instances/{instance_id}/metrics instances/{instance_id}/workflows ledger/adopted machines machines/{name}/erasures
+nodes/{node_id}/certificates nodes/{node_id}/events port-profiles releases rollouts/{rollout_id}/nodes servers sessions
+stores tunnels unknown-machines users volumes webhooks
+"""
+
+
+async def add_one_of_each(shop, number):
+    name, own = f"n{number}", {"name": f"n{number}", "owner": "acme"}
+    key = base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes([number]) * 32).decode()
+    for path, body in {
+        "networks": {"name": name, "ranges": [f"198.18.{number}.0/28"]},
+        "backup-plans": {"name": name},
+        "plans": {"name": name, "network": name, "hourly": "1"},
+        "customers": {"name": name},
+        f"customers/{name}/suspend": {},
+        "firewalls": own,
+        "private-networks": own | {"name": f"lan{number}", "range": "10.0.0.0/24"},
+        "addresses": own | {"network": name},
+        "ssh-keys": own | {"public_key": f"ssh-ed25519 {key}"},
+        "tokens": {},
+        "commands": {"kind": "inventory.refresh", "nodes": ["h1", "h2"]},
+        "rollouts": {"kind": "inventory.refresh", "nodes": ["h1", "h2"]},
+    }.items():
+        await shop.ask("POST", path, body)
+    await shop.ask("PUT", f"secrets/{name}", {"value": "eA=="})
+    instance_id = await shop.order(name, plan=name, firewalls=[name], over_quota=True)
+    address = (await shop.ask("GET", f"instances/{name}"))["addresses"][0]
+    await shop.ask("PUT", f"reverse-dns/{address}", {"name": f"{name}.example"})
+    await shop.ask("POST", "address-blocks", {"address": address, "reason": "a test"})
+    await shop.database.query(
+        "INSERT INTO workflows (workflow_id, type, subject, state, data, started_at, ended_at)"
+        " VALUES ($1, 'fence', 'fence/h1', 'succeeded', $2::text::jsonb, now(), now())",
+        instance_id,
+        json.dumps(FENCE | {"restarted": {instance_id: "h2"}}),
+    )
+    file = {"url": "https://images.invalid/a", "sha256": bytes(32), "format": "raw", "created_by": "test"}
+    await images.insert(shop.database, images.NewImage(**own, **file, backup_of=instance_id))
+
+
+async def test_no_list_repeats_a_statement_for_each_row(shop):
+    await shop.allow(networks=ROWS, floating=ROWS, addresses=2 * ROWS)
+    for node_id in ("h1", "h2"):
+        await shop.ask("PATCH", f"nodes/{node_id}/labels", {"set": {"rack": "1"}})
+    await shop.add_token("rack", labels={"rack": "1"})
+    for number in range(ROWS):
+        await add_one_of_each(shop, number)
+    await shop.turn_to(shop.now_ms + 2 * DAY_MS)
+    await shop.close_days()
+    await outbox.assign_positions(shop.database)
+
+    paths = json.loads((Path(__file__).parents[2] / "docs/reference/openapi.json").read_text())["paths"]
+    lists = [path[4:] for path, its in paths.items() if its.get("get", {}).get("operationId", "").startswith("list")]
+    lists = [path for path in lists if path not in EXEMPT]
+    repeated, filled = {}, set()
+    for path, who in itertools.product(lists, ("admin", "acme", "rack")):
+        with logged() as log:
+            answer = await shop.send("GET", path.replace("{instance_id}", "n0").replace("{node_id}", "h1"), who=who)
+        body = answer.json()
+        if len(body if isinstance(body, list) else body.get("items", ())) >= ROWS:
+            filled.add(path)
+        if often := [name for name, count in log.calls.items() if count >= ROWS]:
+            repeated[path, who] = often
+    assert repeated == {}
+    assert set(lists) - filled == set(UNFILLED.split())
