@@ -169,7 +169,7 @@ class Streaming(Site):
             (one.backup_id for one in chain if STORE.part_name(one.backup_id, 0, 0) not in self.shelf.files), ""
         )
 
-    async def stream(self, backup_id):
+    async def stream(self, backup_id, volume_ids=()):
         async def signer_of(_name):
             return STORE, Signer(STORE, b"made-up", now_ms=0)
 
@@ -177,12 +177,14 @@ class Streaming(Site):
         manifest = messages.BackupManifest(order=order, incremental=bool(order.parent_id), why_whole=order.why_whole)
         access = BackupSecrets(self.database, keys=self.secrets, signer_of=signer_of)
         ref = f"secret://system.store/{backup_chains.chain_of(manifest)}/recipient"
-        manifest.recipient = (await access.for_writer(ref, order)).recipient
+        if order.recovery_key:
+            manifest.recipient = (await access.for_writer(ref, order)).recipient
         content, part_bytes = backup_id.encode() * self.size, backup_chains.PART_BYTES
-        for part, offset in enumerate(range(0, len(content), part_bytes)):
-            self.shelf.files[STORE.part_name(backup_id, 0, part)] = content[offset : offset + part_bytes]
-        digest = hashlib.sha256(content).digest()
-        manifest.files.add(format="qcow2", disk_bytes=order.disk_bytes[0], size_bytes=len(content), sha256=digest)
+        file = {"format": "qcow2", "size_bytes": len(content), "sha256": hashlib.sha256(content).digest()}
+        for number, (volume_id, disk_bytes) in enumerate(zip(("", *volume_ids), order.disk_bytes, strict=False)):
+            for part, offset in enumerate(range(0, len(content), part_bytes)):
+                self.shelf.files[STORE.part_name(backup_id, number, part)] = content[offset : offset + part_bytes]
+            manifest.files.add(volume_id=volume_id, disk_bytes=disk_bytes, **file)
         return backup_chains.result_of(manifest)
 
     async def ends(self, command_id, node_id, *, result=None, reason=""):

@@ -4,8 +4,6 @@ Quotas and the provider's settings are checked after each step.
 """
 
 import contextlib
-import itertools
-import random
 import re
 from collections import Counter
 from fractions import Fraction
@@ -21,6 +19,7 @@ from tests.instances.greedy.bill import AT_LEAST, ROUNDING, Bill, month_at
 from tests.instances.greedy.calls import CALLS
 from tests.instances.greedy.holdings import QUERIES, Holdings, size_of
 from tests.instances.greedy.offer import ABUSE_LIMITS, ABUSE_RULE, GB, HOSTS, PLANS, QUOTAS, put_on_sale
+from tests.instances.greedy.player import Player
 from tests.instances.made_up_hosts import host_room
 from tests.instances.reporting_plane import status
 from tests.instances.shop import DAY_MS, HOUR_MS, at
@@ -61,15 +60,16 @@ async def check_bill(game):
     assert owed["instance"]
 
 
-class Game:
+class Game(Player):
     def __init__(self, shop, gpus, seed):
-        self.shop, self.gpus, self.dice, self.bill = shop, gpus, random.Random(seed), Bill()
-        self.log, self.succeeded, self.fields = [], set(), set()
+        super().__init__(seed)
+        self.shop, self.gpus, self.bill = shop, gpus, Bill()
+        self.succeeded, self.fields = set(), set()
         self.wanted = set()
         """The routes and fields that calls should have until they have been sent."""
         self.history, self.price_changes = [], []
         """The holdings after each step, and the requests that changed the price list."""
-        self._names, self._token, self._last_id = itertools.count(1), "acme", ""
+        self._token = "acme"
         self._marks = {"limit": set(), "suspend": set(), "protect": set()}
         self._evidence, self._remains = set(), {}
         weights = {key: weight for key, (_, weight) in CALLS.items()} | EVENTS
@@ -88,27 +88,8 @@ class Game:
     def now_ms(self):
         return self.shop.now_ms
 
-    def pick(self, among):
-        return self.dice.choice(among)
-
-    def instance(self, condition=lambda _: True):
-        """Return one of the customer's instances. Half of the time it stays with the last one, as a trick would."""
-        fitting = [entry for entry in self.held.entries if condition(entry)]
-        same = [entry for entry in fitting if entry.instance_id == self._last_id]
-        entry = self.pick(same if same and self.dice.random() < 0.5 else fitting)
-        self._last_id = entry.instance_id
-        return entry
-
     def plan(self):
         return self.pick(list(PLANS))
-
-    def new_name(self):
-        return f"n{next(self._names)}"
-
-    async def play(self, steps):
-        for _ in range(steps):
-            [key] = self.dice.choices(list(self.weights), list(self.weights.values()))
-            await self.step(key)
 
     async def step(self, key):
         """Make a call or an event. After every third one, the next is quicker than the hosts."""

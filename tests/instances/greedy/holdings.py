@@ -1,7 +1,7 @@
-"""What the customer holds at one moment, read from the hosts' entries and the tables."""
+"""What the customers hold at one moment, read from the hosts' entries and the tables."""
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from bettercompute.protocol import messages
 from bettercompute.store import instances
@@ -9,14 +9,16 @@ from tests.instances.greedy.offer import HOSTS
 
 DELETED = messages.INSTANCE_STATE_DELETED
 QUERIES = {
-    "backups": "SELECT name, backup_of, size_bytes, licences, created_by FROM images WHERE backup_of <> ''",
-    "networks": "SELECT name, network_id FROM private_networks",
-    "firewalls": "SELECT name, rules FROM firewalls",
-    "addresses": "SELECT name, address_id, prefix::text, family(prefix) AS version, removing FROM floating_addresses",
-    "volumes": "SELECT volume_name AS name, volume_id, size_bytes, instance_id <> '' AS is_attached FROM pool_disks"
-    " WHERE volume_name <> '' AND NOT deleted",
-    "bookings": "SELECT booking_id, gpus, state, to_ms(starts_at) AS start_ms, to_ms(ends_at) AS end_ms FROM bookings"
-    " WHERE state <> 'ended'",
+    "backups": "SELECT name, owner, backup_of, url, volumes, size_bytes, licences, created_by FROM images"
+    " WHERE backup_of <> ''",
+    "networks": "SELECT name, owner, network_id FROM private_networks",
+    "firewalls": "SELECT name, owner, rules FROM firewalls",
+    "addresses": "SELECT name, owner, address_id, prefix::text, family(prefix) AS version, removing"
+    " FROM floating_addresses",
+    "volumes": "SELECT volume_name AS name, owner, volume_id, size_bytes, instance_id <> '' AS is_attached"
+    " FROM pool_disks WHERE volume_name <> '' AND NOT deleted",
+    "bookings": "SELECT booking_id, owner, gpus, state, to_ms(starts_at) AS start_ms, to_ms(ends_at) AS end_ms"
+    " FROM bookings WHERE state <> 'ended'",
 }
 
 
@@ -37,9 +39,14 @@ class Holdings:
     @classmethod
     async def read(cls, shop):
         rows = [one for node_id in HOSTS for one in await instances.of_host(shop.database, node_id, statuses=())]
-        lists = {name: await shop.database.query(f"{query} ORDER BY created_at") for name, query in QUERIES.items()}
+        rows = [one for one in rows if one.part_of is None]
+        lists = {name: await shop.database.query(f"{query} ORDER BY created_at, 1") for name, query in QUERIES.items()}
         backed_up = {row["instance_id"] for row in await shop.database.query("SELECT * FROM planned_instances")}
         return cls(rows=sorted(rows, key=lambda one: one.entry.name), backed_up=backed_up, **lists)
+
+    def of(self, owner):
+        lists = {name: [one for one in getattr(self, name) if one["owner"] == owner] for name in QUERIES}
+        return replace(self, rows=[one for one in self.rows if one.entry.owner == owner], **lists)
 
     @property
     def entries(self):

@@ -47,10 +47,22 @@ QUOTAS = {
 }
 ABUSE_LIMITS = {"bandwidth_bits_per_second": 10**6, "disk_iops": 50, "cpu_percent": 20, "connections": 100}
 ABUSE_RULE = "tcp/465"
+CUSTOMERS = ("acme", "zeta")
+# The plans of the game with all parties. They have one size, so that few changes of plan are refused.
+FLEET_PLANS = {
+    f"{disks}-{backups}": {"network": "public", "monthly": "5", **where, **terms}
+    for disks, where in {"local": {}, "pooled": {"pool": played_pool.POOL}}.items()
+    for backups, terms in {
+        "optional": _OFFERS_BACKUPS | {"backups_monthly": "1"},
+        "included": {"backup_plan": "nightly"},
+    }.items()
+}
+FLEET_QUOTAS = QUOTAS | {"instances": 3, "disk_bytes": 40 * GIB, "addresses": 6}
 
 
-async def put_on_sale(shop):
-    claims = capabilities.labels(one for one in capabilities.CAPABILITIES if one.startswith("instance."))
+async def put_on_sale(shop, claimed=("instance.",)):
+    """The hosts have the capabilities whose names begin with one of `claimed`."""
+    claims = capabilities.labels(one for one in capabilities.CAPABILITIES if one.startswith(claimed))
     async with shop.database.transaction() as transaction:
         for node_id in HOSTS:
             await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=claims)
@@ -70,3 +82,17 @@ async def put_on_sale(shop):
     await shop.ask("PATCH", "prices", PRICES | {"gpus": {"*": GPU_HOURLY}, "licences": LICENCES})
     account = await shop.ask("PATCH", "customers/acme", {"plans": list(PLANS), "quotas": QUOTAS})
     assert (account["quotas"], account["warnings"]) == (QUOTAS, []), "a new quota needs a limit here"
+
+
+async def put_fleet_on_sale(shop, *, encrypts):
+    """Sell to two customers, also through a shop. `encrypts` is about the backup storage."""
+    await put_on_sale(shop, ("instance.", "host.null-routes"))
+    await shop.database.query("UPDATE images SET firmware = 'uefi'")  # a TPM needs it
+    if not encrypts:
+        await shop.database.query("UPDATE stores SET recovery_key = ''")
+    await shop.ask("PATCH", "backup-plans/nightly", {"spread_ms": 0, "keep_daily": 1, "verify_every_ms": 0})
+    for name, terms in FLEET_PLANS.items():
+        await shop.ask("POST", "plans", {"name": name, **terms})
+    for name in CUSTOMERS:
+        await shop.ask("PATCH", f"customers/{name}", {"plans": list(FLEET_PLANS), "quotas": FLEET_QUOTAS})
+    await shop.add_token("shop", role="shop", customer_prefix="")
