@@ -82,6 +82,7 @@ MODULES = {
     "pki.sealed": "pki.jwe",
     "server.examining": "server.host_checks",
     "server.gateway_renewal": "server.certificate_renewal",
+    "services.instances.optional_backups": "services.instances.planned_backups",
     "services.presented": "services.certificate_lookup",
     "services.rotating": "services.rotation",
     "session.announcements": "session.gateway.hello_events",

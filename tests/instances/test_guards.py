@@ -116,6 +116,20 @@ async def test_a_clone_is_not_reinstalled_from_the_backup_of_a_suspended_vm(shop
     await shop.ask("POST", "instances/clone/rebuild", {})
 
 
+async def test_a_suspension_covers_the_left_over_and_its_backups(shop):
+    await shop.order("web", node_id="h2")
+    await recover_from_h2(shop)
+    await shop.ask("POST", "instances/web-old/backup", {"name": "old", "over_quota": True})
+    await shop.work()
+    await shop.ask("PATCH", "instances/web", {"suspended": True})
+    requests = [("instances/web-old/start", {}), ("instances", {"name": "clone", "plan": "small", "image": "old"})]
+    for request in requests:
+        assert "instance web is suspended" in await shop.refused("POST", *request, who="acme")
+    await shop.ask("PATCH", "instances/web", {"suspended": False})
+    for request in requests:
+        await shop.ask("POST", *request, who="acme")
+
+
 async def test_a_left_over_joins_its_backup_plan_at_its_start_which_the_provider_may_allow_over_quota(shop):
     await sell_backups(shop)
     await shop.order("web", plan="plus", node_id="h2")

@@ -57,6 +57,8 @@ PROVIDERS_FIELDS = {
     "addresses os pool",
     "SettingsRequest": f"{SETTINGS} suspended from_plan os ordered_site",
     "RebuildRequest": "os",
+    "StartRequest": "over_quota",
+    "RestartRequest": "over_quota",
     "SnapshotRequest": "over_quota",
     "BackupRequest": "name store whole over_quota",
     "BookingRequest": "vcpus memory_bytes binding selector node_ids over_quota",

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from bettercompute.capacity.states import State
+from bettercompute.protocol.messages import InstanceSpec
 from bettercompute.protocol.statuses import Code, Reason, refuse
 from bettercompute.services.instances import rights
 from bettercompute.store import api_tokens, instances
@@ -39,6 +40,15 @@ async def check_use(queries: Queries, image: Image) -> None:
     if source is not None and source.entry.suspended:
         problem = f"{image.name} is a backup of instance {source.entry.name}, which is suspended"
         raise refuse(Reason.ACCESS_DENIED, f"{problem}: ask your provider why")
+    if source is not None:
+        await check_left_over(queries, source.entry)
+
+
+async def check_left_over(queries: Queries, entry: InstanceSpec) -> None:
+    """Refuse a customer the old disks that a recovery has left of a suspended instance."""
+    origin = await instances.get(queries, entry.left_by) if entry.left_over and entry.left_by else None
+    if origin is not None and origin.entry.owner == entry.owner:
+        rights.check_not_suspended(origin.entry)
 
 
 async def check_removal(queries: Queries, image: Image) -> None:

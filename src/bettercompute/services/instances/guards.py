@@ -61,9 +61,10 @@ async def check(transaction: Transaction, change: Change) -> None:
             await guard(transaction, change)
 
 
-async def suspension(_: Transaction, change: Change) -> None:
-    """Refuse any request for a suspended instance."""
+async def suspension(transaction: Transaction, change: Change) -> None:
+    """Refuse any request for a suspended instance, or for its left-over."""
     rights.check_not_suspended(change.before)
+    await backup_rights.check_left_over(transaction, change.before)
 
 
 async def suspended_backup(transaction: Transaction, change: Change) -> None:
