@@ -173,6 +173,20 @@ def test_a_new_server_backs_itself_up_until_its_operator_says_otherwise(network)
     assert server.run("ls /var/backups/better-compute/*.backup") == first
 
 
+def test_a_purged_server_returns_from_its_continuous_backup(network):
+    server, target = network.boot("server"), "/srv/backups/control-plane"
+    server.run(APT + "apt install ./better-compute_*.deb")
+    assert "is complete" in server.run(f"umask 027; better-compute db continuous enable {target}")
+    server.run("better-compute customers add acme; better-compute db continuous status --verify")
+
+    server.run(APT + "apt purge better-compute; apt install ./better-compute_*.deb")
+    assert "acme" not in server.run("better-compute customers list")
+    server.run(f"systemctl stop better-compute; better-compute db continuous restore {target} --replace")
+    server.run("systemctl start better-compute")
+    server.wait_for("better-compute customers list | grep acme")
+    assert "is complete" in server.run(f"better-compute db continuous enable {target}")
+
+
 def test_the_packages_sell_a_vm(network):
     server = network.boot("server")
     server.run(APT + "apt install ./better-compute_*.deb ./bcd_*.deb")
