@@ -34,7 +34,7 @@ from bettercompute.models.nodes import Why
 from bettercompute.models.times import rfc3339
 from bettercompute.services.instances import firewall_members, firewalls, lookup
 from bettercompute.store import firewalls as stored
-from bettercompute.store.database import Queries, Transaction
+from bettercompute.store.database import Database, Queries, Transaction
 from bettercompute.store.firewalls import Use
 
 __all__: list[str] = []
@@ -171,14 +171,14 @@ async def preview_firewalls(
     return _change_shape(await firewall_members.preview(context.database, instance, settings))
 
 
-async def _await_members(queries: Queries, shape: ChangedFirewallShape) -> ChangedFirewallShape:
+async def _await_members(database: Database, shape: ChangedFirewallShape) -> ChangedFirewallShape:
     """A program that reads a member after its change expects the new rules there."""
     firewall = Firewall(firewall_id=shape.firewall_id, owner=shape.owner, name=shape.name)
     for _ in range(_WAIT_POLLS):
         if not shape.pending_count:
             break
         await asyncio.sleep(_POLL_S)
-        shape.pending_count = (await stored.uses(queries, [firewall]))[0].pending
+        shape.pending_count = (await stored.uses(database, [firewall]))[0].pending
     return shape
 
 

@@ -7,7 +7,6 @@ The change is accepted by then, so neither a pause nor a revocation holds it: th
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Sequence
 from typing import Final
@@ -30,6 +29,7 @@ __all__: list[str] = []
 
 MEMBERS_AT_ONCE: Final = 10
 RETRY_MS: Final = 5_000
+_CHECKED_AT_ONCE: Final = 25
 
 
 class _Planner:
@@ -64,11 +64,14 @@ class _Planner:
 async def check(queries: Queries, firewall: Firewall, members: Sequence[Instance]) -> list[InboundChange]:
     """Refuse a version that one of these members cannot take. Return those whose open ports it changes."""
     planner, changes = await _Planner.read(queries, firewall, members), []
-    for held in members:
+    for count, held in enumerate(members, start=1):
         one = inbound.change_of(held.entry, planner.edit(held).entry)
         if set(one.before.open) != set(one.after.open) or one.before.published != one.after.published:
             changes.append(one)
-        await asyncio.sleep(0)  # hundreds of members with many rules take seconds
+        if count % _CHECKED_AT_ONCE == 0:
+            # Hundreds of members with many rules take seconds. A statement lets other requests run, and keeps
+            # PostgreSQL from ending the transaction as idle.
+            await controller_runs.now_ms(queries)
     return changes
 
 
