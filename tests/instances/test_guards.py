@@ -96,6 +96,20 @@ async def test_no_change_of_plan_keeps_scheduled_backups_without_their_price(sho
     assert (left["backup_plan"], await backups_of(shop, web)) == (None, set())
 
 
+async def test_an_upgrade_keeps_the_included_backups(shop):
+    await sell_backups(shop)
+    await shop.ask("POST", "backup-plans", {"name": "longer"})
+    await shop.ask("PATCH", "plans/large", {"backup_plan": "longer"})
+    await shop.ask("PATCH", "customers/acme", {"plans": ["small", "plus", "large"]})
+    web = await shop.order("web", plan="plus")
+    made = await night(shop, web)
+    larger = await shop.ask("PATCH", "instances/web", {"plan": "large", "restart": True}, who="acme")
+    await shop.obeys()
+    assert (larger["backup_plan"], await backups_of(shop, web)) == ("longer", made)
+    back = {"plan": "small", "restart": True}
+    assert "agree to delete" in await shop.refused("PATCH", "instances/web", back, who="acme")
+
+
 async def test_buying_more_backups_keeps_the_included_ones(shop):
     await sell_backups(shop)
     await shop.ask("POST", "backup-plans", {"name": "longer"})

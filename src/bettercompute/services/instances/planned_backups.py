@@ -102,6 +102,8 @@ async def left_behind(queries: Queries, entry: InstanceSpec, *, before: Instance
     name = None if entry.backups else await changed_to(queries, entry, before=before)
     if name is None or await followed_by(queries, before) in ("", name):
         return []
+    if name and not before.backups and await _is_upgrade(queries, entry, before=before):
+        return []  # the way back to a smaller plan deletes what that one does not include
     workflow = await instance_workflows.running(queries, entry.instance_id)
     if workflow is not None and workflow.asked_by.startswith(ACTOR_PREFIX):
         problem = f"a scheduled backup of instance {entry.name} is running"
@@ -119,6 +121,13 @@ async def delete_left_behind(asker: Asker, transaction: Transaction, entry: Inst
     await backups.remove_surplus(asker.context, transaction, names, asked_by=asker.name, why=why, also_used=True)
     if locked := await left_behind(transaction, entry, before=before):
         raise conflict(Code.CHANGED_MEANWHILE, f"another request is using backup {locked[0].name}", "try again")
+
+
+async def _is_upgrade(queries: Queries, entry: InstanceSpec, *, before: InstanceSpec) -> bool:
+    if (plan := await sales.plan_of(queries, entry)) is None:
+        return False
+    gains = (plan.vcpus - before.vcpus, plan.memory_bytes - before.memory_bytes)
+    return min(gains) >= 0 and max(gains) > 0
 
 
 def _terms(entry: InstanceSpec) -> tuple[object, ...]:

@@ -39,10 +39,16 @@ const isRelated = (server, plan, present) =>
 /** A plan that offers no automatic backups ends them. @param {Server} server @param {Plan} plan */
 const endsBackups = (server, plan) => server.backups && !plan.optional_backup_plan;
 
+/** @param {Server} server @param {Plan} plan */
+function isUpgrade(server, plan) {
+  const gains = [plan.vcpus - server.vcpus, plan.memory_bytes - server.memory_bytes];
+  return Math.min(...gains) >= 0 && Math.max(...gains) > 0;
+}
+
 /** Leaving a backup plan deletes its backups. @param {Server} server @param {Plan} plan */
 const losesBackups = (server, plan) =>
   Boolean(server.backup_plan) && server.backup_plan !== plan.backup_plan &&
-  !(server.backups && plan.optional_backup_plan);
+  !(server.backups ? plan.optional_backup_plan : plan.backup_plan && isUpgrade(server, plan));
 
 /** @param {Server} server @param {Plan} plan */
 const quoteOf = (server, plan) =>
