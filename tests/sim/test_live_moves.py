@@ -8,11 +8,11 @@ from tests.seeds import seeds
 from tests.sim.conftest import explain, until_noticed
 
 
-@pytest.mark.parametrize("seed", seeds(300, in_every_run=[3, 149]))
+@pytest.mark.parametrize("seed", seeds(300, in_every_run=[2, 149]))
 def test_no_guest_runs_twice_loses_a_write_or_stays_off_unnoticed(simulate, seed):
     outcome = simulate("live-moves", seed)
     assert not outcome.violations, explain(outcome)
-    assert seed != 3 or (outcome.met["live-move-succeeded"] and outcome.met["handover-hit"])
+    assert seed != 2 or (outcome.met["live-move-succeeded"] and outcome.met["handover-hit"])
 
 
 def new_host_resumes_unasked(own, stage, troubled):
