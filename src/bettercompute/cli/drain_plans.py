@@ -33,7 +33,7 @@ def print_forecast(answer: Mapping[str, Any]) -> None:
         disk_bytes = sum(one["disk_bytes"] for one in movable)
         copied = f"up to {format_size(disk_bytes)} through the store" if disk_bytes else "no disk"
         output.console.print(
-            f"Moving {output.pluralize(len(movable), 'instance')} copies {copied}, "
+            f"Moving {output.pluralize(len(movable), 'instance')}{' cold' if live else ''} copies {copied}, "
             f"and restarts {output.pluralize(running, 'guest')}."
             + (" Each is off while its own disks are copied." if running and disk_bytes else "")
         )

@@ -22,7 +22,9 @@ _Workflow = dict[str, Any]
 
 def backup(
     instance: Instances,
-    name: Annotated[str | None, typer.Option(help="The name of its image. Default: NAME-DATE-TIME-XXXX.")] = None,
+    name: Annotated[
+        str | None, typer.Option(help="Its name, which only the provider may choose. Default: NAME-DATE-TIME-XXXX.")
+    ] = None,
     keep: Annotated[
         int | None,
         typer.Option(

@@ -578,7 +578,7 @@ def set_instance(
                 f"{changed['name']} is in {card['name']}: in the guest, give the card {card['mac_address']} the "
                 f"address {card['address']}, unless it has it"
             )
-        if backup_plan is not None or backups is not None:
+        if backup_plan is not None or backups is not None or plan is not None:
             output.note(f"{changed['name']} has the backup plan: {views.plan_of(changed) or 'none'}")
         return changed
 

@@ -48,6 +48,8 @@ def plan_of(instance: Mapping[str, Any]) -> str:
     """Return an instance's backup plan with its next time. Empty: it has none."""
     if not instance.get("backup_plan"):
         return ""
+    if instance.get("suspended"):
+        return f"{instance['backup_plan']}, paused during the suspension"
     when = "overdue since" if instance["backup_overdue"] else "due"
     line = f"{instance['backup_plan']}, {when} {dated(instance['backup_due_at'])}"
     return "\n".join(filter(None, (line, output.one_line(instance["backup_problem"]))))
