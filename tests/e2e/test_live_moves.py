@@ -112,7 +112,8 @@ def test_hosts_reboot_in_turn_and_no_guest_boots_or_is_billed_twice():
             )
         assert [one["enabled"] for one in stack.client.get("/v1/capacity")["items"]] == [True, True]
         costs = stack.client.get("/v1/ledger/costs", owner="acme")["items"]
-        assert [0 < float(one["amount"]) <= time.time() - began_s for one in costs] == [True, True]
+        seconds = int(time.time()) - int(began_s)  # the ledger rounds both ends down
+        assert [0 < float(one["amount"]) <= seconds for one in costs] == [True, True], (seconds, costs)
 
 
 def test_hosts_get_only_a_processor_model_that_all_can_run(stack):

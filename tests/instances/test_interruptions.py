@@ -109,9 +109,9 @@ TABLE = {
 # The modules of `controllers` that drive no work of their own in a caller's name. Webhooks have their own tests.
 WITHOUT_WORK = {
     "attestation", "backup_audits", "backup_deletions", "bmcs", "expiry", "exported_metrics", "fleet_metrics",
-    "follower_sweep", "image_copies", "inventory_labels", "ledger", "liveness", "loop", "node_spec", "outbox",
-    "retention", "reverse_dns", "rollout_clocks", "rollout_drains", "rollout_watch", "store_files", "subjects",
-    "webhooks", "worker",
+    "follower_sweep", "image_copies", "inventory_labels", "ledger", "liveness", "loop", "lost_tail", "node_spec",
+    "outbox", "retention", "reverse_dns", "rollout_clocks", "rollout_drains", "rollout_watch", "store_files",
+    "subjects", "webhooks", "worker",
 }
 # fmt: on
 
