@@ -169,9 +169,11 @@ def assert_nothing_of_ours(rack, machine):
     disk = machine.disks[0].read_bytes()
     assert machine.name.encode() in from_cidata(machine, "meta-data")
     gateway = urlsplit(rack.stack.ready["gateway"])
-    ours = (b"bcd", b"BCD-", b"bettercompute", b"better-compute", gateway.netloc.encode())
+    ours = (b"BCD-", b"bettercompute", b"better-compute", gateway.netloc.encode())
     # The image's own random bytes spell anything short.
     assert [word for word in ours if disk.find(word, len(rack.image)) >= 0] == []
+    # The daemon's name is also three hexadecimal digits, which an id can have.
+    assert not re.compile(rb"bcd(?<![0-9a-f]bcd)(?![0-9a-f])").search(disk, len(rack.image))
     assert rack.stack.run("nodes", "show", machine.name, check=False).returncode != 0
 
 
