@@ -72,6 +72,7 @@ ALSO_ALLOWED = frozenset(
             "node_locks.end_commands",
         ),
         "pending_reasons.abandon",
+        "recovery.retire_leases",  # the same columns as `leases.retire`
         "inventory.remove_labels",  # it replaces a node's labels at each Hello
         "rollouts.hold_again",  # it postpones commands that a node is too busy for
     }
