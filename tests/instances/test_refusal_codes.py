@@ -53,7 +53,7 @@ async def test_a_customer_reads_sentences_without_options_or_ids(shop):  # noqa:
         assert '"' not in refusal
 
 
-async def test_a_refusal_at_a_limit_has_a_fix(shop):  # noqa: F811
+async def test_a_refusal_at_a_limit_has_a_fix(shop):  # noqa: F811 - a fixture
     order = {"name": "web", "image": "demo", "plan": "small"}
     too_much = ({"name": "a" * 64}, {"hostname": "a." * 200}, {"volumes": [1 << 30] * 17}, {"title": "a" * 300})
     for who in ("admin", "acme"):
@@ -76,7 +76,7 @@ def test_neither_a_quoted_value_nor_a_cause_is_taken_for_the_fix(message, fix):
     assert fix_in(message) == fix
 
 
-async def test_a_snapshot_of_a_deleted_instance_is_not_worth_another_try(shop):  # noqa: F811
+async def test_a_snapshot_of_a_deleted_instance_is_not_worth_another_try(shop):  # noqa: F811 - a fixture
     key = await shop.order("web")
     await shop.ask("DELETE", "instances/web")
     assert "was deleted" in await shop.refused("POST", f"instances/{key}/snapshots", {})

@@ -61,7 +61,7 @@ def enable(config: ServerConfig, chosen: Settings) -> bool:
             return True
         if status is not None and status.problem:
             raise Unavailable(f"the continuous backup is on, but fails and will be retried: {status.problem}")
-        time.sleep(0.1)
+        time.sleep(0.1)  # `serve` is another process, and answers only through the status file
     return False
 
 
