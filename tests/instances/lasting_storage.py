@@ -1,16 +1,18 @@
-"""The work of the controllers `pools` and `failover`. The node that an interruption hits is the storage agent."""
+"""The work of the controllers `pools` and `failover`. An interruption usually hits the storage agent."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 from bettercompute.controllers.failover import FailoverController
 from bettercompute.controllers.pools import PoolsController
 from bettercompute.protocol import messages
 from bettercompute.services.migration import losses
-from bettercompute.services.storage import disks, fences
-from bettercompute.store import delivery, pools
+from bettercompute.services.storage import disks, fences, restarts
+from bettercompute.store import delivery, instance_workflows, pools
 from bettercompute.store import fences as stored_fences
 from tests.contract.gateway import seed
 from tests.instances.lasting_work import ENDS, GOES, WAITS, PooledMove
+from tests.instances.reporting_plane import status
 
 
 class OnAgent(PooledMove):
@@ -68,3 +70,21 @@ class ForcedFence(Failover):
             await self.scan()
         outcome, workflow = await super().play(), await stored_fences.running(self.database, "h1")
         return ENDS if outcome == WAITS and not (workflow and workflow.data["forced_by"]) else outcome
+
+
+class Restart(PooledMove):
+    """A VM has failed over to `h1`, which cannot start it, and which an interruption hits. It goes on by migrating."""
+
+    async def request(self, transaction, instance, _caller):
+        await restarts.begin(self.context, transaction, instance.instance_id, source="h0", now_ms=0)
+
+    async def play(self):
+        if await self.workflow() is None:
+            failed = status((await self.instance()).entry, messages.INSTANCE_STATE_FAILED, made=True)
+            await self.plane.signs("h1", failed, knows_assignments=True)
+            with patch.object(restarts, "FAILED_MS", 0):
+                await FailoverController(self.context).reconcile()
+        if await self.workflow():
+            return await super().play()
+        reasons = [one.reason for one in await instance_workflows.running_of_type(self.database, restarts.TYPE)]
+        return {(): ENDS, ("start-fails",): WAITS}[tuple(reasons)]

@@ -5,11 +5,13 @@ import asyncio
 import pytest
 
 from bettercompute.controllers import subjects
+from bettercompute.daemon.instances import rules
 from bettercompute.errors import Refused, Unavailable
 from bettercompute.pki.quorum import ApproverSet
 from bettercompute.protocol import messages
 from bettercompute.services import identities
 from bettercompute.services import specs as spec_services
+from bettercompute.services.instances import lifecycle
 from bettercompute.services.migration import losses
 from bettercompute.store import approvers, channels, delivery, instances
 from tests.instances.reporting_plane import DELETED, plane, status
@@ -130,3 +132,14 @@ async def test_only_the_report_of_a_host_wakes_the_workers(plane):
             assert [await heard.get() for _ in range(3)] == ["stored", "", "stored"]
     finally:
         await listener.close()
+
+
+async def test_starting_a_failed_instance_does_not_end_a_guest_that_has_just_come_up(plane):
+    web = await plane.create("web", "h1")
+    await plane.signs("h1", status(web.entry, messages.INSTANCE_STATE_FAILED, reason="start-failed"))
+    async with plane.database.transaction() as transaction:
+        started = await lifecycle.change(plane.asker, transaction, web, "start")
+    assert started.state == "starting"
+    assert started.entry.changed_at_ms > web.entry.changed_at_ms
+    up = rules.Record(entry=web.entry, boot_id="first", phase=rules.Phase.UP)
+    assert rules.accept(up, started.entry).phase is rules.Phase.UP

@@ -16,7 +16,7 @@ from bettercompute.store import dumps, images
 from bettercompute.store.api_tokens import Login
 from bettercompute.store.users import Account, Rights
 from bettercompute.vms.changes import Settings
-from tests.instances.lasting_storage import Failover, ForcedFence, OnAgent, PoolDisk
+from tests.instances.lasting_storage import Failover, ForcedFence, OnAgent, PoolDisk, Restart
 from tests.instances.lasting_work import (
     ENDS,
     GOES,
@@ -108,9 +108,11 @@ TABLE = {
     "firewall":  (FirewallChange,  (GOES,  GOES,  GOES,  GOES,  GOES,  GOES,  WAITS, GOES,  GOES)),
     "pool-disk": (PoolDisk,        (GOES,  GOES,  GOES,  GOES,  WAITS, WAITS, WAITS, WAITS, GOES)),
     "fence":     (Failover,        (GOES,  GOES,  GOES,  GOES,  WAITS, WAITS, WAITS, WAITS, GOES)),
+    "restart":   (Restart,         (GOES,  GOES,  GOES,  GOES,  WAITS, WAITS, ENDS,  WAITS, GOES)),
     "forced-fence":
                  (ForcedFence,     (ENDS,  ENDS,  ENDS,  GOES,  WAITS, WAITS, ENDS,  WAITS, GOES)),
 }
+OF_FAILOVER = {"fence", "forced-fence", "restart"}
 # The modules of `controllers` that drive no work of their own in a caller's name. Webhooks have their own tests.
 WITHOUT_WORK = {
     "attestation", "backup_audits", "backup_deletions", "bmcs", "expiry", "exported_metrics", "fleet_metrics",
@@ -147,14 +149,14 @@ def test_every_kind_of_work_has_a_row():
         "backup_checks": {"backup"},
         "backup_plans": {"planned-backup"},
         "pools": {"pool-disk"},
-        "failover": {"fence", "forced-fence"},
+        "failover": OF_FAILOVER,
     }
     assert {module.name for module in pkgutil.iter_modules(controllers.__path__)} == WITHOUT_WORK | driven.keys()
     assert set().union(*driven.values()) <= TABLE.keys()
 
 
 @pytest.mark.parametrize("interrupt", INTERRUPTIONS)
-@pytest.mark.parametrize("name", [pytest.param(one, marks=[pytest.mark.long] * ("fence" in one)) for one in TABLE])
+@pytest.mark.parametrize("name", [pytest.param(one, marks=[pytest.mark.long] * (one in OF_FAILOVER)) for one in TABLE])
 async def test_lasting_work_heeds_each_interruption(begin, dsn, name, interrupt):
     expected = TABLE[name][1][INTERRUPTIONS.index(interrupt)]
     work = await begin(name, USER if interrupt is revoked_user else TOKEN)

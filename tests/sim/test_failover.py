@@ -1,5 +1,6 @@
 """The scenario `failover` is sound, and its checks notice a rule that is broken on purpose."""
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -14,7 +15,9 @@ from bettercompute.store import fences
 from bettercompute.testing.sim import check_pools
 from bettercompute.testing.sim import scenario as scenarios
 from bettercompute.testing.sim.check_failover import ONE_HOLDER, PROGRESS
+from bettercompute.testing.sim.failover_drill import FailoverDrill
 from bettercompute.testing.sim.scenario import Drill
+from bettercompute.workflows import fence
 from tests.seeds import seeds
 from tests.sim.conftest import explain, until_noticed
 
@@ -47,6 +50,31 @@ def test_the_operator_is_needed_only_for_a_documented_brake(simulate, names, bra
     assert not outcome.violations, explain(outcome)
     assert outcome.met["failover"] == outcome.met["fence-set"] == 1
     assert [name for name in outcome.met if name.startswith("brake-")] == ([brake] if brake else [])
+
+
+def declared_lost_at_once(monkeypatch, *names):
+    """The operator does not wait for the failover."""
+
+    async def declare(drill):
+        context, node_id = drill._context, drill._victim.node_id
+        while node_id not in await context.operator.retrying(fences.troubled_hosts):  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(1)
+        assert await drill._declare_lost("it is silent")
+
+    monkeypatch.setattr(FailoverDrill, "_follow_alerts", declare)
+    return with_only("cut_off", *names)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("names", [(), ("older_bcd",)])
+def test_a_host_that_is_declared_lost_leaves_the_network_before_its_vms_restart(simulate, monkeypatch, names):
+    outcome = simulate(declared_lost_at_once(monkeypatch, *names), 1)
+    assert not outcome.violations, explain(outcome)
+
+
+def a_forced_fence_gives_no_time(monkeypatch):
+    monkeypatch.setattr(fence, "EVICTION_MS", 0)
+    return declared_lost_at_once(monkeypatch, "older_bcd"), ONE_HOLDER
 
 
 def only_the_first_agent_is_asked(monkeypatch):
@@ -113,6 +141,7 @@ def a_refused_key_passes_for_a_fence(monkeypatch):
         only_the_first_agent_is_asked,
         a_host_in_repair_suggests_a_network_failure,
         the_alert_is_silent,
+        a_forced_fence_gives_no_time,
         a_host_leaves_the_network_late,
         an_older_host_gets_the_short_wait,
         a_fence_only_deletes_keys,

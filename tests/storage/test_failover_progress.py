@@ -8,9 +8,13 @@ from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.instances.storage import watch
 from bettercompute.daemon.storage.fences import Fences
+from bettercompute.services.capacity import room
+from bettercompute.services.context import ServiceContext
+from bettercompute.services.instances import hosts
 from bettercompute.services.storage import brakes, restarts
 from bettercompute.session import liveness
-from bettercompute.store import instance_workflows
+from bettercompute.store import fences, instance_workflows, instances
+from bettercompute.system import system_world
 from bettercompute.workflows import fence
 from bettercompute.workflows.fence import Brake
 from tests.instances.hosting_site import until
@@ -127,6 +131,7 @@ async def test_stopped_vms_and_new_orders_wait_while_a_running_vm_does(storage):
 @pytest.mark.long
 async def test_capacity_lost_takes_only_the_pooled_vms_from_a_connected_host_without_ceph(storage, monkeypatch):
     monkeypatch.setattr(fence, "LIFT_AFTER_MS", 10**9)
+    monkeypatch.setattr(fence, "EVICTION_MS", 10**9)
     web = await running_vm(storage, failover=False)
     local = await storage.create("local", node_id="h1")
     assert "is connected" in await storage.refused("POST", "capacity/h2/lost", LOST)
@@ -172,3 +177,51 @@ async def test_capacity_lost_counts_while_an_earlier_fence_is_being_lifted(stora
     await fence_is(storage, state="fenced", **LOST)
     await storage.enable("h2")
     await leaves(storage, web)
+
+
+@pytest.mark.long
+async def test_resizes_and_migrations_wait_while_a_running_vm_does_unless_they_make_space_for_it(storage):
+    await storage.add_pool(hosts=("h1", "h2", "h3"), failover=True)
+    big = await storage.create("big", pool="fast", node_id="h1", memory_bytes=4 * GIB)
+    small = await storage.create("small", pool="fast", node_id="h2", memory_bytes=2 * GIB)
+    await storage.do(small, "stop", "stopped")
+    for node_id in ("h2", "h3"):
+        free_gib = (await storage.host(node_id))["free"]["memory_bytes"] // GIB
+        await storage.create(f"on-{node_id}", node_id=node_id, memory_bytes=(free_gib - 3) * GIB)
+    await storage.kill("h1")
+
+    async def are_reserved():
+        storage.pass_time(31)
+        return any(one.reserved_hosts for one in await fences.under_way(storage.database))
+
+    await until(are_reserved)
+    assert "kept-for-failover" in await storage.refused("PATCH", "instances/small", {"memory_bytes": 3 * GIB})
+    assert "kept-for-failover" in await storage.refused("POST", "instances/small/move", {})
+    await storage.move(small, node_id="h3")
+    assert (await leaves(storage, big))["node_id"] == "h2"
+
+
+async def test_a_vm_of_a_host_that_is_declared_lost_shows_as_down_while_that_may_answer_for_it(storage, monkeypatch):
+    monkeypatch.setattr(fence, "EVICTION_MS", 10**9)
+    web = await running_vm(storage, failover=False)
+    await storage.isolate("h1")
+    assert "h1 is offline" in await storage.refused("PATCH", "pools/fast", {"failover": True})
+    await storage.ask("POST", "capacity/h1/lost", LOST)
+    waiting = await storage.becomes(web, "starting")
+    assert (waiting["node_id"], waiting["reason"]) == ("h1", "host-fenced")
+    monkeypatch.setattr(fence, "EVICTION_MS", 0)
+    assert (await leaves(storage, web))["reason"] == ""
+
+
+@pytest.mark.long
+async def test_the_last_report_of_a_fenced_host_does_not_make_a_waiting_vm_running_again(storage):
+    web = await running_vm(storage, hosts=("h1",))
+    await storage.kill("h1")
+    await is_held(storage, Brake.NO_CAPACITY)
+    await storage.becomes(web, "starting")
+    context = ServiceContext(database=storage.database, world=system_world(), trust_domain="test")
+    async with storage.database.transaction() as transaction:
+        await room.mark(transaction, ["h1"])
+        await hosts.reconcile(context, transaction, "h1")
+        vm = await instances.get(transaction, web["instance_id"])
+    assert (vm.shown_state, vm.reason) == ("starting", "host-fenced")

@@ -7,6 +7,7 @@ from bettercompute.daemon.storage.fences import Fences
 from bettercompute.protocol import messages
 from bettercompute.session import liveness
 from tests.instances.hosting_site import until
+from tests.storage.failing_over import finding
 
 
 @pytest.mark.parametrize(
@@ -33,6 +34,7 @@ async def test_the_agent_gets_the_pools_wait_only_for_a_host_that_disconnects_it
     assert (await storage.ask("GET", "pools/fast"))["failover_wait_ms"] == 20_000
     await storage.ask("PATCH", "pools/fast", {"failover_wait_ms": 45_000})
     await storage.create("web", pool="fast", node_id="h1")
+    assert (await finding(storage, "pools.fences"))["level"] == ("warning" if is_older else "ok")
     await storage.isolate("h1")
     assert await until(first_look) == [wait_ms]
 

@@ -1,5 +1,7 @@
 """Backups and snapshots of pooled instances, on the simulated Ceph."""
 
+import asyncio
+
 import pytest
 
 from bettercompute.daemon.instances.runtime import InstanceFailed
@@ -189,3 +191,12 @@ async def test_a_restore_begins_a_new_chain_and_removes_the_snapshots(storage):
     facts = await facts_of(storage, "second")
     assert (facts["incremental"], facts["consistency"]) == (False, "quiesced")
     assert "no snapshot of the last backup" in facts["why_whole"]
+
+
+@pytest.mark.long
+async def test_a_snapshot_of_many_disks_gets_more_time(storage, monkeypatch):
+    await storage.add_pool(hosts=("h1",))
+    web = await storage.create("web", pool="fast", volumes=[GIB] * 10)
+    monkeypatch.setattr(instance_snapshots, "_HELD_S_MAX", 1)
+    monkeypatch.setattr(instance_snapshots.InstanceSnapshots, "_ask", lambda *_: asyncio.Event().wait())
+    assert "within 2 seconds" in (await back_up(storage, web))["message"]

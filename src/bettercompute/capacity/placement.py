@@ -183,7 +183,7 @@ class Destination:
     pool: str | None = None
     """The storage pool into which its disks are copied. Empty: they become local. None: they stay as they are."""
     is_down: bool = False
-    """It stays down unless it gets a host, so it may share one with its spread group."""
+    """It stays down unless it gets a host, so it may share one with its spread group, and gives way to no failover."""
 
 
 class Fit(NamedTuple):
@@ -428,6 +428,8 @@ def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None)
             cure = f"wait until `better-compute capacity show {host.node_id}` gives no reason against it"
         if reason.startswith(CAPABILITY):
             cure = "upgrade its bcd, or do without"
+        if reason == KEPT_FOR_FAILOVER:
+            cure = _CURES[reason]
         example = _example(reason, [rest], demand, "for it")
         raise refuse(Reason.NO_ROOM, f"the instance does not fit on its host {host.node_id}: {reason}{example}; {cure}")
     return replace(

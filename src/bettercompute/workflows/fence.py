@@ -22,8 +22,9 @@ OFFLINE_MS = 10_000
 have stopped has been silent for longer, so it is looked at at once."""
 LOOK_EVERY_MS = 5_000
 FORCE_AGAIN_MS = 5_000
-EVICTION_MS: Final = 60_000
-"""A connected host gets this long to end its guests, which still answer for their IP addresses."""
+EVICTION_MS = 65_000
+"""After a forced fence, guests may still answer for their IP addresses. By then their host has heard of the fence from
+the gateway or from Ceph, or has missed both for long enough to disconnect them."""
 LIFT_AFTER_MS = 120_000
 """The kernel keeps sending the last write of a killed QEMU for about 100 s, and Ceph must still refuse it."""
 REBOOT_MS: Final = 15 * 60_000
@@ -233,6 +234,16 @@ def next_step(facts: Facts) -> Step:
 def may_restart(stage: Stage | None, *, is_restored: bool, is_migrating: bool, is_held_elsewhere: bool) -> bool:
     """Return whether a VM may leave its host without that host's word. `stage` is of the fence in the VM's pool."""
     return stage is Stage.FENCED and not (is_restored or is_migrating or is_held_elsewhere)
+
+
+def may_still_answer(data: FenceData, *, now_ms: int, offline_since_ms: int | None, isolates: bool) -> bool:
+    """Return whether a fenced host needs more time to take its guests off the network. Looks have given it that."""
+    # A forced fence without an answer may have been set.
+    if not (data.forced_by or data.force_failed_at_ms) or data.cleared_at_ms is not None:
+        return False
+    # A host of 0.4.0 may take a minute to notice that it is offline, and counts only from then.
+    noticed_at_ms = 0 if isolates or offline_since_ms is None else offline_since_ms + EVICTION_MS
+    return now_ms - max(data.fenced_at_ms or now_ms, noticed_at_ms) < EVICTION_MS
 
 
 def brake_of(reason: str) -> Brake | None:

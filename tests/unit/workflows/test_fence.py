@@ -313,3 +313,18 @@ def test_a_doubt_holds_looks_but_neither_a_forced_fence_nor_a_withdrawal():
     assert fence.next_step(replace(facts, is_forced=True)) == Ask("a", Request.FORCE)
     assert fence.next_step(replace(facts, is_wanted=False)) == Ask("a", Request.WITHDRAW)
     assert fence.doubt(is_in_grace=False, rebooting_ms=fence.REBOOT_MS, pools=()) is None
+
+
+@pytest.mark.parametrize(
+    ("noted", "isolates", "wait_s"),
+    [
+        ({}, True, 0),
+        ({"forced_by": "admin"}, True, 65),
+        ({"force_failed_at_ms": 1}, True, 65),
+        ({"forced_by": "admin"}, False, 120),
+        ({"forced_by": "admin", "cleared_at_ms": 1}, False, 0),
+    ],
+)
+def test_a_forced_fence_gives_the_host_time_to_leave_the_network(noted, isolates, wait_s):
+    data, host = fence.FenceData(fenced_at_ms=10_000, **noted), {"offline_since_ms": 0, "isolates": isolates}
+    assert sum(fence.may_still_answer(data, now_ms=ms, **host) for ms in range(10_000, 300_000, 1000)) == wait_s

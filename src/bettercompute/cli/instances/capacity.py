@@ -380,6 +380,7 @@ def lost(
     rest = f"recover or delete what `better-compute instances list --node {node}` shows, then `nodes forget {node}`"
     if pools.memberships(client, [node]):
         output.note("its pooled VMs restart elsewhere once it is fenced: do not recover or delete them")
+        output.note("if the machine may still run, switch it off now, or two guests may answer at one IP address")
         rest = f"wait until `better-compute pools fences` shows their new hosts; only then {rest}"
     output.note(f"next: {rest}")
 

@@ -6,7 +6,9 @@ from collections import Counter
 
 from bettercompute.services.doctor.finding import DoctorContext, Finding, count_of, failed, ok, warning
 from bettercompute.services.storage import brakes, spare
-from bettercompute.store import fences, nodes
+from bettercompute.services.storage.fences import pool_statuses
+from bettercompute.store import fences, nodes, pools
+from bettercompute.store.database import Queries
 from bettercompute.store.doctor import AffectedNode
 from bettercompute.workflows.fence import Stage
 
@@ -33,7 +35,20 @@ async def check_fences(context: DoctorContext) -> Finding:
     if fenced:
         fix = "bring the host back, which lifts its fence, and run `capacity enable`; or run `nodes forget`"
         return warning(f"{count_of(fenced)} fenced from a storage pool{remark}", cure=fix, nodes=fenced)
+    if older := await _older_hosts(database):
+        problem = f"{count_of(older)} whose VMs' IP addresses may be in use twice after a failover{remark}"
+        return warning(problem, cure="upgrade bcd there; until then, switch a fenced host off", nodes=older)
     return ok(f"no host is fenced from a storage pool{remark}")
+
+
+async def _older_hosts(queries: Queries) -> list[AffectedNode]:
+    """A bcd of 0.4.0 connects its cut-off guests again when it restarts or returns, before it knows of a fence."""
+    found = {}
+    for host in await pools.hosts(queries):
+        statuses = await pool_statuses(queries, host.node_id) if host.failover else ()
+        if any(one.name == host.pool and not one.isolates for one in statuses):
+            found[host.node_id] = AffectedNode(node_id=host.node_id, about=f"in pool {host.pool}")
+    return list(found.values())
 
 
 def _by_brake(held: list[brakes.Held]) -> str:

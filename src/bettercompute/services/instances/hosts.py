@@ -37,7 +37,7 @@ from bettercompute.store.instances import Host, Instance
 from bettercompute.store.notifications import notify_after_commit
 from bettercompute.vms import sections, unchanged
 from bettercompute.vms.sections import Held, Learned, Reading
-from bettercompute.vms.states import State, state_of
+from bettercompute.vms.states import HOST_FENCED, State, state_of
 from bettercompute.vms.storage import pool_disks
 
 __all__ = ["OUT_OF_STEP", "note_reports", "reconcile", "report_failure"]
@@ -189,7 +189,8 @@ async def _take_report(
     for kind in RECORDS:
         if kind.adopt:
             refused += await kind.adopt(transaction, whole, node_id)
-    await editing.observe(context, transaction, reading.learned, node_id=node_id, before=before, by=f"node/{node_id}")
+    current = [item for item in reading.learned if not _predates_fence(item, before.get(item.entry.instance_id))]
+    await editing.observe(context, transaction, current, node_id=node_id, before=before, by=f"node/{node_id}")
     await pool_snapshots.take_report(transaction, statuses, reading.learned, before=before)
     await contests.take_report(transaction, node_id, statuses, reading.learned)
     await traffic.record(transaction, await instances.put_usage(transaction, reading.learned, at_ms=body.at_ms), host)
@@ -234,6 +235,12 @@ def _read(body: messages.AttestedReportBody, before: dict[str, Instance], *, now
 def _is_first_since_restore(host: Host) -> bool:
     after_ms = host.unreported_after_ms
     return after_ms is not None and host.statement is not None and host.statement.at_ms > after_ms
+
+
+def _predates_fence(item: Learned, old: Instance | None) -> bool:
+    """The last report of an offline host is taken again and again, and still says that its guests run."""
+    is_fenced = old is not None and old.reason == HOST_FENCED and old.host_away_since_ms is not None
+    return is_fenced and not item.adopted
 
 
 def _has_ended(item: Learned) -> bool:

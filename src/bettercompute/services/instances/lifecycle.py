@@ -25,6 +25,7 @@ from bettercompute.services.instances.editing import Asker
 from bettercompute.services.migration import relocation
 from bettercompute.services.network import connections, firewall_members, order_addresses
 from bettercompute.services.secrets import instances as instance_secrets
+from bettercompute.services.storage import fences
 from bettercompute.services.storage import snapshots as pool_snapshots
 from bettercompute.store import customers, instance_workflows
 from bettercompute.store.database import Queries, Transaction
@@ -71,6 +72,9 @@ async def change(
         _SIMPLE[verb](entry, held.state)
         if boot_iso:
             await guest_systems.boot_iso(transaction, entry, held, boot_iso)
+        elif verb == "start" and held.state is State.FAILED and entry.state == held.entry.state:
+            # The guest may run by now, and a new boot would end it. Any newer spec makes its host try again at once.
+            entry.boots, entry.changed_at_ms = held.entry.boots, entry.changed_at_ms + 1
         if force:
             changes.cut_power(entry, held.state)
         if verb in {"start", "restart"} and (held.state is not State.RUNNING or image_urls.has_failed(held)):
@@ -370,11 +374,14 @@ def _changes_capacity(entry: messages.InstanceSpec, before: messages.InstanceSpe
 async def resize(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
     """Reserve on its host what a changed spec needs, or refuse."""
     if _changes_capacity(entry, held.entry):
+        needed = demand_of(entry)
+        if entry.vcpus > held.entry.vcpus or entry.memory_bytes > held.entry.memory_bytes:
+            needed = await fences.give_way(transaction, needed)
         placed = await room.resize(
             transaction,
             allocation_id=entry.allocation_id,
             node_id=held.node_id,
-            demand=demand_of(entry),
+            demand=needed,
             before=demand_of(held.entry),
             may_run=entry.resizing,
         )

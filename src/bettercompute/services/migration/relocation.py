@@ -19,6 +19,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import editing, guards, rows
 from bettercompute.services.instances.attachment_records import RECORDS
 from bettercompute.services.network import networks
+from bettercompute.services.storage import fences
 from bettercompute.store import capacity, catalog, instances
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
@@ -59,7 +60,7 @@ async def demand(
     for kind in RECORDS:
         if kind.steer:
             needed = await kind.steer(queries, entry, needed, destination)
-    return needed
+    return needed if destination.is_down else await fences.give_way(queries, needed)
 
 
 async def choose(queries: Queries, entry: messages.InstanceSpec, needed: Demand) -> str:

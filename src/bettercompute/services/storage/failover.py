@@ -21,13 +21,14 @@ from bettercompute.services.instances import editing, guards
 from bettercompute.services.migration import relocation, repairs
 from bettercompute.services.network import contests, reassignments
 from bettercompute.services.storage import disks, left_behind, restarts
-from bettercompute.services.storage.fences import ACTOR, give_way
+from bettercompute.services.storage.fences import ACTOR, give_way, pool_statuses
 from bettercompute.store import capacity, controller_runs, fences, instance_workflows, instances, pool_disks, pools
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.vms import handover, imports
 from bettercompute.vms.guest import hardware
-from bettercompute.vms.states import State
+from bettercompute.vms.sections import Learned
+from bettercompute.vms.states import HOST_FENCED, State
 from bettercompute.vms.storage import pool_disks as pooled
 from bettercompute.workflows import fence
 from bettercompute.workflows.fence import Brake, FenceData, Stage
@@ -99,6 +100,8 @@ async def restart(context: ServiceContext, transaction: Transaction, *, instance
     if why_not:
         noted = replace(data, waiting={**data.waiting, instance_id: why_not.message})
         noted = replace(noted, brakes={**data.brakes, instance_id: why_not.reason})
+        if why_not.reason not in (Brake.HELD_ELSEWHERE, Brake.RESTORED):  # with those, it may run
+            await _show_as_down(context, transaction, instance)
     else:
         [moved] = await instances.get_many(transaction, [instance_id])
         waiting = {key: why for key, why in data.waiting.items() if key != instance_id}
@@ -153,8 +156,9 @@ async def _restart(context: ServiceContext, transaction: Transaction, instance: 
     if not (pool.failover or data.evicts or await capacity.is_lost(transaction, node_id=source)):
         fix = f"`better-compute capacity lost {source}` restarts it elsewhere"
         return Wait(Brake.NO_FAILOVER, f"pool {pool.name} has no failover: {fix}")
-    if data.evicts and data.cleared_at_ms is None and now_ms - (data.fenced_at_ms or now_ms) < fence.EVICTION_MS:
-        return Wait("", f"{source} is turning it off")
+    isolates = any(one.isolates for one in await pool_statuses(transaction, source) if one.name == pool.name)
+    if fence.may_still_answer(data, now_ms=now_ms, offline_since_ms=instance.host_away_since_ms, isolates=isolates):
+        return Wait("", f"{source} gets a minute or two to take it off the network")
     needed = await demand(transaction, instance)
     if not should_run(instance):
         needed = await give_way(transaction, needed)
@@ -212,6 +216,19 @@ async def _restart(context: ServiceContext, transaction: Transaction, instance: 
     if should_run(held):
         await restarts.begin(context, transaction, entry.instance_id, source=source, now_ms=now_ms)
     return None
+
+
+async def _show_as_down(context: ServiceContext, transaction: Transaction, instance: Instance) -> None:
+    """Make a VM `starting`, because its locked host is offline, and cannot report that the guest has lost its disks."""
+    if instance.host_away_since_ms is None or instance.state not in (State.RUNNING, State.STARTING):
+        return
+    key = instance.instance_id
+    if instance != await instances.get(transaction, key) or await reassignments.move_of(transaction, instance):
+        return
+    message = "its host is fenced, and it waits for another: see `better-compute pools fences`"
+    now_ms = await controller_runs.now_ms(transaction)
+    down = Learned(entry=instance.entry, reason=HOST_FENCED, message=message, since_ms=now_ms)
+    await editing.observe(context, transaction, [down], node_id=instance.node_id, before={key: instance}, by=ACTOR)
 
 
 async def _record_forgotten(context: ServiceContext, transaction: Transaction, instance: Instance) -> bool:

@@ -10,7 +10,16 @@ from bettercompute.capacity.placement import KEPT_FOR_FAILOVER, Demand
 from bettercompute.protocol import messages
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
-from bettercompute.store import capacity, controller_runs, fences, instance_workflows, pool_disks, pools, recovery
+from bettercompute.store import (
+    capacity,
+    controller_runs,
+    fences,
+    instance_workflows,
+    instances,
+    pool_disks,
+    pools,
+    recovery,
+)
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.fences import Fence
 from bettercompute.store.instance_workflows import Workflow
@@ -59,10 +68,18 @@ async def force(
     await instance_workflows.update(transaction, workflow.with_data(replace(data, evicts=evicts or data.evicts)))
 
 
+async def pool_statuses(queries: Queries, node_id: str) -> Sequence[messages.PoolStatus]:
+    """Return what a host has last signed about its pools."""
+    host = await instances.host(queries, node_id, condition="")
+    return () if host is None or host.statement is None else host.statement.pools
+
+
 async def give_way(queries: Queries, needed: Demand) -> Demand:
     """Keep a demand off the hosts on which running VMs of a fenced host wait for free capacity."""
     reserved = {node_id for one in await fences.under_way(queries) for node_id in one.reserved_hosts}
     if not reserved or needed.booking_id:  # a booking can use no other host
+        return needed
+    if needed.node_id and reserved.intersection(needed.avoid):  # an operator empties one such host into another
         return needed
     node_ids, _ = await capacity.node_ids(queries)
     return replace(needed, only=(*needed.only, (KEPT_FOR_FAILOVER, frozenset(node_ids) - reserved)))

@@ -18,9 +18,9 @@ from bettercompute.services.approvals import approve
 from bettercompute.services.capacity import hosts, room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.storage import agents, disks, failover
-from bettercompute.services.storage.fences import ACTOR, force, open_in
+from bettercompute.services.storage.fences import ACTOR, force, open_in, pool_statuses
 from bettercompute.session import liveness
-from bettercompute.store import capacity, commands, controller_runs, fences, instance_workflows, instances, pool_disks
+from bettercompute.store import capacity, commands, controller_runs, fences, instance_workflows, pool_disks
 from bettercompute.store import pools as stored_pools
 from bettercompute.store.database import Transaction
 from bettercompute.store.fences import Fence
@@ -187,13 +187,9 @@ class _Fencing:
                 pass
         return False
 
-    async def _statuses(self, transaction: Transaction) -> Sequence[messages.PoolStatus]:
-        host = await instances.host(transaction, self.node_id, condition="")
-        return () if host is None or host.statement is None else host.statement.pools
-
     async def _wait_ms(self, transaction: Transaction) -> int:
         """Return the longest wait among the host's pools, because the first fence cuts it off from all of them."""
-        isolating = {one.name for one in await self._statuses(transaction) if one.isolates}
+        isolating = {one.name for one in await pool_statuses(transaction, self.node_id) if one.isolates}
         waits_ms = (
             max(pool.failover_wait_ms, 0 if name in isolating else failover_times.OLDER_HOST_WAIT_MS)
             for name, pool in self.pools.items()
@@ -202,7 +198,7 @@ class _Fencing:
         return max(waits_ms, default=0)
 
     async def _is_cleared(self, transaction: Transaction) -> bool:
-        cleared = {(one.name, one.cleared_fence) for one in await self._statuses(transaction)}
+        cleared = {(one.name, one.cleared_fence) for one in await pool_statuses(transaction, self.node_id)}
         return all((one.pool, one.number) in cleared for one in self.fences.values())
 
     async def _doubt(self, transaction: Transaction, looking: Sequence[str], away_since_ms: int) -> Wait | None:

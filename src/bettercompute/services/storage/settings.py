@@ -101,6 +101,8 @@ async def change(
     asked |= {"writeback": writeback, "shared_limits": shared_limits}
     if failover_wait_ms is not None:
         asked["failover_wait_ms"] = _checked_wait(failover_wait_ms)
+    if failover and not pool.failover:
+        await _check_none_offline(transaction, name)
     await pools.configure(transaction, name, **asked)
     if (failover and not pool.failover) or not set(pool.agents) <= set(agents or pool.agents):
         await _check_failover(transaction, name)
@@ -145,8 +147,7 @@ async def set_host(
     if address == next((one.address for one in had if one.pool == name), None):
         return
     await _check_fences(transaction, node_id, name, address, is_member=any(one.pool == name for one in had))
-    held = await pool_disks.attachments(transaction, node_id=node_id)
-    if any(disk.pool == name for disk in await pool_disks.get_many(transaction, {one.disk_id for one in held})):
+    if await _has_keys(transaction, node_id, name):
         problem = f"{node_id} has keys to disks of the pool {name}, which work only from its present IP address"
         raise conflict(Code.IN_USE, problem, "first migrate or delete those instances")
     if address is None:
@@ -187,6 +188,20 @@ async def _check_fences(queries: Queries, node_id: str, name: str, address: str 
         problem = f"Ceph refuses {address}, because the forgotten host {other} is fenced and may still have disks open"
         fix = f"use another IP address, or, if that machine is wiped or destroyed, join this one under the name {other}"
         raise conflict(Code.ADDRESS_TAKEN, problem, fix)
+
+
+async def _check_none_offline(queries: Queries, name: str) -> None:
+    """An offline host cannot learn that it must now disconnect its guests, before they restart elsewhere."""
+    for host in await pools.hosts(queries):
+        if host.pool == name and not host.connected and await _has_keys(queries, host.node_id, name):
+            problem = f"{host.node_id} is offline, and its VMs may still answer at their IP addresses"
+            fix = f"wait for it, or switch it off and run `better-compute capacity lost {host.node_id}`"
+            raise conflict(Code.HOST_OFFLINE, problem, fix)
+
+
+async def _has_keys(queries: Queries, node_id: str, name: str) -> bool:
+    held = await pool_disks.attachments(queries, node_id=node_id)
+    return any(disk.pool == name for disk in await pool_disks.get_many(queries, {one.disk_id for one in held}))
 
 
 async def _check_failover(queries: Queries, name: str, *, node_id: str | None = None) -> None:

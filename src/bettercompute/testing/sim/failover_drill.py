@@ -49,6 +49,7 @@ _LONG_WAIT_S, _OLDER_WAIT_S = 70, 105
 # The bound is the pool's wait and this, and a detour for each host or agent that cannot use Ceph.
 _BOUND_S: Final = 60
 _DETOUR_S: Final = 90
+_EVICTION_S: Final = 65
 _LOOK_S: Final = 0.2
 _ALERT_S: Final = 5.0
 
@@ -158,7 +159,7 @@ class FailoverDrill:
 
     async def _release(self, brake: str) -> bool:
         """Do what the manual says about a brake. False: nothing that has happened justifies it."""
-        context, node_id = self._context, self._victim.node_id
+        context = self._context
         if brake == "no-capacity" and self.drawn.crowded:
             await asyncio.sleep(_ALERT_S)  # the stopped VM gets its chance to take the capacity
             await context.operator.retrying(partial(self._end, "ballast", "delete"))
@@ -167,17 +168,19 @@ class FailoverDrill:
             "pool-unreachable": self._outage == "loses_ceph",
             "own-outage": bool(context.faults["worker-crash"] or context.faults["gateway-crash"]),
         }
-        if not applies.get(brake):
-            return False
+        return applies.get(brake, False) and await self._declare_lost(brake)
+
+    async def _declare_lost(self, why: str) -> bool:
+        context, node_id = self._context, self._victim.node_id
         try:
             await context.operator.retrying(
-                partial(losses.declare, context.services, node_id=node_id, asked_by=OPERATOR, why=brake)
+                partial(losses.declare, context.services, node_id=node_id, asked_by=OPERATOR, why=why)
             )
         except Refused:  # the host has just returned
             return False
         context.pools.declared_lost.add(node_id)
-        if self._outage != "loses_ceph":  # an offline host gets no time to leave the network
-            self._rules.excused.add(node_id)
+        if self._outage != "loses_ceph":  # an offline host cannot confirm that it has left the network
+            self._rules.bound_ms += _EVICTION_S * 1000
         return True
 
     async def _until(self, is_done: Callable[[], bool]) -> None:

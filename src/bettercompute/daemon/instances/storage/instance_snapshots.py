@@ -103,7 +103,8 @@ class InstanceSnapshots:
         holding = self._port.hold(allocation_id, may_pause=are_several) if running else contextlib.nullcontext(Hold())
         async with self._asking, holding as hold:
             is_held = hold.is_frozen or hold.is_paused
-            limit_s = _HELD_S_MAX if is_held else _UNHELD_S_MAX
+            # Each further disk is one more command for the agent, and gets a tenth more time.
+            limit_s = _HELD_S_MAX + _HELD_S_MAX * (len(images) - 1) // 10 if is_held else _UNHELD_S_MAX
             try:
                 async with asyncio.timeout(limit_s):
                     name = await self._ask(subject, images)
