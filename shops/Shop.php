@@ -306,6 +306,7 @@ final class Shop
         return match ($line['kind']) {
             'instance' => true,
             'address' => $sold !== null || preg_match(self::ORDERED_ADDRESS, $line['name']),
+            'volume' => $line['item'] === 'root-disk',
             'licence' => in_array($line['item'], $sold['licence'] ?? [], true),
             'snapshot', 'backup' => !empty($sold[$line['kind']]),
             default => false,

@@ -77,7 +77,25 @@ async def test_in_the_end_the_vm_and_the_ledger_are_as_the_shop_believes(paid, s
     assert vm["disk_bytes"] == plan["disk_bytes"] + believed["extra_disk_bytes"]
     assert len(vm["floating_addresses"]) == len(await paid.addresses()) == believed["extra_addresses"]
     extras = ["address"] * believed["extra_addresses"] + ["backup-plan"] * believed["backups"]
-    assert next_day == ["address", *extras, "instance"]
+    assert next_day == ["address", *extras, "instance", *["volume"] * bool(believed["extra_disk_bytes"])]
+
+
+async def test_extra_disk_space_is_billed_beside_volumes_until_a_plan_includes_it(paid, shop):
+    async def billed_gib(day):
+        await paid.settle()
+        await shop.turn_to(at(day + 1, 12))
+        await shop.close_days()
+        lines = [one for one in await shop.lines() if one["kind"] == "volume" and int(one["day"][-2:]) == day]
+        return {one["item"]: Decimal(one["quantity"]) / 24 for one in lines}
+
+    await shop.ask("PATCH", paid.path, {"add_volumes": [3 * GIB], "restart": True})
+    await paid.sell(extra_disk_bytes=5 * GIB)
+    assert await billed_gib(2) == {"": 3, "root-disk": 5}
+    await paid.sell(plan="l")
+    assert await billed_gib(4) == {"": 3}
+    await shop.ask("PATCH", paid.path, {"plan": "m", "keep_disk": True, "restart": True})
+    await paid.sell(extra_disk_bytes=10 * GIB)
+    assert await billed_gib(6) == {"": 3, "root-disk": 10}
 
 
 async def test_an_upgrade_alerts_while_all_hosts_are_full_and_migrates_when_one_has_capacity(paid, shop):

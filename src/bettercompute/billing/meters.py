@@ -48,11 +48,14 @@ class Meter(NamedTuple):
     vcpus: int = 0
     memory_bytes: int = 0
     disk_bytes: int = 0
+    """The size of the root disk. A volume's meter has it only if it is for the part of that disk beyond the plan."""
 
     @property
     def shown_item(self) -> str:
         """Return the item for bills and quotes. Customers do not see the names of pools."""
-        return "" if self.kind == Kind.VOLUME else self.item
+        if self.kind == Kind.VOLUME:
+            return "root-disk" if self.disk_bytes else ""
+        return self.item
 
 
 class Interval(NamedTuple):
@@ -105,6 +108,8 @@ def meters_of(entry: messages.InstanceSpec, *, gpu_model: str) -> set[Meter]:
     for name, size in costs:
         # Of all attachments, only GPUs have a price that a plan can include.
         meters.append(Meter(Kind(name), items.get(name, ""), size, entry.plan_version if name == Kind.GPU else 0))
+    # Apart from the volumes, because a shop that has sold it must leave it out of its usage billing.
+    meters.append(Meter(Kind.VOLUME, entry.pool.name, entry.disk_beyond_plan_bytes, disk_bytes=entry.root_disk_bytes))
     meters.append(Meter(Kind.BACKUP_PLAN, entry.plan, int(entry.backups), entry.plan_version))
     meters += [Meter(Kind.LICENCE, name) for name in entry.licences]
     return {meter for meter in meters if meter.size}

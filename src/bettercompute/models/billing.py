@@ -281,7 +281,7 @@ class CostShape(Model):
     kind: Annotated[str, OneOf("billing.meters:Kind")]
     """What it is for."""
     item: str
-    """The plan of an instance or a machine, the model of GPUs, the reason of a credit, or `pool` for traffic."""
+    """The plan, the model of GPUs, the reason of a credit, `pool` for traffic, or `root-disk` for a volume."""
     plan_version: int
     """Of an instance's plan. 0: it has none."""
     vcpus: int

@@ -16,7 +16,7 @@ class QuoteLineShape(Model):
     kind: Annotated[str, OneOf("billing.meters:Kind")]
     """As in the ledger."""
     item: str
-    """The plan, the model of GPUs, or the name of a licence. May be empty."""
+    """The plan, the model of GPUs, the name of a licence, or `root-disk`. May be empty."""
     quantity: Exact
     """How many, or how much in `unit`."""
     unit: str

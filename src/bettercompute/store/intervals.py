@@ -82,8 +82,8 @@ async def refer(transaction: Transaction, resource_ids: Sequence[str], *, owner:
 
 
 def _part(meter: Meter) -> str:
-    """Return what tells a resource's intervals of one kind apart. An instance may have several licences at once."""
-    return meter.item if meter.kind == Kind.LICENCE else ""
+    """Return what tells a resource's intervals of one kind apart, such as an instance's licences."""
+    return meter.shown_item if meter.kind in (Kind.LICENCE, Kind.VOLUME) else ""
 
 
 async def history(

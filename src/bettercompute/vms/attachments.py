@@ -187,7 +187,7 @@ KINDS: Final[Mapping[str, Attachment]] = {
             {capabilities.INSTANCE_VOLUMES: _volume_sizes(entry)}, entry.root_disk_bytes + sum(_volume_sizes(entry))
         ),
         counts=lambda entry: {"disk_bytes": pool_disks.own_root_bytes(entry) + sum(_own_volume_sizes(entry))},
-        costs=lambda entry: {"volume": entry.disk_beyond_plan_bytes + sum(_own_volume_sizes(entry))},
+        costs=lambda entry: {"volume": sum(_own_volume_sizes(entry))},
         terms=lambda entry: {"disk_bytes": entry.root_disk_bytes, "volumes_bytes": _own_volume_sizes(entry)},
         obstacles=Obstacles(migration=None, live=None, delete=None),
         loses=lambda entry: [

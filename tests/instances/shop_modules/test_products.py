@@ -94,7 +94,7 @@ async def test_extras_arrive_are_billed_once_and_go_with_their_options(module, s
             await nodes.change_labels(transaction, node_id=node_id, source=nodes.SYSTEM, wanted=claimed)
     await shop.ask("POST", "networks", {"name": "public", "ranges": ["203.0.113.8/29"]})
     await shop.ask("PATCH", "plans/small", {"network": "public"})
-    await shop.ask("PATCH", "prices", {"address": "2"})
+    await shop.ask("PATCH", "prices", {"address": "2", "volume_gib": "1"})
     options = {"extra_ips": "2", "extra_disk_gb": "5", "manual_backups": "1"}
     await module.do("create", options=options, settings={"snapshots": "3"})
     [vm], plan = await module.vms(), await shop.ask("GET", "plans/small")
@@ -107,6 +107,7 @@ async def test_extras_arrive_are_billed_once_and_go_with_their_options(module, s
         await shop.ask("POST", "addresses/by-staff/assign", {"instance": vm["instance_id"]}, owner="web-7")
         usage, lines = (await usage_of_two_days(module))["one"], await shop.lines(owner="web-7")
         assert usage["cost"] == total(lines)
+        assert total(line for line in lines if line["item"] == "root-disk") > 0
         assert usage["extras"] == total(line for line in lines if line["name"] == "by-staff") > 0
     before = await addresses()
     await module.do("resize", options={"extra_disk_gb": "5"})

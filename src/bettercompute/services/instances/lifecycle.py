@@ -265,6 +265,9 @@ async def update(
             lack = "serves no DHCP"
             await relocation.check_claims(transaction, held, capabilities.INSTANCE_DHCP, lack, package="dnsmasq")
         changes.apply(entry, held.shown_state, wanted, volume_id=partial(new_volume_id, asker), may_restart=restart)
+        if sold_disk_bytes is not None and (sold := await sales.plan_of(transaction, entry)):
+            sales.bill_disk_beyond(entry, sold)
+            changes.rewire(entry, held.state)
         await firewall_members.attach(transaction, entry, wanted.firewalls, had=held.entry.firewalls)
         if entry.firewalls != held.entry.firewalls:
             changes.rewire(entry, held.state)

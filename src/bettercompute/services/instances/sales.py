@@ -66,10 +66,16 @@ def enter(entry: messages.InstanceSpec, order: Order, plan: Plan | None) -> None
     if plan is not None:
         entry.plan, entry.plan_version = plan.name, plan.version
         if order.boot_disk_bytes:
-            entry.disk_beyond_plan_bytes = max(entry.root_disk_bytes - plan.disk_bytes, 0)
+            bill_disk_beyond(entry, plan)
     if entry.backups:
         _check_offers_backups(plan, is_overridden=order.backup_plan is not None)
     entries.check_order(entry)
+
+
+def bill_disk_beyond(entry: messages.InstanceSpec, plan: Plan) -> None:
+    """Bill the part of the root disk that a plan does not include. A boot volume has a bill of its own."""
+    if not entry.pool.boot_volume_id:
+        entry.disk_beyond_plan_bytes = max(entry.root_disk_bytes - plan.disk_bytes, 0)
 
 
 async def first_settings(
@@ -192,7 +198,7 @@ async def _sell(
     """Give an entry the version of a plan that is on sale, or refuse."""
     plan = await catalog.find_plan(queries, name, ordered_by=ordered_by)
     if entry.disk_beyond_plan_bytes:
-        entry.disk_beyond_plan_bytes = max(entry.root_disk_bytes - plan.disk_bytes, 0)
+        bill_disk_beyond(entry, plan)
     is_paid_for = entry.disk_beyond_plan_bytes or entry.pool.boot_volume_id
     # Otherwise a customer cannot keep more than the plan has, or an hour on a large plan would buy its disk for good.
     if is_paid_for or (keep_disk and (ordered_by is None or entry.root_disk_bytes < plan.disk_bytes)):
