@@ -13,6 +13,7 @@ from bettercompute.daemon.instances.guest.cloud_init import cidata_files
 from bettercompute.daemon.instances.ports import Seed
 from bettercompute.models.times import rfc3339
 from bettercompute.protocol import capabilities, messages
+from bettercompute.services.doctor.bookings import check_unused
 from bettercompute.services.secrets.references import STORED_SCHEME
 from bettercompute.store import bookings, instances, nodes, specs
 from bettercompute.vms.cluster_states import CREATION_MS, OFFLINE_MS, RETRY_MS
@@ -371,6 +372,17 @@ async def test_a_rollback_ends_the_booking_and_its_bill_if_that_was_asked_for(sh
     booking = await shop.ask("GET", site.booking)
     assert (await site.state(), booking["state"]) == ("failed image-invalid", "ended")
     assert booking["delivered_seconds"] == 4 * RETRY_MS // 1000
+
+
+async def test_doctor_names_a_booking_that_is_billed_after_its_rollback(shop, site):
+    await site.book()
+    booking_id = (await site.create())["booking_id"]
+    await site.sign("h2", fails="image-invalid")
+    assert not (await shop.doctor(check_unused)).nodes
+    await site.later(RETRY_MS)
+    assert [one.about for one in (await shop.doctor(check_unused)).nodes] == [booking_id] * 2
+    await shop.ask("POST", f"{site.booking}/end")
+    assert not (await shop.doctor(check_unused)).nodes
 
 
 async def test_the_seed_of_the_keys_is_forgotten_with_the_booking(shop, site):

@@ -6,6 +6,8 @@ from itertools import product
 import pytest
 
 from bettercompute.services import api_tokens
+from bettercompute.services.doctor.customers import check_paid_changes
+from bettercompute.services.doctor.finding import Level
 from bettercompute.services.instances import orders
 from tests.instances.paid_site import PLANS, paid  # noqa: F401 - a fixture
 from tests.instances.shop import GIB, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
@@ -128,10 +130,20 @@ async def test_a_repeated_call_starts_no_vm_and_a_long_wait_alerts_until_it_is_c
     assert (await paid.vm())["changed_at"] == stopped["changed_at"]
     await paid.vanish("h1")
     assert (await paid.sell(plan="l"))["state"] == "waiting"
+    assert (await shop.doctor(check_paid_changes)).level is Level.OK
     await shop.turn_to(shop.now_ms + orders.OVERDUE_MS)
+    assert (await shop.doctor(check_paid_changes)).level is Level.WARNING
     assert await orders.states(shop.database) == ["blocked"]
     await shop.ask("POST", f"{paid.path}/order/cancel")
     assert (await paid.settle())["plan"] == "m"
+
+
+async def test_a_transfer_drops_no_paid_change(paid, shop):
+    await paid.sell(plan="not-added-yet")
+    transfer = ("POST", f"{paid.path}/transfer", {"owner": "zeta"})
+    assert "waits for a paid change" in await shop.refused(*transfer)
+    await shop.ask("POST", f"{paid.path}/order/cancel")
+    assert (await shop.ask(*transfer))["instance"]["owner"] == "zeta"
 
 
 async def test_sold_addresses_come_all_or_none_stay_with_their_vm_and_end_with_it(paid, shop):

@@ -209,6 +209,11 @@ async def bookings_at_risk(queries: Queries) -> list[AffectedNode]:
     return _first_and_more(await queries.fetch("doctor.bookings_at_risk", named_max=NAMED_MAX + 1))
 
 
+async def bookings_rolled_back(queries: Queries) -> list[AffectedNode]:
+    """Return the nodes of bookings that outlast their failed cluster."""
+    return _first_and_more(await queries.fetch("doctor.bookings_rolled_back", named_max=NAMED_MAX + 1))
+
+
 async def bookings_stuck(queries: Queries, *, for_ms: int) -> list[AffectedNode]:
     """Return the nodes that have been connected for this long, while a booking has been waiting for them or ending."""
     active = messages.ASSIGNMENT_STATE_ACTIVE

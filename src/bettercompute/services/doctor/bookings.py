@@ -72,3 +72,14 @@ async def check_stuck(context: DoctorContext) -> Finding:
         cure="`bookings show ID` says what the node waits for; `bookings repair ID` gives a customer other GPUs",
         nodes=nodes,
     )
+
+
+async def check_unused(context: DoctorContext) -> Finding:
+    """Whether a booking is billed although its cluster was rolled back."""
+    if not (nodes := await doctor.bookings_rolled_back(context.database)):
+        return ok("no booking is left from a failed cluster")
+    return warning(
+        f"{count_of(nodes)} with bookings that are billed although their cluster has failed",
+        cure="`bookings show-cluster ID` says why; create it again, or run `bookings end ID` and `ledger credit`",
+        nodes=nodes,
+    )

@@ -1,10 +1,11 @@
-"""Checks of customers' terms. See docs/customers/accounts.md."""
+"""Checks of customers' terms and orders. See docs/customers/accounts.md."""
 
 from __future__ import annotations
 
 from bettercompute.billing import loopholes
 from bettercompute.services.customers import catalog
 from bettercompute.services.doctor.finding import DoctorContext, Finding, ok, warning
+from bettercompute.services.instances import orders
 from bettercompute.store import catalog as stored_catalog
 from bettercompute.store import customers, shop_orders
 
@@ -26,3 +27,14 @@ async def check_limits(context: DoctorContext) -> Finding:
     others = sum(len(found) * count for found, count in affected) - 1
     more = f"; `customers show NAME` and `customers list --json` have {others:,} more of these" if others else ""
     return warning(first.problem, cure=first.fix + more)
+
+
+async def check_paid_changes(context: DoctorContext) -> Finding:
+    """Whether each change that a shop has sold has arrived, or will by itself."""
+    states = await orders.states(context.database)
+    if blocked := states.count(orders.BLOCKED):
+        return warning(
+            f"customers have paid for changes that are blocked ({blocked:,})",
+            cure="`instances pending` names each VM and why; see docs/customers/paid-changes.md",
+        )
+    return ok(f"no paid change is blocked ({len(states):,} waiting)")

@@ -11,7 +11,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Code, conflict
 from bettercompute.services import owners
 from bettercompute.services.backups import backup_rights
-from bettercompute.services.instances import editing, rows, workflows
+from bettercompute.services.instances import editing, orders, rows, workflows
 from bettercompute.services.instances.attachment_records import RECORDS
 from bettercompute.services.instances.editing import Asker
 from bettercompute.store import images, instance_workflows, instances, transfers
@@ -62,6 +62,10 @@ async def transfer(
         raise workflows.busy(held, workflow)
     if is_new_owner:
         rules.check(held.entry)
+        if await orders.pending_of(transaction, held) is not None:
+            problem = f"instance {held.entry.name} waits for a paid change, which a transfer would drop"
+            fix = f"wait for it, or run `better-compute instances pending --cancel {held.instance_id}`"
+            raise conflict(Code.INSTANCE_BUSY, problem, fix)
         for kind in RECORDS:
             if kind.transfer:
                 await kind.transfer(transaction, held.entry, owner)

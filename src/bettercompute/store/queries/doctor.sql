@@ -149,6 +149,13 @@ SELECT node_id, min(booking_id || ' (' || risk || ')') AS name, count(*) - 1 AS 
  WHERE risk <> '' AND replaced_by IS NULL AND ends_at > compute_now()
  GROUP BY node_id ORDER BY node_id LIMIT :named_max;
 
+-- name: doctor.bookings_rolled_back
+-- other: read
+SELECT a.node_id, min(booking_id) AS name, count(*) - 1 AS more
+  FROM clusters c JOIN allocations a USING (booking_id)
+ WHERE c.state = 'failed' AND a.state <> 'ended' AND a.replaced_by IS NULL AND a.ends_at > compute_now()
+ GROUP BY a.node_id ORDER BY a.node_id LIMIT :named_max;
+
 -- name: doctor.bookings_stuck
 -- other: read; a node without a room has only plain holds, about which it reports nothing
 SELECT a.node_id, min(a.booking_id || CASE a.state WHEN 'ending' THEN ' (ending)' ELSE ' (waiting)' END) AS name,
