@@ -55,6 +55,17 @@ async def test_an_instance_that_no_host_has_stays_lost_and_can_be_deleted(shop, 
     assert await instances.count_addresses(shop.database, [web["instance_id"]]) == {}
 
 
+async def test_an_instance_that_no_host_has_is_billed_only_until_it_left(shop, hosts):
+    backup, web, _, costs = await forget_migration(shop, hosts)
+    await backup.report("h1")
+    assert "may have been deleted" in await shop.refused(
+        "POST", "ledger/accept", {"resource_ids": [web["instance_id"]]}
+    )
+    await shop.ask("DELETE", "instances/web")
+    assert await decisions(shop, "adopted") == {}
+    assert 0 < (await shop.costs())["web", "instance"] <= costs["web", "instance"] / 2
+
+
 async def test_a_live_migration_that_times_out_overrules_no_host_that_has_not_reported(shop, hosts):
     await hosts.begin()
     await shop.database.query("UPDATE node_status SET attested_at = compute_now()")

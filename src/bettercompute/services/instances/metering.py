@@ -54,6 +54,9 @@ async def follow(
     for item in items:
         entry, old = item.entry, before.get(item.entry.instance_id)
         has = lasting.get(entry.instance_id, [])
+        if old is not None and old.awaits_host and entry.state == messages.INSTANCE_STATE_DELETED:
+            # Nobody knows when it was first deleted, so its bill ends when it left its last known host.
+            await intervals.decide_doubts(transaction, [entry.instance_id], accepted_on=None)
         wanted = await _meters(transaction, entry, has)
         # The time that only its host knows of. None: the change is as new as this transaction.
         at_ms = entry.changed_at_ms if item.adopted else None

@@ -14,7 +14,7 @@ from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.services import owners
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.ledger.lost_time import check_time, fix_for, problem_of
-from bettercompute.store import intervals, ledger, lost_time
+from bettercompute.store import instances, intervals, ledger, lost_time
 from bettercompute.store.database import Transaction
 from bettercompute.store.intervals import Adopted
 from bettercompute.store.lost_time import Cost
@@ -62,6 +62,10 @@ async def decide(
     `since_ms` is when they were really ordered or changed, where their hosts know only a later change.
     """
     state = await ledger.lock(transaction)
+    if not waive and (gone := [one for one in await instances.get_many(transaction, resource_ids) if one.awaits_host]):
+        problem = f"no host has reported instance {gone[0].entry.name}, so it may have been deleted before the restore"
+        fix = f"wait for all hosts, or first run `better-compute ledger accept {gone[0].instance_id} --waive`"
+        raise conflict(Code.WRONG_STATE, problem, fix)
     details = {}
     if since_ms is not None:
         if waive:

@@ -114,7 +114,7 @@ SELECT resource_id, kind, owner, name, node_id, to_ms(since) AS since_ms FROM le
  WHERE waived_at IS NULL AND accepted_on IS NULL AND resource_id > :after ORDER BY resource_id LIMIT :page_size;
 
 -- name: intervals.decide_doubts
--- other: under the ledger's lock; without a day they are waived
+-- other: under the ledger's lock; without a day they are waived, which bills nothing and needs no lock
 UPDATE ledger_doubts SET accepted_on = :accepted_on::date,
                          waived_at = CASE WHEN :accepted_on::date IS NULL THEN compute_now() END
  WHERE waived_at IS NULL AND accepted_on IS NULL AND resource_id = ANY (:resource_ids::text[])
