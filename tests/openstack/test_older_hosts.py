@@ -77,3 +77,12 @@ async def test_port_security_is_the_default_without_an_enabled_old_host_even_if_
     for rule in (ipv4, ipv6):
         await cloud.ask("DELETE", f"network/security-group-rules/{rule['id']}")
     assert await filters_unasked(cloud)
+
+
+async def test_a_backup_of_the_root_disk_warns_that_an_old_host_copies_the_volumes(shop):
+    await shop.order("web", volumes=[1 << 30])
+    for is_old in (True, False):
+        await install(shop, "h1", "h2", is_old=is_old)
+        begun = await shop.ask("POST", "instances/web/backup", {"root_only": True, "over_quota": True})
+        assert ("volumes are stored and billed" in begun["message"]) == is_old
+        await shop.work()

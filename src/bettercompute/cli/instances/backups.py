@@ -66,6 +66,8 @@ def backup(
     sent, exit_code = send_each(names, lambda one: (one, client.post(path_of("instances", one, *action), request)))
     until_s = deadline(wait)
     for one, answer in sent:
+        if root_only and answer["message"]:
+            output.note(f"{one}: {answer['message']}")
         workflow = answer if wait is None else _wait(client, answer, until_s=until_s)
         if json:
             output.print_json(workflow)

@@ -127,6 +127,8 @@ async def begin(
         details={"instance_id": entry.instance_id, "owner": entry.owner, "image": name, "keep": keep},
         node_ids=[held.node_id],
     )
+    if root_only and entry.volumes and not asked.root_only:  # no refusal, because 0.4.0 made OpenStack's images so
+        return replace(workflow, message=f"its volumes are stored and billed too: upgrade bcd on {held.node_id}")
     return workflow
 
 
