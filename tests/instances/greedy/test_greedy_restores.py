@@ -11,6 +11,7 @@ from itertools import pairwise
 import pytest
 
 from bettercompute.models.times import rfc3339
+from bettercompute.store import instances
 from tests.instances import played_pool
 from tests.instances.greedy.bill import ROUNDING
 from tests.instances.greedy.game import game  # noqa: F401 - a fixture
@@ -41,8 +42,10 @@ async def settle(game, decisions, *, price_changes):
         await shop.ask("PATCH", f"plans/{name}", terms)
     for change in price_changes:
         await shop.ask("PATCH", "prices", change)
-    if adopted := [one["id"] for one in decisions if one["kind"] == "adopted"]:
-        await shop.ask("POST", "ledger/accept", {"resource_ids": adopted})
+    adopted = [one["id"] for one in decisions if one["kind"] == "adopted"]
+    gone = {one.instance_id for one in await instances.get_many(shop.database, adopted) if one.awaits_host}
+    for key in adopted:
+        await shop.ask("POST", "ledger/accept", {"resource_ids": [key], "waive": key in gone})
     await shop.ask("POST", "recovery/confirm", {"topic": "changes"})
     await shop.close_days()
 

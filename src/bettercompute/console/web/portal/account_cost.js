@@ -112,6 +112,7 @@ function resourceOf(items) {
 
 /** @param {Item} item */
 function chargeOf({ kind, item }) {
+  if (kind === "volume" && item) return CHARGES[item];
   const isNamed = !["traffic", "backup-plan"].includes(kind);
   return [CHARGES[kind] ?? kind, isNamed && item].filter(Boolean).join(" ");
 }

@@ -21,6 +21,7 @@ export const KINDS = {
   address: "Public IPv4 address",
   prefix: "Floating IPv6 prefix",
   volume: "Volumes and extra disks",
+  "root-disk": "Disk beyond the plan",
   snapshot: "Snapshots",
   port: "Forwarded port",
   network: "Private network",
@@ -63,6 +64,7 @@ export const rounded = (amount, unit) => /^0\.00\d*[1-9]/.test(amount) ? `Under 
 
 /** @param {Line} line */
 function nameOf({ kind, item, quantity, unit }) {
+  if (kind === "volume" && item) return `${KINDS[item]}, ${number(Number(quantity))} ${unit}`;
   const count = Number(quantity),
     name = [KINDS[kind] ?? kind, kind === "instance" ? planTitle(item) : kind !== "backup-plan" && item].filter(Boolean)
       .join(" ");

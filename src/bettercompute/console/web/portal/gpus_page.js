@@ -166,6 +166,7 @@ function usePanel(booking) {
     {},
     instructions(booking, takesServer).map((words) => h("p", null, words)),
     cluster && h("p", null, "The cluster ", h("b", null, cluster.name), ` is ${cluster.state}.`),
+    cluster?.state === "failed" && isLive(booking) && h("p", null, "The GPUs are billed until the booking ends."),
     servers && servers.length > 0 && table(servers, "instance_id", {
       Server: ({ instance_id, title, name }) =>
         h("a", { class: "link", href: `${base}servers/${instance_id}` }, title || name),
