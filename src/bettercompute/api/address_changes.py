@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from fastapi import APIRouter, Query
+from fastapi import APIRouter
 
 from bettercompute.api import callers
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import VisibleInstance, asker_of, shape_of
+from bettercompute.api.parameters import WhyQuery
 from bettercompute.models.instances import AddressChangeRequest, InstanceShape
-from bettercompute.models.nodes import Why
 from bettercompute.services.network import address_changes
 from bettercompute.store.database import Transaction
 
@@ -27,7 +25,7 @@ async def change_instance_address(
     caller: callers.ScopedOperator,
     instance: VisibleInstance,
     once: Once,
-    why: Annotated[Why, Query(description="The reason, for the audit log.")] = "",
+    why: WhyQuery = "",
 ) -> InstanceShape:
     """Give an instance other addresses. The former ones are free when its host has confirmed the change."""
     asker = asker_of(context, caller, why=why, over_quota=request.over_quota)

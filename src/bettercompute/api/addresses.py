@@ -17,6 +17,7 @@ from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import asker_of, block_shape, narrowed, owner_for, owner_named, scope_of
 from bettercompute.api.networks import check_name
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page, next_cursor
+from bettercompute.api.parameters import OwnerQuery
 from bettercompute.models.addresses import (
     AddressPoolShape,
     AddressRequest,
@@ -47,7 +48,6 @@ __all__ = ["router"]
 router = APIRouter(prefix="/v1", tags=["networks"])
 
 _Name = Annotated[Id, Path(description="The name that the address was added with, or the address itself.")]
-_Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
 _After = Annotated[Id | None, Query(description="The previous page's `next`.")]
 
 _BEFORE_ALL: Final = IPv4Network("0.0.0.0/32")
@@ -61,7 +61,7 @@ _WITHHELD: Final = ("address-in-use", "no-uplink", "no-ipv6")
 async def list_addresses(
     context: Context,
     caller: callers.ViewerOrCustomer,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
     after: _After = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[AddressShape]:
@@ -101,7 +101,7 @@ async def add_address(
 
 @router.get("/addresses/{name}")
 async def get_address(
-    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: OwnerQuery = None
 ) -> AddressShape:
     """Show a floating address."""
     address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))
@@ -110,7 +110,7 @@ async def get_address(
 
 @router.delete("/addresses/{name}", status_code=204)
 async def remove_address(
-    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: OwnerQuery = None
 ) -> None:
     """Give an address back. It is listed as `removing` until no host answers for it any more."""
     address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))
@@ -124,7 +124,7 @@ async def assign_address(
     context: Context,
     caller: callers.OperatorOrCustomer,
     once: Once,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> AddressShape:
     """Let an address go to an instance of its owner, and leave any other. No guest is restarted."""
     address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))
@@ -143,7 +143,7 @@ async def assign_address(
 
 @router.post("/addresses/{name}/unassign", status_code=202)
 async def unassign_address(
-    name: _Name, context: Context, caller: callers.OperatorOrCustomer, once: Once, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.OperatorOrCustomer, once: Once, owner: OwnerQuery = None
 ) -> AddressShape:
     """Take an address from its instance. Its owner keeps it."""
     address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))
@@ -162,7 +162,7 @@ async def label_address(
     context: Context,
     caller: callers.OperatorOrCustomer,
     once: Once,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> AddressShape:
     """Change the title or the labels of a floating address."""
     address = await floating_addresses.find(context.database, name, owner=owner_named(caller, owner))

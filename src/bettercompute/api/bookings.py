@@ -18,6 +18,7 @@ from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import narrowed, owner_for, scope_of
 from bettercompute.api.paging import PAGE_ROWS, PAGE_ROWS_MAX, AfterId, Limit, Page, next_cursor
+from bettercompute.api.parameters import OwnerQuery
 from bettercompute.capacity import locations
 from bettercompute.capacity.booking_states import Allocation, State, cause_of, is_at_risk
 from bettercompute.capacity.calendar import BookingDemand
@@ -37,7 +38,7 @@ from bettercompute.models.bookings import (
     ExtendRequest,
     OutageShape,
 )
-from bettercompute.models.fields import AnyCase, Id, NodeId, Text
+from bettercompute.models.fields import AnyCase, Id, NodeId
 from bettercompute.models.times import ms_of, rfc3339
 from bettercompute.protocol.assignments import KUBERNETES, cdi_name, slice_of
 from bettercompute.protocol.statuses import Reason, refuse
@@ -83,9 +84,7 @@ async def list_bookings(
     caller: callers.FilteredViewerOrCustomer,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
-    owner: Annotated[
-        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
-    ] = None,
+    owner: OwnerQuery = None,
     node_id: Annotated[NodeId | None, Query(description="Only those on this node.")] = None,
     state: Annotated[_State | None, Query(description="Only those in this state.")] = None,
     since: Annotated[AwareDatetime | None, Query(alias="from", description="Only those that end later.")] = None,
@@ -216,9 +215,7 @@ async def list_booking_usage(
     caller: callers.FilteredViewerOrCustomer,
     after: Annotated[date | None, Query(description="The previous page's `next`.")] = None,
     limit: Annotated[int, Query(ge=1, le=PAGE_ROWS_MAX, description="Days per page; 31 at most.")] = _USAGE_DAYS,
-    owner: Annotated[
-        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
-    ] = None,
+    owner: OwnerQuery = None,
     from_day: Annotated[date | None, Query(alias="from", description="The first day (UTC).")] = None,
     until: Annotated[date | None, Query(description="The day after the last one.")] = None,
 ) -> Page[BookingUsageShape]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import base64
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import APIRouter, Depends, Path
 from starlette.requests import HTTPConnection
 
 from bettercompute.api import callers
@@ -17,9 +17,9 @@ from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import asker_of, scope_of, shapes_of
 from bettercompute.api.networks import check_name
+from bettercompute.api.parameters import WhyQuery
 from bettercompute.models.clusters import ClusterRequest, ClusterShape
 from bettercompute.models.fields import Id
-from bettercompute.models.nodes import Why
 from bettercompute.models.times import rfc3339
 from bettercompute.services.bookings import lifecycle as bookings
 from bettercompute.services.instances import clusters
@@ -42,7 +42,6 @@ async def _visible(booking_id: _BookingId, context: Context, request: HTTPConnec
 
 
 _Visible = Annotated[Booking, Depends(_visible)]
-_Why = Annotated[Why, Query(description="The reason, for the audit log.")]
 
 
 @router.post("", status_code=201)
@@ -94,7 +93,7 @@ async def get_cluster(context: Context, caller: callers.ViewerOrCustomer, bookin
 
 @router.delete("")
 async def delete_cluster(
-    context: Context, caller: callers.OperatorOrSelfService, booking: _Visible, why: _Why = ""
+    context: Context, caller: callers.OperatorOrSelfService, booking: _Visible, why: WhyQuery = ""
 ) -> ClusterShape:
     """Delete a cluster's instances with their disks, and its network unless others have joined it."""
 

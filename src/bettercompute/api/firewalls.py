@@ -13,7 +13,8 @@ from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import asker_of, inbound_shape, narrowed, owner_for, owner_named, scope_of
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
-from bettercompute.models.fields import Id, Text
+from bettercompute.api.parameters import OwnerQuery, WhyQuery
+from bettercompute.models.fields import Id
 from bettercompute.models.firewalls import (
     ChangedFirewallShape,
     FirewallChangeRequest,
@@ -26,7 +27,6 @@ from bettercompute.models.firewalls import (
     FirewallShape,
     InboundChangeShape,
 )
-from bettercompute.models.nodes import Why
 from bettercompute.models.times import rfc3339
 from bettercompute.services.instances import lookup
 from bettercompute.services.network import firewall_members, firewalls
@@ -46,15 +46,13 @@ _WAIT_POLLS: Final = 40
 _POLL_S: Final = 0.25
 
 _Name = Annotated[Id, Path(description="The firewall's name or id.")]
-_Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
-_Why = Annotated[Why, Query(description="The reason, for the audit log.")]
 
 
 @router.get("/firewalls")
 async def list_firewalls(
     context: Context,
     caller: callers.ViewerOrCustomer,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
     complete: Annotated[
@@ -93,7 +91,7 @@ async def add_firewall(
 
 @router.get("/firewalls/{name}")
 async def get_firewall(
-    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: OwnerQuery = None
 ) -> FirewallShape:
     """Show a firewall with its instances."""
     firewall = await firewalls.find(context.database, name, owner=owner_named(caller, owner))
@@ -107,8 +105,8 @@ async def update_firewall(
     context: Context,
     caller: callers.OperatorOrSelfService,
     once: Once,
-    owner: _Owner = None,
-    why: _Why = "",
+    owner: OwnerQuery = None,
+    why: WhyQuery = "",
 ) -> ChangedFirewallShape:
     """Change a firewall on all its instances or on none. No guest restarts, and offline hosts follow later.
 
@@ -138,7 +136,7 @@ async def update_firewall(
 
 @router.delete("/firewalls/{name}", status_code=204)
 async def remove_firewall(
-    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: OwnerQuery = None
 ) -> None:
     """Remove a firewall that no instance has."""
     firewall = await firewalls.find(context.database, name, owner=owner_named(caller, owner))
@@ -153,7 +151,7 @@ async def recover_firewall(
     caller: callers.Operator,
     once: Once,
     request: FirewallRecoveryRequest | None = None,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> ChangedFirewallShape:
     """After a database restore, add a firewall again with its id and its newest rules, which hosts have reported."""
     asker, name = asker_of(context, caller), None if request is None else request.name

@@ -14,7 +14,8 @@ from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import asker_of, scope_of
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page, next_cursor
-from bettercompute.models.fields import Id, Text
+from bettercompute.api.parameters import OwnerQuery
+from bettercompute.models.fields import Id
 from bettercompute.models.images import (
     BackupShape,
     ImageCheckRequest,
@@ -64,9 +65,7 @@ async def list_images(
         Literal["disk", "iso", "all"], Query(description="`iso` lists only ISO files, and `disk` everything else.")
     ] = "disk",
     backups: Annotated[bool | None, Query(description="True lists only backups, and false everything else.")] = None,
-    owner: Annotated[
-        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
-    ] = None,
+    owner: OwnerQuery = None,
 ) -> Page[ImageShape]:
     """List images by name. A customer sees its own, and those without an owner that are no backups.
 

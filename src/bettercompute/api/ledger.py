@@ -16,6 +16,7 @@ from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import narrowed, owner_for
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page, next_cursor
+from bettercompute.api.parameters import OwnerQuery
 from bettercompute.billing import charges
 from bettercompute.billing.amounts import format_amount, parse_amount
 from bettercompute.billing.charges import Charge, Line
@@ -67,9 +68,7 @@ async def list_ledger(
     caller: callers.ViewerOrSelfService,
     after: _After = None,
     limit: Limit = PAGE_ROWS,
-    owner: Annotated[
-        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
-    ] = None,
+    owner: OwnerQuery = None,
     month: _Month = None,
     from_day: Annotated[date | None, Query(alias="from", description="The first day (UTC).")] = None,
     until: Annotated[date | None, Query(description="The day after the last one.")] = None,

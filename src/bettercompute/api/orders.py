@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated
 
-from fastapi import APIRouter, Query
+from fastapi import APIRouter
 
 from bettercompute.api import callers
 from bettercompute.api.auth import Principal
@@ -13,7 +12,7 @@ from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import VisibleInstance, asker_of
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
-from bettercompute.models.nodes import Why
+from bettercompute.api.parameters import WhyQuery
 from bettercompute.models.orders import OrderChangeRequest, OrderChangeShape
 from bettercompute.models.times import rfc3339
 from bettercompute.services.instances import orders
@@ -26,8 +25,6 @@ __all__: list[str] = []
 
 router = APIRouter(prefix="/v1", tags=["instances"])
 
-_Why = Annotated[Why, Query(description="The reason, for the audit log.")]
-
 
 @router.patch("/instances/{instance_id}/order", status_code=202)
 async def change_order(
@@ -36,7 +33,7 @@ async def change_order(
     caller: callers.Operator,
     instance: VisibleInstance,
     once: Once,
-    why: _Why = "",
+    why: WhyQuery = "",
 ) -> OrderChangeShape:
     """Store a paid change. It waits for running work or an offline host, and migrates the VM if its host is full."""
 
@@ -56,7 +53,7 @@ async def get_order_change(context: Context, caller: callers.Viewer, instance: V
 
 @router.post("/instances/{instance_id}/order/cancel")
 async def cancel_order_change(
-    context: Context, caller: callers.Operator, instance: VisibleInstance, once: Once, why: _Why = ""
+    context: Context, caller: callers.Operator, instance: VisibleInstance, once: Once, why: WhyQuery = ""
 ) -> OrderChangeShape:
     """Drop what is pending. What was carried out stays."""
 

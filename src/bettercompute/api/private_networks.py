@@ -13,7 +13,8 @@ from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import asker_of, narrowed, owner_for, owner_named
 from bettercompute.api.networks import check_name
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
-from bettercompute.models.fields import Id, Text
+from bettercompute.api.parameters import OwnerQuery
+from bettercompute.models.fields import Id
 from bettercompute.models.labels import LabelChangeRequest
 from bettercompute.models.networks import (
     MemberShape,
@@ -36,14 +37,13 @@ router = APIRouter(prefix="/v1/private-networks", tags=["networks"])
 
 _SETTINGS = {"add_range", "remove_range", "subnet", "nameservers", "allocation_pools"}
 _Name = Annotated[Id, Path(description="The name that the network was added with.")]
-_Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
 
 
 @router.get("")
 async def list_private_networks(
     context: Context,
     caller: callers.ViewerOrCustomer,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
     complete: Annotated[bool, Query(description="Refuse while a restored database lacks one that is in use.")] = False,
@@ -92,7 +92,7 @@ async def add_private_network(
 
 @router.get("/{name}")
 async def get_private_network(
-    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: OwnerQuery = None
 ) -> PrivateNetworkShape:
     """Show a private network with its members."""
     network = await private_networks.find(context.database, name, owner=owner_named(caller, owner))
@@ -107,7 +107,7 @@ async def change_private_network(
     context: Context,
     caller: callers.OperatorOrSelfService,
     once: Once,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> PrivateNetworkShape:
     """Add a subnet, remove an unused one, or set its name servers and allocation pools."""
     within, owner = private_cards.parse_range(request.range) if request.range else None, owner_named(caller, owner)
@@ -129,7 +129,7 @@ async def recover_private_network(
     context: Context,
     caller: callers.Operator,
     once: Once,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> PrivateNetworkShape:
     """After a database restore, bring a private network back with its id and the members that hosts report."""
 
@@ -147,7 +147,7 @@ async def label_private_network(
     context: Context,
     caller: callers.OperatorOrCustomer,
     once: Once,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> PrivateNetworkShape:
     """Change the title or the labels of a private network."""
     asker, change, owner = asker_of(context, caller), LabelChange(**request.model_dump()), owner_named(caller, owner)
@@ -162,7 +162,7 @@ async def label_private_network(
 
 @router.delete("/{name}", status_code=204)
 async def remove_private_network(
-    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: OwnerQuery = None
 ) -> None:
     """Remove a private network that has no member."""
     network = await private_networks.find(context.database, name, owner=owner_named(caller, owner))

@@ -5,14 +5,15 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Annotated
 
-from fastapi import APIRouter, Path, Query
+from fastapi import APIRouter, Path
 
 from bettercompute.api import callers
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import asker_of, narrowed, owner_named
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
-from bettercompute.models.fields import Id, Text
+from bettercompute.api.parameters import OwnerQuery
+from bettercompute.models.fields import Id
 from bettercompute.models.reserved_addresses import (
     ReservedAddressChangeRequest,
     ReservedAddressRequest,
@@ -29,7 +30,6 @@ __all__: list[str] = []
 
 router = APIRouter(prefix="/v1/reserved-addresses", tags=["networks"])
 
-_Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
 _Id = Annotated[Id, Path(description="The reservation's id.")]
 
 
@@ -37,7 +37,7 @@ _Id = Annotated[Id, Path(description="The reservation's id.")]
 async def list_reserved_addresses(
     context: Context,
     caller: callers.ViewerOrCustomer,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[ReservedAddressShape]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Annotated
 
-from fastapi import APIRouter, Path, Query
+from fastapi import APIRouter, Path
 
 from bettercompute.api import callers
 from bettercompute.api.context import Context
@@ -13,7 +13,8 @@ from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import asker_of, narrowed, owner_for, owner_named
 from bettercompute.api.networks import check_name
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
-from bettercompute.models.fields import Id, Text
+from bettercompute.api.parameters import OwnerQuery
+from bettercompute.models.fields import Id
 from bettercompute.models.routers import RouterChangeRequest, RouterRequest, RouterShape
 from bettercompute.services.network import routers
 from bettercompute.store import routers as stored
@@ -24,7 +25,6 @@ __all__: list[str] = []
 
 router = APIRouter(prefix="/v1/routers", tags=["networks"])
 
-_Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
 _Name = Annotated[Id, Path(description="The router's name or id.")]
 
 
@@ -32,7 +32,7 @@ _Name = Annotated[Id, Path(description="The router's name or id.")]
 async def list_routers(
     context: Context,
     caller: callers.ViewerOrCustomer,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[RouterShape]:
@@ -61,7 +61,7 @@ async def add_router(
 
 @router.get("/{name}")
 async def get_router(
-    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: OwnerQuery = None
 ) -> RouterShape:
     """Show a router."""
     return _shape(await routers.find(context.database, name, owner=owner_named(caller, owner)))
@@ -74,7 +74,7 @@ async def change_router(
     context: Context,
     caller: callers.OperatorOrSelfService,
     once: Once,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> RouterShape:
     """Attach or detach a router, switch its NAT, or change its title and labels. No guest is restarted."""
     asked = request.model_dump(include={"network", "subnet", "nat"})
@@ -89,7 +89,7 @@ async def change_router(
 
 @router.delete("/{name}", status_code=204)
 async def remove_router(
-    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: OwnerQuery = None
 ) -> None:
     """Remove a router that has no network."""
     found = await routers.find(context.database, name, owner=owner_named(caller, owner))

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Annotated
 
-from fastapi import APIRouter, Path, Query
+from fastapi import APIRouter, Path
 
 from bettercompute.api import callers
 from bettercompute.api.auth import Principal
@@ -15,6 +15,7 @@ from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import asker_of, narrowed, owner_for, owner_named
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
+from bettercompute.api.parameters import OwnerQuery
 from bettercompute.models.fields import Text
 from bettercompute.models.spread_groups import SpreadGroupRequest, SpreadGroupShape, SpreadMemberShape
 from bettercompute.services.instances import spread_groups
@@ -27,14 +28,13 @@ __all__: list[str] = []
 router = APIRouter(prefix="/v1/spread-groups", tags=["instances"])
 
 _Name = Annotated[Text, Path(description="The group's name or id.")]
-_Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
 
 
 @router.get("")
 async def list_spread_groups(
     context: Context,
     caller: callers.ViewerOrCustomer,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[SpreadGroupShape]:
@@ -61,7 +61,7 @@ async def add_spread_group(
 
 @router.get("/{name}")
 async def get_spread_group(
-    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: OwnerQuery = None
 ) -> SpreadGroupShape:
     """Show a spread group, and which of its members share a host."""
     group = await spread_groups.find(context.database, name, owner=owner_named(caller, owner))
@@ -70,7 +70,7 @@ async def get_spread_group(
 
 @router.delete("/{name}", status_code=204)
 async def remove_spread_group(
-    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: OwnerQuery = None
 ) -> None:
     """Remove an empty spread group."""
     group = await spread_groups.find(context.database, name, owner=owner_named(caller, owner))

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Path, Query
+from fastapi import APIRouter, Path
 
 from bettercompute.api import callers
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import narrowed, owner_for, owner_named
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
+from bettercompute.api.parameters import OwnerQuery
 from bettercompute.models.fields import Text
 from bettercompute.models.ssh_keys import SshKeyRequest, SshKeyShape
 from bettercompute.models.times import rfc3339
@@ -24,14 +25,13 @@ __all__: list[str] = []
 router = APIRouter(prefix="/v1/ssh-keys", tags=["instances"])
 
 _Name = Annotated[Text, Path(description="The name that the key was saved under.")]
-_Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
 
 
 @router.get("")
 async def list_ssh_keys(
     context: Context,
     caller: callers.ViewerOrCustomer,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[SshKeyShape]:
@@ -62,7 +62,7 @@ async def add_ssh_key(
 
 @router.get("/{name}")
 async def get_ssh_key(
-    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: OwnerQuery = None
 ) -> SshKeyShape:
     """Show a saved SSH key."""
     return _shape(await saved_keys.find(context.database, name, owner=owner_named(caller, owner)))
@@ -70,7 +70,7 @@ async def get_ssh_key(
 
 @router.delete("/{name}", status_code=204)
 async def remove_ssh_key(
-    name: _Name, context: Context, caller: callers.OperatorOrCustomer, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.OperatorOrCustomer, owner: OwnerQuery = None
 ) -> None:
     """Remove a saved SSH key. Instances that have it keep it, also through a rebuild that gives no other keys."""
     key = await saved_keys.find(context.database, name, owner=owner_named(caller, owner))

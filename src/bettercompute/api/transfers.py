@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from fastapi import APIRouter, Query
+from fastapi import APIRouter
 
 from bettercompute.api import callers
 from bettercompute.api.context import Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import VisibleInstance, asker_of, shape_of
+from bettercompute.api.parameters import WhyQuery
 from bettercompute.models.instances import TransferRequest, TransferShape
-from bettercompute.models.nodes import Why
 from bettercompute.services.instances import transfers
 from bettercompute.store.database import Transaction
 
@@ -32,7 +30,7 @@ async def transfer_instance(
     caller: callers.Admin,
     instance: VisibleInstance,
     once: Once,
-    why: Annotated[Why, Query(description="The reason, for the audit log.")] = "",
+    why: WhyQuery = "",
 ) -> TransferShape:
     """Give an instance to another customer, with its volumes and snapshots. The bill changes at once."""
 

@@ -15,7 +15,8 @@ from bettercompute.api.idempotent import Once
 from bettercompute.api.instances import asker_of, narrowed, owner_for, owner_named, scope_of
 from bettercompute.api.networks import check_name
 from bettercompute.api.paging import PAGE_ROWS, Limit, Page, next_cursor
-from bettercompute.models.fields import Id, Text
+from bettercompute.api.parameters import OwnerQuery
+from bettercompute.models.fields import Id
 from bettercompute.models.labels import LabelChangeRequest
 from bettercompute.models.times import rfc3339
 from bettercompute.models.volumes import (
@@ -43,7 +44,6 @@ __all__: list[str] = []
 router = APIRouter(prefix="/v1", tags=["volumes"])
 
 _Name = Annotated[Id, Path(description="The volume's name or id.")]
-_Owner = Annotated[Text | None, Query(description="Only this customer's. Empty: only those without an owner.")]
 _After = Annotated[Id | None, Query(description="The previous page's `next`.")]
 
 
@@ -51,7 +51,7 @@ _After = Annotated[Id | None, Query(description="The previous page's `next`.")]
 async def list_volumes(
     context: Context,
     caller: callers.ViewerOrCustomer,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
     after: _After = None,
     limit: Limit = PAGE_ROWS,
 ) -> Page[PoolVolumeShape]:
@@ -94,7 +94,7 @@ async def create_volume(
 
 @router.get("/volumes/{name}")
 async def get_volume(
-    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.ViewerOrCustomer, owner: OwnerQuery = None
 ) -> PoolVolumeShape:
     """Show a volume."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
@@ -103,7 +103,7 @@ async def get_volume(
 
 @router.delete("/volumes/{name}", status_code=204)
 async def delete_volume(
-    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.OperatorOrSelfService, owner: OwnerQuery = None
 ) -> None:
     """Delete a detached volume with its data."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
@@ -117,7 +117,7 @@ async def label_volume(
     context: Context,
     caller: callers.OperatorOrCustomer,
     once: Once,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> PoolVolumeShape:
     """Change the title or the labels of a volume."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
@@ -132,7 +132,7 @@ async def attach_volume(
     context: Context,
     caller: callers.OperatorOrCustomer,
     once: Once,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> PoolVolumeShape:
     """Attach a detached volume to an instance of its owner and its storage pool. No guest is restarted."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
@@ -146,7 +146,7 @@ async def attach_volume(
 
 @router.post("/volumes/{name}/detach", status_code=202)
 async def detach_volume(
-    name: _Name, context: Context, caller: callers.OperatorOrCustomer, once: Once, owner: _Owner = None
+    name: _Name, context: Context, caller: callers.OperatorOrCustomer, once: Once, owner: OwnerQuery = None
 ) -> PoolVolumeShape:
     """Take a volume from its instance. It is `detaching` until the host has confirmed that, or is fenced."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
@@ -161,7 +161,7 @@ async def grow_volume(
     context: Context,
     caller: callers.OperatorOrSelfService,
     once: Once,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> PoolVolumeShape:
     """Give a volume a larger size, also while it is attached. No guest is restarted."""
     volume = await volumes.find(context.database, name, owner=owner_named(caller, owner))
@@ -177,7 +177,7 @@ async def transfer_volume(
     context: Context,
     caller: callers.Admin,
     once: Once,
-    owner: _Owner = None,
+    owner: OwnerQuery = None,
 ) -> PoolVolumeShape:
     """Give a detached volume with its data to another customer. The bill changes at once."""
     asker = asker_of(context, caller, over_quota=request.over_quota)
@@ -192,7 +192,7 @@ async def transfer_volume(
 
 @router.get("/deleted-disks")
 async def list_deleted_disks(
-    context: Context, _: callers.Admin, owner: _Owner = None, after: _After = None, limit: Limit = PAGE_ROWS
+    context: Context, _: callers.Admin, owner: OwnerQuery = None, after: _After = None, limit: Limit = PAGE_ROWS
 ) -> Page[DeletedDiskShape]:
     """List the deleted volumes and root disks that storage pools keep for a day."""
     page = await stored.deleted(context.database, owner=owner, after=after or "", page_size=limit)
