@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from typing import Annotated, TypeVar
 
@@ -16,6 +15,7 @@ from bettercompute.models.pages import Page
 from bettercompute.pki.identity import is_node_id
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import shown
+from bettercompute.text.uuids import is_uuid
 
 __all__ = [
     "PAGE_ROWS",
@@ -38,12 +38,11 @@ PAGE_ROWS = 100
 
 Limit = Annotated[int, Query(ge=1, le=PAGE_ROWS_MAX, description="Rows per page.")]
 
-_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII)
 _NO_CURSOR = "invalid cursor; pass the previous page's `next` unchanged"
 
 
 def _check_after_id(text: str) -> str:
-    if _UUID.fullmatch(text) is None:
+    if not is_uuid(text):
         raise ValueError(_NO_CURSOR)
     return text
 

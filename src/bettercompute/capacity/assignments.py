@@ -32,6 +32,7 @@ from bettercompute.protocol.assignments import BINDINGS, KUBERNETES, OTHER_CLUST
 from bettercompute.protocol.limits import MAX_DEVICES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import printable, shown
+from bettercompute.text.uuids import is_uuid
 from bettercompute.vms import entries
 
 __all__ = [
@@ -53,7 +54,6 @@ RISK_AHEAD_MS: Final = 86_400_000
 # Each device has one holder, and one successor after a restore. The rest is for entries that the node refuses.
 _ENTRIES_MAX: Final = 3 * MAX_DEVICES
 _MILLIS: Final = 1_000
-_ID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _DEVICE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9:./-]{0,99}")
 _NOTHING: Final = messages.ASSIGNMENT_STATE_UNSPECIFIED
 _ACTIVE: Final = messages.ASSIGNMENT_STATE_ACTIVE
@@ -341,9 +341,7 @@ def _check_entry(
     entry = status.spec
     if entry.changed_at_ms > node.now_ms + AHEAD_MAX_MS:
         raise _refuse("its spec is more than 2 hours ahead of the database's clock")
-    if entry.allocation_id != status.allocation_id or not all(
-        map(_ID.fullmatch, (entry.allocation_id, entry.booking_id))
-    ):
+    if entry.allocation_id != status.allocation_id or not all(map(is_uuid, (entry.allocation_id, entry.booking_id))):
         raise _refuse("its spec has other ids, or ids that are not UUIDs")
     if not (entry.device_ids and all(map(_DEVICE_ID.fullmatch, entry.device_ids))) or entry.binding not in BINDINGS:
         raise _refuse("its spec has no valid devices or binding")

@@ -6,7 +6,6 @@ import contextlib
 import io
 import itertools
 import os
-import re
 import signal
 import stat
 import sys
@@ -20,11 +19,11 @@ from bettercompute.cli.client import PAGE_ROWS, ApiClient
 from bettercompute.cli.waiting import retry
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text import files
+from bettercompute.text.uuids import is_uuid
 
 __all__ = ["entries"]
 
 _POLL_S: Final = 1.0
-_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def entries(
@@ -34,7 +33,7 @@ def entries(
 
     A cursor file that has an id wins over `after`, so that a service can keep one command line.
     """
-    if after is not None and not _ID.fullmatch(after):
+    if after is not None and not is_uuid(after):
         raise refuse(Reason.BAD_REQUEST, "--after is not the id of an audit entry: `audit --json` shows them as `id`")
     if cursor_file is not None:
         after = _load(cursor_file) or after
@@ -82,7 +81,7 @@ def _load(path: Path) -> str | None:
         text = files.read(path, limit_bytes=1024).strip().lower() if path.is_file() else None
     except ValueError:
         text = None
-    if text is None or (text and not _ID.fullmatch(text)):
+    if text is None or (text and not is_uuid(text)):
         raise refuse(
             Reason.BAD_REQUEST,
             f"{path} is not a cursor file, which holds the id of one audit entry: name a file that does not exist yet",

@@ -9,6 +9,8 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from bettercompute.text.uuids import is_uuid
+
 __all__ = ["PXE_CLASS", "BootRequest", "firmware_uuid", "read_request"]
 
 PXE_CLASS: Final = "PXEClient"
@@ -20,7 +22,6 @@ _COOKIE: Final = b"\x63\x82\x53\x63"
 _COOKIE_AT: Final = 236
 _PAD, _VENDOR_CLASS, _ARCHITECTURE, _MACHINE_ID, _END = 0, 60, 93, 97, 255
 _VENDOR_CLASS_CHARS_MAX: Final = 64
-_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +55,7 @@ def read_request(message: bytes) -> BootRequest | None:
 def firmware_uuid(text: str) -> str:
     """Return a UUID in lower case, or "" if it is none. SMBIOS writes all zeros or all ones for a missing one."""
     text = text.lower()
-    return text if _UUID.fullmatch(text) and text.strip("0-") and text.strip("f-") else ""
+    return text if is_uuid(text) and text.strip("0-") and text.strip("f-") else ""
 
 
 def _options(data: bytes) -> dict[int, bytes]:

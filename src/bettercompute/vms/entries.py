@@ -19,6 +19,7 @@ from bettercompute.protocol.limits import (
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import printable, shown
+from bettercompute.text.uuids import is_uuid
 from bettercompute.vms import imports, labels, settings
 from bettercompute.vms.backups import backup_chains, backup_store
 from bettercompute.vms.defaults import DEFAULT_MEMORY_BYTES
@@ -61,7 +62,6 @@ _KEY_NAME_CHARS_MAX: Final = 64
 _NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 # The value of the label scope of a customer's token.
 _OWNER: Final = re.compile(r"[A-Za-z0-9._:/@+~-]{0,256}")
-_ID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _WORD: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _PCI_ADDRESS: Final = re.compile(r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
 _MAC: Final = re.compile(r"[0-9a-f]{2}(?::[0-9a-f]{2}){5}")
@@ -90,11 +90,6 @@ def check_order(entry: messages.InstanceSpec) -> None:
         raise _refuse(f"a reference is one line of up to {_REFERENCE_CHARS_MAX} characters: shorten it")
     if (entry.plan or entry.plan_version) and not (_WORD.fullmatch(entry.plan) and 0 < entry.plan_version < 1 << 31):
         raise _refuse("its plan lacks a valid name or version")
-
-
-def is_uuid(text: str) -> bool:
-    """Return whether a text is a UUID in lower case."""
-    return _ID.fullmatch(text) is not None
 
 
 def check_owner(owner: str) -> None:
@@ -238,11 +233,11 @@ def plain_addresses(entry: messages.InstanceSpec) -> list[str]:
 
 def check_own_fields(entry: messages.InstanceSpec) -> None:
     """Refuse a spec whose fields no request could have made. `attachments.check_entry` checks its attachments too."""
-    if not (_ID.fullmatch(entry.instance_id) and _ID.fullmatch(entry.allocation_id)):
+    if not (is_uuid(entry.instance_id) and is_uuid(entry.allocation_id)):
         raise _refuse("its ids are not UUIDs")
     if entry.state not in _WANTED or entry.changed_at_ms <= 0:
         raise _refuse("it lacks a wanted state or a time")
-    if entry.machine_uuid and not _ID.fullmatch(entry.machine_uuid):
+    if entry.machine_uuid and not is_uuid(entry.machine_uuid):
         raise _refuse("its machine's UUID is not a UUID")
     if entry.generation_id and not is_uuid(entry.generation_id):
         raise refuse(Reason.BAD_REQUEST, "its VM generation ID is no UUID")
@@ -305,7 +300,7 @@ def check_gpus(entry: messages.InstanceSpec) -> None:
     """Refuse GPUs or a booking that no request could have given."""
     if len(set(filter(_PCI_ADDRESS.fullmatch, entry.device_ids))) != len(entry.device_ids):
         raise _refuse("its devices are not the PCI addresses of different GPUs")
-    if entry.booking_id and not _ID.fullmatch(entry.booking_id):
+    if entry.booking_id and not is_uuid(entry.booking_id):
         raise _refuse("its booking's id is not a UUID")
 
 

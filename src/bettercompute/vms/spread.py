@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final, NamedTuple
 
 from bettercompute.protocol.messages import InstanceSpec
 from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.text.uuids import is_uuid
 from bettercompute.vms import entries
 from bettercompute.vms.labels import Labelled
 
@@ -15,7 +15,6 @@ __all__: list[str] = []
 GROUPS_MAX: Final = 100
 """For each owner."""
 MEMBERS_MAX: Final = 32
-_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class Spread(NamedTuple):
@@ -39,5 +38,5 @@ def check_entry(entry: InstanceSpec) -> None:
     if entry.HasField("spread_group"):
         group = entry.spread_group
         Labelled(title=group.title)
-        if not (_ID.fullmatch(group.group_id) and is_name(group.name)):
+        if not (is_uuid(group.group_id) and is_name(group.name)):
             raise refuse(Reason.BAD_REQUEST, "its spread group is not in the form that the control plane writes")

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 
 from bettercompute.daemon.instance_settings import LIBVIRT_KVM, parse_endpoint
 from bettercompute.protocol import limits, messages
+from bettercompute.text.uuids import is_uuid
 from bettercompute.vms import imports
 from bettercompute.vms.backups import snapshots
 from bettercompute.vms.guest import kept_devices
@@ -18,7 +19,6 @@ from bettercompute.vms.network.rules import has_valid_protocol
 
 __all__ = ["is_backup", "is_id", "is_obeyed", "is_usable_pool", "problem_of"]
 
-_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 _VOLUME_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")
 _UNICAST_MAC = re.compile(r"[0-9a-f][02468ace](:[0-9a-f]{2}){5}")
@@ -39,7 +39,7 @@ _IMPORTED_IMAGES = tuple(messages.InstanceImage(firmware=firmware) for firmware 
 
 def is_id(text: str) -> bool:
     """Return whether a text is a UUID in lower case, and so a safe name for a file, a domain or a rule."""
-    return _ID.fullmatch(text) is not None
+    return is_uuid(text)
 
 
 def is_backup(image: messages.InstanceImage) -> bool:

@@ -17,10 +17,10 @@ from bettercompute.daemon.storage.cluster import Cluster, Grant
 from bettercompute.daemon.storage.records import DISKS, FENCES, SNAPSHOTS, FenceState, Overtaken
 from bettercompute.pki import pool_keys
 from bettercompute.protocol import messages
+from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 
-_DISK_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _USER: Final = re.compile(r"bc-(?!agent-|check-|probe-)[a-z0-9-]{1,100}")
 # The second is the new host of a migration.
 _HOLDERS_MAX: Final = 2
@@ -169,7 +169,7 @@ class _Change:
 
 def _check_form(payload: messages.StorageDiskPayload) -> None:
     disk, live = payload.disk, _live(payload.disk.holders)
-    if not _DISK_ID.fullmatch(disk.disk_id) or not disk.serial or not (disk.size_bytes or disk.deleted):
+    if not is_uuid(disk.disk_id) or not disk.serial or not (disk.size_bytes or disk.deleted):
         raise HandlerFailed("bad-request", "a disk needs a UUID, a serial and a size")
     if len({holder.user for holder in disk.holders if _USER.fullmatch(holder.user)}) != len(disk.holders):
         raise HandlerFailed("bad-request", "each holder needs a user of its own, whose name begins with bc-")

@@ -7,7 +7,7 @@ from bettercompute.protocol.statuses import Code, conflict
 from bettercompute.store import backups, instances
 from bettercompute.store.database import Queries
 from bettercompute.store.images import Image
-from bettercompute.vms import entries
+from bettercompute.text.uuids import is_uuid
 from bettercompute.vms.backups import backup_chains, kept_guests
 from bettercompute.vms.states import State
 
@@ -32,6 +32,6 @@ async def identity_for(queries: Queries, guest: messages.KeptGuest | None) -> me
         return messages.KeptGuest()
     if any(one.state is not State.DELETING for one in await instances.with_uuid(queries, guest.machine_uuid)):
         return messages.KeptGuest()
-    if not entries.is_uuid(guest.machine_uuid):  # a scan adopts what any host has signed
+    if not is_uuid(guest.machine_uuid):  # a scan adopts what any host has signed
         raise conflict(Code.IMAGE_UNUSABLE, "the backup's manifest has no valid UUID", "use another backup")
     return guest

@@ -5,11 +5,10 @@ Both run in the caller's transaction, and may be repeated. See docs/vms/instance
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from ipaddress import ip_network
-from typing import Final, Literal
+from typing import Literal
 
 from bettercompute import telemetry
 from bettercompute.errors import Refused
@@ -27,6 +26,7 @@ from bettercompute.store.database import Transaction
 from bettercompute.store.instances import Instance
 from bettercompute.text.quantities import format_size
 from bettercompute.text.quoting import shown
+from bettercompute.text.uuids import is_uuid
 from bettercompute.vms import changes, entries, imports
 from bettercompute.vms.changes import Settings
 from bettercompute.vms.guest import emulators, kept_devices
@@ -38,8 +38,6 @@ from bettercompute.vms.network.addresses import Lease, leases_around
 from bettercompute.vms.states import State
 
 __all__: list[str] = []
-
-_UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -216,7 +214,7 @@ async def _announce(asker: Asker, transaction: Transaction, instance: Instance, 
 
 
 def _check_uuid(uuid: str, *, noun: str = "UUID") -> None:
-    if not _UUID.fullmatch(uuid) or not uuid.strip("0-"):
+    if not is_uuid(uuid) or not uuid.strip("0-"):
         fix = "give the one in the source's configuration, such as 3f2b8c1e-7a45-4d09-9c6e-5b1d2e8f0a73"
         raise refuse(Reason.BAD_REQUEST, f"{shown(uuid)} cannot be a virtual machine's {noun}", fix=fix)
 

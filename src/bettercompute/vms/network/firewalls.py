@@ -16,6 +16,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import MAX_FIREWALLS, MAX_NETWORK_RULES
 from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.text.quoting import shown
+from bettercompute.text.uuids import is_uuid
 from bettercompute.vms.labels import Labelled
 from bettercompute.vms.network import blocks, private_cards, rules
 
@@ -34,7 +35,6 @@ _OUTBOUND_MAX: Final = MAX_NETWORK_RULES // 2
 _CLOSED: Final = ("icmp",)
 _NOWHERE: Final = ("all@0.0.0.0/32",)
 _NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
-_ID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 Rules = Sequence[tuple[str, str | None]]
 """Rules as a request has them, each with its description. None: the one that it has."""
@@ -121,7 +121,7 @@ def changed(firewall: Firewall, change: Change, *, now_ms: int) -> Firewall:
         kept.update(firewall.outbound)
     by_id = {firewall.rule_id(text): text for text in known}
     for named in dict.fromkeys(change.remove_rules):
-        text = named if _ID.fullmatch(named) else _normalized(named)
+        text = named if is_uuid(named) else _normalized(named)
         # Ignoring it would leave a port open that the caller believes to be closed.
         if kept.pop(by_id.get(text, text), None) is None:
             fix = f"it has {', '.join(firewall.outbound if text.startswith(OUT) else firewall.rules) or 'none'}"
@@ -151,7 +151,7 @@ def changed(firewall: Firewall, change: Change, *, now_ms: int) -> Firewall:
 def is_name(name: str) -> bool:
     """Return whether a firewall can have this name."""
     # A customer must not be able to make another's id ambiguous, and `--firewall none` detaches all.
-    return bool(_NAME.fullmatch(name)) and not _ID.fullmatch(name) and name != "none"
+    return bool(_NAME.fullmatch(name)) and not is_uuid(name) and name != "none"
 
 
 def newer(firewall: Firewall, *, now_ms: int) -> Firewall:
@@ -283,7 +283,7 @@ def edited(
 def are_valid(entry: messages.InstanceSpec) -> bool:
     """Return whether a spec's firewalls are such as a request makes. Raises `Refused` for a bad rule or title."""
     return len({one.firewall_id for one in entry.firewalls}) == len(entry.firewalls) and all(
-        _ID.fullmatch(one.firewall_id)
+        is_uuid(one.firewall_id)
         and is_name(one.name)
         and Labelled(title=one.title).title == one.title
         and one.changed_at_ms > 0

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection
 from typing import Final
 
 from bettercompute.pki.identity import is_name
 from bettercompute.protocol import messages
 from bettercompute.protocol.statuses import Code, conflict
+from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 
@@ -17,7 +17,6 @@ ROOT: Final = ""
 PORTS: Final = 16
 ROOT_DISKS_MAX: Final = 3
 """The one in use, and those of rebuilds that no host has finished."""
-_DISK_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def is_pooled(entry: messages.InstanceSpec) -> bool:
@@ -135,5 +134,5 @@ def is_valid(entry: messages.InstanceSpec) -> bool:
         and current(entry).keys() == sizes(entry).keys()
         and current(entry)[ROOT].standalone == bool(entry.pool.boot_volume_id)
         and len({disk.disk_id for disk in disks}) == len(disks)
-        and all(_DISK_ID.fullmatch(disk.disk_id) and disk.port <= PORTS for disk in disks)
+        and all(is_uuid(disk.disk_id) and disk.port <= PORTS for disk in disks)
     )
