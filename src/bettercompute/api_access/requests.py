@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 from bettercompute import __version__
 from bettercompute.api_access import profile
@@ -60,6 +60,12 @@ def path_of(*parts: str) -> str:
         if not part or has_stray_slash or {".", ".."} & set(part.split("/")) or not part.isprintable():
             raise _refuse(f"{part!a} is not an id or a name: give one that has no slash, and more than dots")
     return "/v1/" + "/".join(quote(part, safe="") for part in parts)
+
+
+def with_query(path: str, **query: str | None) -> str:
+    """Return a path with its query. None is left out, but an empty value is sent."""
+    given = {name: value for name, value in query.items() if value is not None}
+    return f"{path}?{urlencode(given)}" if given else path
 
 
 def is_replayed(answer: HttpResponse) -> bool:

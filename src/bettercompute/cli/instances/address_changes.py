@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Address
 from typing import Annotated, Any
-from urllib.parse import urlencode
 
 import typer
 
+from bettercompute.api_access.requests import with_query
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances.changes import SETTLED, change
@@ -48,11 +48,11 @@ def change_address(
     request = given({"addresses": split(addresses), "network": network})
     request |= {"next_versions": [version for version, is_asked in ((4, ipv4), (6, ipv6)) if is_asked]}
     request |= {"restart": restart, "retire": retire, "over_quota": over_quota}
-    client, query = ApiClient.from_environment(api), f"?{urlencode({'why': why})}" if why else ""
+    client = ApiClient.from_environment(api)
 
     def send(name: str) -> Any:
         before = client.get(path_of("instances", name))
-        changed = client.post(path_of("instances", name, "change-address") + query, request)
+        changed = client.post(with_query(path_of("instances", name, "change-address"), why=why or None), request)
         if not json:
             _print_guests_part(changed, former=before["addresses"])
         return changed

@@ -6,10 +6,10 @@ import re
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Annotated, Any, Final
-from urllib.parse import urlencode
 
 import typer
 
+from bettercompute.api_access.requests import with_query
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
@@ -270,8 +270,7 @@ def ports(
 
 def _target(name: str, owner: str | None, *action: str) -> str:
     # A prefix, as `show` prints it, would be two parts of the path.
-    path = path_of("addresses", name.partition("/")[0], *action)
-    return path if owner is None else f"{path}?{urlencode({'owner': owner})}"
+    return with_query(path_of("addresses", name.partition("/")[0], *action), owner=owner)
 
 
 def _awaited(client: ApiClient, address: dict[str, Any], *, wait_ms: int | None) -> Any:

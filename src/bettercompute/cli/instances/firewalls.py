@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
-from urllib.parse import urlencode
 
 import typer
 
+from bettercompute.api_access.requests import with_query
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances import open_ports
@@ -157,7 +157,7 @@ def recover(
     json: Json = False,
 ) -> None:
     """After a database restore, add a firewall again with its id and the newest rules that hosts report."""
-    path = path_of(_PATH, firewall_id, "recover") + ("" if owner is None else "?" + urlencode({"owner": owner}))
+    path = with_query(path_of(_PATH, firewall_id, "recover"), owner=owner)
     _print_changed(ApiClient.from_environment(api).post(path, given({"name": name})), json=json)
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Annotated, Any
-from urllib.parse import urlencode
 
 import typer
 
+from bettercompute.api_access.requests import with_query
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.options import Api, Json, Why
@@ -30,8 +30,7 @@ def pending(
     """
     client = ApiClient.from_environment(api)
     if cancel is not None:
-        query = f"?{urlencode({'why': why})}" if why else ""
-        client.post(path_of("instances", cancel, "order", "cancel") + query, {})
+        client.post(with_query(path_of("instances", cancel, "order", "cancel"), why=why or None), {})
     found = client.pages(path_of("order-changes"))
     if json:
         output.print_json_lines(found)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
-from urllib.parse import urlencode
 
 import typer
 
+from bettercompute.api_access.requests import with_query
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances.changes import send_each
@@ -70,7 +70,7 @@ def settings_of(nameservers: list[str] | None, pools: list[str] | None, within: 
 
 def change(client: ApiClient, name: str, settings: dict[str, Any], *, owner: str | None, json: bool) -> None:
     """Change a private network."""
-    _print_changed(client.patch(path_of(_PATH, name) + _query(owner), settings), owner=owner, json=json)
+    _print_changed(client.patch(with_query(path_of(_PATH, name), owner=owner), settings), owner=owner, json=json)
 
 
 def recover(
@@ -80,7 +80,7 @@ def recover(
     json: Json = False,
 ) -> None:
     """After a database restore, bring a private network back with its id and the members that hosts report."""
-    network = ApiClient.from_environment(api).post(path_of(_PATH, network_id, "recover") + _query(owner), {})
+    network = ApiClient.from_environment(api).post(with_query(path_of(_PATH, network_id, "recover"), owner=owner), {})
     if json:
         output.print_json(network)
     else:
@@ -125,7 +125,7 @@ def remove(client: ApiClient, names: Sequence[str], *, owner: str | None, json: 
     """Remove private networks."""
 
     def remove_one(name: str) -> None:
-        client.delete(path_of(_PATH, name) + _query(owner))
+        client.delete(with_query(path_of(_PATH, name), owner=owner))
         if json:
             output.print_json({"name": name, "removed": True})
         else:
@@ -138,10 +138,6 @@ def remove(client: ApiClient, names: Sequence[str], *, owner: str | None, json: 
 def _subnet(subnet: Mapping[str, Any]) -> str:
     settings = {"gives out": subnet["allocation_pools"], "name servers": subnet["nameservers"]}
     return "; ".join([subnet["range"], *(f"{name} {', '.join(texts)}" for name, texts in settings.items() if texts)])
-
-
-def _query(owner: str | None) -> str:
-    return "" if owner is None else "?" + urlencode({"owner": owner})
 
 
 def _print_changed(network: Mapping[str, Any], *, owner: str | None, json: bool) -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from typing import Annotated, Any
-from urllib.parse import urlencode
 
 import typer
 
+from bettercompute.api_access.requests import with_query
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.instances.changes import remove_each
@@ -60,7 +60,7 @@ def set_router(
     """Attach or detach a router, or switch it off. No guest is restarted."""
     if not (request := given({"network": "" if network == "none" else network, "subnet": subnet, "nat": nat})):
         raise typer.BadParameter("nothing to change: give --network, --nat or --no-nat")
-    target = f"{path_of(_PATH, name)}?{urlencode(given({'owner': owner}))}"
+    target = with_query(path_of(_PATH, name), owner=owner)
     _print(ApiClient.from_environment(api).patch(target, request), json=json)
 
 

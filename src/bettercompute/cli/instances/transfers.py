@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from typing import Annotated, Any
-from urllib.parse import urlencode
 
 import typer
 
+from bettercompute.api_access.requests import with_query
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes
@@ -45,10 +45,9 @@ def transfer(
     client = ApiClient.from_environment(api)
     request = given({"owner": to, "reference": reference})
     request |= {"with_backups": with_backups, "keep_keys": keep_keys, "over_quota": over_quota}
-    query = f"?{urlencode({'why': why})}" if why else ""
 
     def send(name: str) -> Any:
-        done = client.post(path_of("instances", name, "transfer") + query, request)
+        done = client.post(with_query(path_of("instances", name, "transfer"), why=why or None), request)
         if not json:
             output.note(_summary(done))
             if done["former_owner"] != done["instance"]["owner"]:

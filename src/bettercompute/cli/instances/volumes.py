@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Annotated, Any, Final
-from urllib.parse import urlencode
 
 import typer
 
+from bettercompute.api_access.requests import with_query
 from bettercompute.cli import output
 from bettercompute.cli.client import ApiClient, path_of
 from bettercompute.cli.confirmation import Yes, confirm, should_prompt
@@ -250,8 +250,7 @@ def _send(path: str, request: dict[str, Any], *, wait_ms: int | None, api: str |
 
 
 def _target(name: str, owner: str | None, *action: str) -> str:
-    path = path_of("volumes", name, *action)
-    return path if owner is None else f"{path}?{urlencode({'owner': owner})}"
+    return with_query(path_of("volumes", name, *action), owner=owner)
 
 
 def _summary(volume: Mapping[str, Any]) -> str:
