@@ -13,7 +13,7 @@ from typing import Final
 
 from bettercompute.models.addresses import AddressShape
 from bettercompute.models.instances import InstanceShape
-from bettercompute.openstack import port_views, refusals
+from bettercompute.openstack import pins, port_views, refusals
 from bettercompute.openstack.bodies import Sent
 from bettercompute.openstack.cloud import Cloud, Json
 from bettercompute.text.quoting import shown
@@ -72,9 +72,7 @@ async def disassociate(cloud: Cloud, address: AddressShape) -> AddressShape:
 
 async def relabel(cloud: Cloud, address: AddressShape, labels: Mapping[str, str]) -> AddressShape:
     """Set labels, and remove those with an empty value."""
-    kept = {key: value for key, value in labels.items() if value}
-    change = {"set": kept, "remove": [key for key in labels if key not in kept]}
-    return await cloud.api.call(AddressShape, "PATCH", f"addresses/{address.name}/labels", change)
+    return await cloud.api.call(AddressShape, "PATCH", f"addresses/{address.name}/labels", pins.change(labels))
 
 
 async def follow_ports(cloud: Cloud, server: InstanceShape, *, detached: str = "") -> None:

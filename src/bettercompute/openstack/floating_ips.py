@@ -148,7 +148,7 @@ def _among(cloud: Cloud, addresses: Sequence[AddressShape], key: str) -> Address
 def _check_complete(cloud: Cloud) -> None:
     """After a database restore, a host's report may bring an address back."""
     if cloud.me.hosts_unreported:
-        raise refusals.unavailable("the provider is waiting for a host after an outage: try again later")
+        raise refusals.host_unreported()
 
 
 async def _order(cloud: Cloud, order: _Order) -> AddressShape:

@@ -80,7 +80,7 @@ async def check_complete(cloud: Cloud, key: str) -> None:
     """Refuse an unknown id of a router or a port while a restored database may have forgotten it."""
     if is_uuid(key):
         if cloud.me.hosts_unreported:
-            raise refusals.unavailable("the provider is waiting for a host after an outage: try again later")
+            raise refusals.host_unreported()
         await every(cloud)
 
 

@@ -77,3 +77,8 @@ def conflict(message: str) -> Refusal:
 def unavailable(message: str) -> Refusal:
     """Return the refusal for what cannot be known at the moment. A client then changes nothing in its records."""
     return Refusal(HTTPStatus.SERVICE_UNAVAILABLE, message)
+
+
+def host_unreported() -> Refusal:
+    """Return the refusal for what a restored database may lack until a host has reported."""
+    return unavailable("the provider is waiting for a host after an outage: try again later")

@@ -50,7 +50,7 @@ async def _group(key: str, cloud: Caller) -> SpreadGroupShape:
     if (group := await cloud.api.find(SpreadGroupShape, "spread-groups", _with_version(key, 7))) is not None:
         return group
     if cloud.me.hosts_unreported and is_uuid(key):  # with a new group, Terraform would replace its members
-        raise refusals.unavailable("the provider is waiting for a host after an outage: try again later")
+        raise refusals.host_unreported()
     raise refusals.missing("server group", key)
 
 

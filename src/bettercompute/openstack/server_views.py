@@ -51,7 +51,7 @@ async def _server(key: str, cloud: Caller) -> InstanceShape:
     instance = await cloud.api.find(InstanceShape, "instances", key)
     # The records may lack the server, or a rebuild of it, which Terraform would then repeat.
     if instance.outdated if instance else cloud.me.hosts_unreported and is_uuid(key):
-        raise refusals.unavailable("the provider is waiting for a host after an outage: try again later")
+        raise refusals.host_unreported()
     if instance is None or instance.state == "deleted":
         raise refusals.missing("server", key)
     return instance

@@ -63,8 +63,7 @@ async def open_for(database: Database, store: SecretStore, request: messages.Sec
             await _check_no_other_writer(database, disk, allocation_id=request.allocation_id)
             if ref != request.ref:
                 await database.retrying(partial(pool_disks.send_again, disk_id=disk.disk_id, within_ms=_REREAD_MS))
-            key = ec.derive_private_key(int.from_bytes(value), ec.SECP256R1())
-            return pool_keys.unseal([key], held.sealed_key, user=held.ceph_user).encode()
+            return _unseal(value, held.sealed_key, user=held.ceph_user)
     raise NoSecret(SecretError.NOT_BOUND, f"allocation {request.allocation_id[:64]} of this node holds no such disk")
 
 
@@ -75,8 +74,7 @@ async def open_probe(queries: Queries, store: SecretStore, ref: str, *, node_id:
             value = await store.value(queries, name=_name_of(host.pool))
             if not value or not (sealed_key := await stored_probes.sealed_key(queries, host)):
                 raise NoSecret(SecretError.UNAVAILABLE, "no storage agent has sent this key yet")
-            key = ec.derive_private_key(int.from_bytes(value), ec.SECP256R1())
-            return pool_keys.unseal([key], sealed_key, user=pool_probes.user(host.probe_image_id)).encode()
+            return _unseal(value, sealed_key, user=pool_probes.user(host.probe_image_id))
     raise NoSecret(SecretError.NOT_BOUND, "this node may not use such a pool")
 
 
@@ -102,6 +100,11 @@ async def _shares_by_migration(queries: Queries, disk: Disk, *, asking: str, oth
     data = MoveData.of(move.data)
     pair = (data.source_allocation_id, data.target_allocation_id)
     return pair == (other, asking) or (pair == (asking, other) and move.ended_at_ms is None and not move.restored)
+
+
+def _unseal(private_key: bytes, sealed_key: str, *, user: str) -> bytes:
+    key = ec.derive_private_key(int.from_bytes(private_key), ec.SECP256R1())
+    return pool_keys.unseal([key], sealed_key, user=user).encode()
 
 
 def _name_of(pool: str) -> str:
