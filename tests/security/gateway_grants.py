@@ -59,8 +59,7 @@ def _functions_of(module: str) -> dict[str, ast.AST]:
 
 def _statements_of(module: str, function: str, seen: frozenset[str]) -> set[str]:
     """Return the statements that a function of a store module names, and those of what it calls in its own module."""
-    tree = ast.parse((PACKAGE / "store" / f"{module}.py").read_text())
-    functions = {node.name: node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
+    functions = _functions_of(module)
     body = functions.get(function)
     if body is None or function in seen:
         return set()

@@ -59,10 +59,6 @@ async def watch(controller: LivenessController, time: Time, ms: int, *, step_ms:
         await controller.reconcile()
 
 
-def keep_seen(database):
-    return database.query("UPDATE node_sessions SET last_seen = compute_now() WHERE gateway_id IS NOT NULL")
-
-
 async def test_a_gateway_lost_for_two_minutes_disconnects_its_nodes_and_is_retired(fleet):
     time = Time(fleet)
     controller = LivenessController(fleet, world=time.world, holder="worker")

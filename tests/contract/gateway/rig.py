@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -243,7 +243,3 @@ def make_gateway(database: Database, world: World, services: Services, config: G
 
 def make_world() -> World:
     return system_world()
-
-
-def with_clock(world: World, **parts: object) -> World:
-    return replace(world, **parts)  # type: ignore[arg-type] # a test brings its own clock or dice

@@ -16,8 +16,6 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.kinds import KINDS
 from tests.unit.daemon.handler_bench import handler_bench
 
-DOCS = Path(__file__).parents[3] / "docs"
-
 
 class Answering:
     """The example with a recorded ping, which not every machine has or may use."""

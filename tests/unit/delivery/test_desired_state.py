@@ -13,8 +13,6 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from bettercompute.delivery import desired_state
 from bettercompute.delivery.desired_state import ASK_FOR_FULL, HeldSpec, NodeGenerations, Offer, SpecVerdict, StoredSpec
 
-FULL = Offer(b"full", b"full-signature")
-PATCH = Offer(b"patch", b"patch-signature")
 SPEC = StoredSpec(
     generation=5,
     body=b"full",

@@ -191,7 +191,6 @@ def test_the_first_hello_of_a_node_changes_nothing():
 
 STEPS = settings(max_examples=40, stateful_step_count=40)
 LIMIT = GATEWAY.duplicate_hellos_max
-WINDOW_MS = GATEWAY.duplicate_window_ms
 
 
 class IdentityHistory(RuleBasedStateMachine):
