@@ -165,7 +165,7 @@ async def drain_host(
     needs_store = any(one.copies_disks and not (live and one.live) for one in shape.instances)
     store_fault = await _store_fault(context) if needs_store and not skip_store_check else ""
     if store_fault and is_all_live:
-        live, store_fault = True, ""  # no restart could follow a live move that fails
+        live, store_fault = True, ""  # no restart could follow a live migration that fails
     if store_fault:
         shape = _with_all_staying(shape, store_fault)
     if request.dry_run:

@@ -16,7 +16,7 @@ _WITH_COMMA: Final = re.compile(r"([0-9]{1,12}),([0-9]{1,12})")
 
 
 def parse_amount(text: str) -> int:
-    """Return the millionths in a text such as `1.50`. Raises `ValueError` with the cure."""
+    """Return the millionths in a text such as `1.50`. Raises `ValueError` with the fix."""
     plain = text.strip()
     if plain.startswith(("-", "\N{MINUS SIGN}")):
         raise ValueError("it is negative: write 0 or more; `ledger credit` gives money back")

@@ -89,7 +89,7 @@ class Node:
     """The GPUs of its instances."""
     away_since_ms: int = 0
     disabled: Mapping[str, messages.DeviceFault] = field(default_factory=dict)
-    """The GPUs that somebody has taken off sale."""
+    """The GPUs that somebody has taken out of service."""
     cleared_ms: Mapping[str, int] = field(default_factory=dict)
     """For each GPU, the beginning of the last fault that an admin has cleared."""
 

@@ -77,7 +77,7 @@ def is_usable(device: messages.HostDevice) -> bool:
 def with_disabled(
     devices: Sequence[messages.HostDevice], disabled: Mapping[str, messages.DeviceFault]
 ) -> tuple[messages.HostDevice, ...]:
-    """Return the devices, those that somebody has taken off sale with that as their fault, unless they have a worse."""
+    """Return the devices. One that was taken out of service has that as its fault, unless it has a worse one."""
     found = []
     for device in devices:
         fault = disabled.get(device.parent_id or device.device_id)

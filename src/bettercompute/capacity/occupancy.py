@@ -57,7 +57,7 @@ class Occupancy:
     unconfirmed: bool = False
     """The database was restored, and may have forgotten its customers."""
     node_ids: tuple[str, ...] = ()
-    """Of a machine: the nodes with its name or its hardware address."""
+    """Of a machine: the nodes with its name or its MAC address."""
     host: str = ""
     """Of a machine: the first of those that has instances or bookings."""
     system: str = ""

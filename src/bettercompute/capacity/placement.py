@@ -379,7 +379,7 @@ def _fit_share(host: Host, demand: Demand) -> Fit | str:
         return NO_MEMORY
     if demand.vcpus > _free_vcpus(host, demand):
         return NO_VCPUS
-    # Only huge pages can leave free processors unusable, so no other demand needs them picked to know its reason.
+    # Only huge pages can leave free CPUs unusable, so no other demand needs them picked to know its reason.
     if free.disk_bytes < demand.disk_bytes and not pools:
         return NO_DISK
     share = _share_on(host, demand, pools)
@@ -397,7 +397,7 @@ def refit(host: Host, held: Share, demand: Demand, before: Demand | None = None)
     """Return the share of an instance that is resized where it is. `host` includes `held`. Raises `no-room`.
 
     An instance that does not grow is not refused for its host's state or room. One that keeps its vCPUs and its memory
-    keeps its processors and pages, because its guest may be running. `before` is its demand until now.
+    keeps its CPUs and pages, because its guest may be running. `before` is its demand until now.
     """
     wanted = _plain_share(demand)
     # One that an earlier release has placed holds less for its emulator, and keeps that until it grows.
@@ -565,7 +565,7 @@ def _plain_share(demand: Demand) -> Share:
 def _pools(host: Host, memory_bytes: int) -> dict[int | None, int]:
     """Return where a guest's memory fits into huge pages, each with the largest page that leaves no remainder.
 
-    A guest with processors of its own is bound to one NUMA node. For any other, the only key is None.
+    A guest with CPUs of its own is bound to one NUMA node. For any other, the only key is None.
     """
     anywhere = host.free_huge_bytes()
     pools: dict[int | None, int] = {}
@@ -581,14 +581,14 @@ def _numa_choices(host: Host) -> list[int | None]:
 
 
 def _share_on(host: Host, demand: Demand, pools: Mapping[int | None, int]) -> Share | None:
-    """Return the share with its processors and huge pages. None: too few processors are free beside the pages."""
+    """Return the share with its CPUs and huge pages. None: too few CPUs are free beside the pages."""
     share = _plain_share(demand)
     if host.terms.vcpu_factor > 1:
         return replace(share, huge_page_bytes=pools[None]) if pools else share
     # The fullest NUMA node first, so that room for a large guest stays in one piece.
     free_cpus = sorted(host.free_cpus().items(), key=lambda item: (len(item[1]), item[0]))
     for numa_node, free in free_cpus:
-        # The highest numbers first: processor 0 serves most of the host's own interrupts.
+        # The highest numbers first: CPU 0 serves most of the host's own interrupts.
         cpus = tuple(free[-demand.vcpus :])
         if len(cpus) == demand.vcpus and not pools:
             return replace(share, cpus=cpus)
@@ -599,7 +599,7 @@ def _share_on(host: Host, demand: Demand, pools: Mapping[int | None, int]) -> Sh
 
 
 def _free_vcpus(host: Host, demand: Demand) -> int:
-    """Return the most vCPUs that this instance could get. No guest has more than its host has processors."""
+    """Return the most vCPUs that this instance could get. No guest has more than its host has CPUs."""
     if (demand.dedicated and host.terms.vcpu_factor > 1) or host.lost_cpus():
         return 0
     return min(host.free.vcpus, host.processors)

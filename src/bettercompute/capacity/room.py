@@ -43,7 +43,7 @@ VCPU_FACTOR_MAX: Final = 64
 DISK_FACTOR_MAX: Final = 20
 SIZE_BYTES_MAX: Final = 1 << 56
 """More than any host has. Larger numbers are cut to it, so that they fit the database's columns."""
-# Linux supports 8,192 processors.
+# Linux supports 8,192 CPUs.
 CPUS_MAX: Final = 8_192
 
 _DEVICES_SHOWN_MAX: Final = 4
@@ -53,7 +53,7 @@ _CPU_RANGE = re.compile(r"([0-9]{1,4})(?:-([0-9]{1,4}))?")
 
 
 class Amounts(NamedTuple):
-    """Processors, ordinary memory and disk."""
+    """CPUs, ordinary memory and disk."""
 
     vcpus: int = 0
     memory_bytes: int = 0
@@ -64,7 +64,7 @@ class Terms(NamedTuple):
     """How an operator sells a host."""
 
     vcpu_factor: int
-    """How many vCPUs are sold for each logical processor. With 1, each instance has processors of its own."""
+    """How many vCPUs are sold for each logical CPU. With 1, each instance has CPUs of its own."""
     keep_memory_bytes: int
     keep_disk_bytes: int
     disk_factor: float = 1
@@ -84,7 +84,7 @@ class Share:
     """Ordinary memory, with the emulator's."""
     disk_bytes: int
     cpus: tuple[int, ...] = ()
-    """The logical processors that it has to itself."""
+    """The logical CPUs that it has to itself."""
     huge_bytes: int = 0
     huge_page_bytes: int = 0
     numa_node: int | None = None
@@ -133,7 +133,7 @@ class Host:
     sold: Amounts = field(default_factory=Amounts)
     """What its instances take."""
     dedicated: int = 0
-    """How many of its allocations have processors of their own."""
+    """How many of its allocations have CPUs of their own."""
     taken_cpus: frozenset[int] = frozenset()
     taken_huge_bytes: dict[tuple[int, int | None], int] = field(default_factory=dict)
     """By the size of a page and the NUMA node, which is None for guests that are bound to none."""
@@ -152,11 +152,11 @@ class Host:
     lacking_devices: tuple[str, ...] = ()
     """Devices that were sold and that it does not list."""
     disabled_gpus: Mapping[str, messages.DeviceFault] = field(default_factory=dict)
-    """Those that somebody has taken off sale. `devices` has that as their fault."""
+    """Those that somebody has taken out of service. `devices` has that as their fault."""
     booked_whole_by: frozenset[str] = frozenset()
     """The bookings with the binding `node`."""
     cpu_model: str = ""
-    """The processor that its guests get at their next boot. Empty: its own."""
+    """The CPU that its guests get at their next boot. Empty: its own."""
 
     # These are read only where GPUs matter.
     has_gpus: bool = False
@@ -174,7 +174,7 @@ class Host:
     """What images, backups, migrations and imports have yet to write to its disk."""
 
     processors: int = field(init=False)
-    """The number of logical processors."""
+    """The number of logical CPUs."""
     total: Amounts = field(init=False)
     """What may be sold. Reserved huge pages are no room for ordinary guests."""
     free: Amounts = field(init=False)
@@ -223,7 +223,7 @@ class Host:
         return self.is_inventory_signed if self.is_old else self.room.takes_assignments or bool(self.devices)
 
     def free_cpus(self) -> dict[int, list[int]]:
-        """Return the processors that nobody has to itself, by NUMA node and in rising order."""
+        """Return the CPUs that nobody has to itself, by NUMA node and in rising order."""
         taken = set(self.taken_cpus)
         free: dict[int, list[int]] = {}
         for numa in self.room.processors:
@@ -251,7 +251,7 @@ class Host:
         return any(self.free_huge_bytes(numa)[page_bytes] < 0 for page_bytes, numa in self.taken_huge_bytes)
 
     def lost_cpus(self) -> frozenset[int]:
-        """Return the processors that an instance has to itself and the host does not have."""
+        """Return the CPUs that an instance has to itself and the host does not have."""
         return self.taken_cpus and self.taken_cpus.difference(*(parse_cpus(numa.cpus) for numa in self.room.processors))
 
     def shortage(self) -> str:
@@ -356,7 +356,7 @@ def check_terms(before: Host, after: Host) -> None:
 
 @lru_cache(maxsize=256)
 def parse_cpus(text: str) -> tuple[int, ...]:
-    """Return the processors of a kernel list such as `0-3,8`, in rising order. A malformed list names none."""
+    """Return the CPUs of a kernel list such as `0-3,8`, in rising order. A malformed list names none."""
     mask = 0
     for part in text.strip().split(","):
         match = _CPU_RANGE.fullmatch(part)
@@ -370,7 +370,7 @@ def parse_cpus(text: str) -> tuple[int, ...]:
 
 
 def format_cpus(cpus: Iterable[int]) -> str:
-    """Return processors as a kernel list."""
+    """Return CPUs as a kernel list."""
     runs: list[list[int]] = []
     for cpu in sorted(set(cpus)):
         if runs and runs[-1][1] == cpu - 1:

@@ -1,4 +1,4 @@
-"""Short summaries of a machine's inventory: processors, memory, disks, network and GPUs."""
+"""Short summaries of a machine's inventory: CPUs, memory, disks, network and GPUs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def describe_machine(system: dict[str, Any]) -> str:
 
 
 def describe_cpu(cpu: dict[str, Any]) -> str:
-    """Return the processors in a few words: how many sockets of which model, and how many threads."""
+    """Return the CPUs in a few words: how many sockets of which model, and how many threads."""
     sockets = cpu.get("sockets", ())
     model = sockets[0].get("model_name", "unknown model") if sockets else "unknown model"
     times = f"{len(sockets)} x " if len(sockets) > 1 else ""

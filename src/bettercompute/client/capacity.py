@@ -52,7 +52,7 @@ class Capacity(Area[Transport]):
     async def cpu_model(
         self, /, model: str | None = None, *, idempotency_key: str | None = None, **fields: Any
     ) -> CpuModels:
-        """Give the guests of hosts one processor model, or list the models. `fields` are `node_ids` or `selector`."""
+        """Give the guests of hosts one CPU model, or list the models. `fields` are `node_ids` or `selector`."""
         body = given(model=model, **fields)
         return await self._session.once(CpuModels, "/v1/capacity/cpu-model", body, key=idempotency_key)
 
@@ -88,7 +88,7 @@ class Capacity(Area[Transport]):
     async def disable_gpus(
         self, node_id: str, gpus: Sequence[str], *, why: str, idempotency_key: str | None = None
     ) -> ChangedGpus:
-        """Take GPUs off sale."""
+        """Take GPUs out of service."""
         path = path_of("capacity", node_id, "gpus", "disable")
         return await self._session.once(ChangedGpus, path, {"gpus": gpus, "why": why}, key=idempotency_key)
 

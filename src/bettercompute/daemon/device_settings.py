@@ -34,7 +34,7 @@ class DevicesSettings:
     stop_for_reset: tuple[str, ...] = ()
     """The systemd units of monitors that keep GPUs open, besides the usual ones."""
     pretend: int = 0
-    """So many GPUs are pretended as files, and the real ones are left alone."""
+    """So many GPUs are simulated as files, and the real ones are left alone."""
     slice_devices: tuple[str, ...] = ()
     """Further devices that the slices of bookings admit, as systemd's `DeviceAllow` names them."""
     shared_cluster: bool = False

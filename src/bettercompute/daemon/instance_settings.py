@@ -44,7 +44,7 @@ class InstancesSettings:
     runtime: str = ""
     """Empty: those whose programs are installed. Otherwise the only one, `files`, `none` or a driver's name."""
     accelerator: str = "kvm"
-    """`tcg` emulates the processor. It is never chosen by itself, because customers would pay for a slow guest."""
+    """`tcg` emulates the CPU. It is never chosen by itself, because customers would pay for a slow guest."""
     folder: Path = Path("/var/lib/bcd-instances")
     uplink: str | tuple[str, ...] = ""
     """One interface or several. Empty: those of the default routes."""
@@ -56,7 +56,7 @@ class InstancesSettings:
     nested: bool = True
     """Whether guests may run virtual machines of their own, where the host's KVM allows it."""
     link_endpoint: str = ""
-    """Where other hosts reach this one for live moves. Empty: at the uplink's address."""
+    """Where other hosts reach this one for live migrations. Empty: at the uplink's address."""
     link_port: int = LINK_PORT
     """The UDP port on which WireGuard listens, and that of an endpoint which names none."""
 

@@ -43,8 +43,8 @@ def recognize(
 ) -> str:
     """Return `uuid`, `serial` or `mac`, or "" if there is nothing to compare. Raises `WrongMachine`.
 
-    A hardware address counts even if the serial differs, because a supplier's list may have another of the machine's
-    serials. BMCs omit some network cards, so a missing address proves nothing. A serial does not count against
+    A MAC address counts even if the serial differs, because a supplier's list may have another of the machine's
+    serials. BMCs omit some NICs, so a missing address proves nothing. A serial does not count against
     another UUID, because the nodes of a chassis may share it. `guid` is the one that the BMC is known to have.
     """
     uuids, their_uuids = _uuids([machine.uuid]), _uuids(said.uuids)

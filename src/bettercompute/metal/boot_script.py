@@ -21,7 +21,7 @@ def folder_of(mac_address: str) -> str:
 
 
 def ipxe_script(mac_address: str, options: BootOptions = _USUAL) -> str:
-    """Return the script for the machine with this hardware address, which is in lower case with colons."""
+    """Return the script for the machine with this MAC address, which is in lower case with colons."""
     # Under UEFI the kernel loads only the files that `initrd=` names.
     return f"""\
 #!ipxe

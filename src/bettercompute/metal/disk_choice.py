@@ -50,7 +50,7 @@ _LISTED_MAX: Final = 8
 
 
 class DiskRefused(Exception):
-    """The disks cannot be chosen or found: a short stable reason, and a sentence with the cure."""
+    """The disks cannot be chosen or found: a short stable reason, and a sentence with the fix."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(f"{reason}: {message}")

@@ -57,7 +57,7 @@ def _parts(hardware: messages.NodeInventory) -> dict[str, Mapping[str, str]]:
     seen: Counter[str] = Counter()
     parts = {}
     for name, facts in _each_part(hardware):
-        seen[name] += 1  # some boards give the slots of each processor the same names
+        seen[name] += 1  # some boards give the slots of each CPU the same names
         parts[name if seen[name] == 1 else f"{name} #{seen[name]}"] = facts
     return parts
 

@@ -105,7 +105,7 @@ class _Header(spreadsheets.Header):
 
 
 def parse_mac(text: str) -> str:
-    """Return a hardware address in lower case with colons. Raises `Refused`, which does not quote the text."""
+    """Return a MAC address in lower case with colons. Raises `Refused`, which does not quote the text."""
     groups = re.split(r"[:. \-\u2010-\u2013]", text.strip().lower())
     if len(groups) == 6:  # macOS leaves out the leading zero of each byte
         groups = [group and group.zfill(2) for group in groups]
@@ -179,7 +179,7 @@ def _find_header(lines: Sequence[str], columns: Mapping[str, str]) -> _Header | 
 
 
 def _likely_titles(lines: Sequence[str]) -> list[str]:
-    """Return the top of the table that has a column of hardware addresses, unless it may be a machine's row."""
+    """Return the top of the table that has a column of MAC addresses, unless it may be a machine's row."""
     for separator in spreadsheets.SEPARATORS:
         rows = [
             [cleaned(cell).strip('"') for cell in line.split(separator)[: spreadsheets.COLUMNS_MAX]] for line in lines

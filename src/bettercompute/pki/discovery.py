@@ -1,6 +1,6 @@
 """Discovery assertion: a site agent's signed statement that it served the boot script to a machine.
 
-It contains the machine's hardware address and the SHA-256 of a secret in that script. Without the secret the assertion
+It contains the machine's MAC address and the SHA-256 of a secret in that script. Without the secret the assertion
 proves nothing, so it may be sent in clear text. The signature includes the site agent's certificate chain. Only an
 agent with role `site` can sign assertions, and only for its own site. See docs/install/joining.md, "Other proofs than a
 token".

@@ -1,4 +1,4 @@
-"""The reasons for which a GPU is off sale. See docs/gpus/gpu-health.md."""
+"""The reasons for which a GPU is out of service. See docs/gpus/gpu-health.md."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ UNCORRECTED: Final = "uncorrected-error"
 XID: Final = "xid"
 DIAG_FAILED: Final = "diag-failed"
 DISABLED: Final = "disabled"
-"""Somebody has taken it off sale. Only the control plane knows that."""
+"""Somebody has taken it out of service. Only the control plane knows that."""
 
 LASTING: Final = frozenset({GONE, REMAP_FAILED, UNCORRECTED, XID, DIAG_FAILED, DISABLED})
 """These stay until an admin clears them: a reset or a boot hides the symptom, and mends no card."""

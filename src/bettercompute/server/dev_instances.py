@@ -31,7 +31,7 @@ class Hosting:
     guests_folder: Path | None = None
     """The disks of real guests. None: each node has a folder of its own."""
     gpus: int = 0
-    """Pretended GPUs of each node."""
+    """Simulated GPUs of each node."""
     sites: Mapping[str, str] = field(default_factory=dict)
     """By node, for those that are not in the default site."""
     ceph_folder: Path | None = None

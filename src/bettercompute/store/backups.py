@@ -111,7 +111,7 @@ async def of_images(queries: Queries, names: Sequence[str]) -> dict[str, Backup]
 
 
 async def lineage(queries: Queries, backup_id: str) -> list[Backup]:
-    """Return a backup with those that it needs, the whole copy first. Empty: it is not known."""
+    """Return a backup with those that it needs, the full backup first. Empty: it is not known."""
     ids = [row["backup_id"] for row in await queries.fetch("backups.lineage", backup_id=backup_id)]
     found = await get_many(queries, ids)
     return [found[one] for one in ids] if len(found) == len(ids) else []

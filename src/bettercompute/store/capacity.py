@@ -123,7 +123,7 @@ async def enable_after_rollout(transaction: Transaction, *, node_id: str) -> boo
 
 
 async def set_cpu_model(transaction: Transaction, *, node_ids: Sequence[str], cpu_model: str) -> None:
-    """Store the processor that the guests of locked hosts get."""
+    """Store the CPU that the guests of locked hosts get."""
     await transaction.execute("capacity.set_cpu_model", node_ids=list(node_ids), cpu_model=cpu_model)
 
 

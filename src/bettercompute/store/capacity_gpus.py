@@ -199,7 +199,7 @@ async def lend_room(transaction: Transaction, node_id: str, shares: Mapping[str,
 async def set_off_sale(
     transaction: Transaction, node_id: str, disabled: Mapping[str, messages.DeviceFault], cleared_ms: Mapping[str, int]
 ) -> None:
-    """Store all GPUs that somebody has taken off sale, and further faults that an admin has cleared."""
+    """Store all GPUs that somebody has taken out of service, and further faults that an admin has cleared."""
     stored = {key: {"message": fault.message, "since_ms": fault.since_ms} for key, fault in disabled.items()}
     await transaction.execute(
         "capacity_gpus.set_off_sale", node_id=node_id, disabled=json.dumps(stored), cleared=json.dumps(cleared_ms)

@@ -103,7 +103,7 @@ def translate_errors(*, connecting_to: str = "") -> Iterator[None]:
 
 @contextlib.contextmanager
 def connecting(server: Mapping[str, Any]) -> Iterator[None]:
-    """Translate errors while connecting into a sentence with the cure. None of them is a bug of this program."""
+    """Translate errors while connecting into a sentence with the fix. None of them is a bug of this program."""
     try:
         with translate_errors(connecting_to=server.get("host", "the host that the environment names")):
             yield

@@ -109,7 +109,7 @@ class RunningMachine:
     command_result: bytes | None
     """Only that of a site agent."""
     removed: bool
-    """No machine has its name and hardware address any more."""
+    """No machine has its name and MAC address any more."""
     rented: bool = False
     system_id: str | None
     """Its ramdisk or its node, whichever has connected last. The session of the other may not have timed out yet."""

@@ -123,7 +123,7 @@ class Machine(MachineSummary):
     """A row of `machines`."""
 
     hardware: messages.NodeInventory | None
-    """None: it was not inspected since it got its hardware address."""
+    """None: it was not inspected since it got its MAC address."""
     image_disks: Sequence[Mapping[str, Any]] = ()
     """The fields of each `DiskTarget` that its image was written to."""
     erased_disks: Sequence[Mapping[str, Any]] = ()
@@ -141,7 +141,7 @@ class Agent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claimant:
-    """A node that named a hardware address as its own when it joined."""
+    """A node that named a MAC address as its own when it joined."""
 
     mac_address: str
     node_id: str
@@ -251,7 +251,7 @@ async def choose(
 
 
 async def with_addresses(queries: Queries, *, mac_addresses: Sequence[str]) -> dict[str, str]:
-    """Return, by hardware address, the names of the machines that boot from one of these."""
+    """Return, by MAC address, the names of the machines that boot from one of these."""
     rows = await queries.fetch("machines.with_addresses", mac_addresses=list(mac_addresses))
     return {row["mac_address"]: row["name"] for row in rows}
 
@@ -296,7 +296,7 @@ async def agent_reports(queries: Queries) -> dict[str, messages.StatusReport]:
 
 
 async def claimants(queries: Queries, *, mac_addresses: Sequence[str]) -> list[Claimant]:
-    """Return the nodes that have one of these hardware addresses."""
+    """Return the nodes that have one of these MAC addresses."""
     rows = await queries.fetch("machines.claimants", mac_addresses=list(mac_addresses))
     return [Claimant(**dict(row)) for row in rows]
 

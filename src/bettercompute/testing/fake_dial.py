@@ -20,7 +20,7 @@ Dial = Callable[[], Awaitable[Connection]]
 def over_tls(target: DialTarget, *, world: World, limits: TransportLimits = HOST_LIMITS) -> Dial:
     """Return a dial function for a real gateway. The first dial fetches the pinned CA, and later ones reuse it.
 
-    The keys are read once and not at each dial, because a thousand FakeDaemons share one processor.
+    The keys are read once and not at each dial, because a thousand FakeDaemons share one CPU.
     """
     current_target = target
     prepared = streams.prepare(target)

@@ -55,7 +55,7 @@ _HEADER = b"disk\n"
 
 @dataclass(slots=True, kw_only=True)
 class MemoryGuest:
-    """A guest. It uses a tenth of a processor."""
+    """A guest. It uses a tenth of a CPU."""
 
     plan: Plan
     started_ms: int
@@ -64,7 +64,7 @@ class MemoryGuest:
     """It waits for space on the host's disk."""
     machine_type: str = ""
     paused: bool = False
-    """For a live move."""
+    """For a live migration."""
     instance_id: str = ""
     """The instance that it was booted as, perhaps on another host. Empty: it has not arrived yet."""
     media: tuple[bytes, ...] = ()
@@ -234,7 +234,7 @@ class MemoryHost:
     # Hosting.
 
     def manifests(self) -> list[messages.DriverManifest]:
-        """Return the entry in Hello of a pretended runtime."""
+        """Return the entry in Hello of a simulated runtime."""
         return [messages.DriverManifest(name=self.runtime_name, version=FILES, kind=RUNTIME_KIND)]
 
     def capabilities(self) -> list[str]:
@@ -357,7 +357,7 @@ class MemoryHost:
         return disk.rebuilds if (disk := self.disks.get(allocation_id)) else None
 
     async def fetch(self, entry: messages.InstanceSpec, secret: Secret) -> None:
-        """Download the backups that are needed from `store`. Other images are only pretended."""
+        """Download the backups that are needed from `store`. Other images are only simulated."""
         await self._call("fetch", entry.allocation_id)
         for image in filter(is_backup, self._missing(entry).values()):
             if image.url not in self._downloaded.get(entry.allocation_id, {}):
@@ -444,7 +444,7 @@ class MemoryHost:
         return DiskUsage()
 
     async def storage(self) -> messages.VolumeStorage:
-        """Return the pretended space."""
+        """Return the simulated space."""
         return self._storage
 
     # Store.
@@ -476,7 +476,7 @@ class MemoryHost:
         progress: Progress,
         tracked_ids: Sequence[str] = (),  # noqa: ARG002 - it tracks no changes
     ) -> messages.BackupManifest:
-        """Put a whole copy of each disk into `store`, under the name that entries have for it."""
+        """Put a full backup of each disk into `store`, under the name that entries have for it."""
         key, manifest = entry.allocation_id, messages.BackupManifest(order=order, quiesced=not running)
         sizes = pool_disks.sizes(entry)
         if missing := [name for name in sizes if key not in self.disks or name not in self.contents[key]]:

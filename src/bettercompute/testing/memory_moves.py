@@ -1,4 +1,4 @@
-"""Live moves between hosts in memory. Like those hosts, they run on virtual time."""
+"""Live migrations between hosts in memory. Like those hosts, they run on virtual time."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class MemoryLink:
         self._serving: set[asyncio.Future[None]] = set()
 
     def ports_of(self, host: MemoryHost) -> Moving:
-        """Return all that a host on this link needs for live moves."""
+        """Return all that a host on this link needs for live migrations."""
         migration = MemoryMigration(host, self)
         return Moving(link=self, migration=migration, disks=migration, network=MemoryMovingNetwork(host))
 

@@ -18,7 +18,7 @@ def distinct_names(names: Iterable[str]) -> list[str]:
 
 
 def describe_left_running(count: int, names: Sequence[str]) -> str:
-    """Return the sentence, with the cure. Empty if `count` is 0."""
+    """Return the sentence, with the fix. Empty if `count` is 0."""
     if not count:
         return ""
     what = "1 process that it left running was" if count == 1 else f"{count} processes that it left running were"

@@ -1,4 +1,4 @@
-"""Follow the live move of an instance. Its two hosts decide where the guest runs, and the rows come after them.
+"""Follow the live migration of an instance. Its two hosts decide where the guest runs, and the rows come after them.
 
 Within a storage pool, a paused copy is resumed only on the old host's word: its memory may be older than the disks.
 See docs/internals/live-handover.md.

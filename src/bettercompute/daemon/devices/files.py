@@ -52,7 +52,7 @@ def pretended_gpus(count: int, *, seed: str = "") -> list[messages.HostDevice]:
 
 
 def pretended_room() -> messages.HostRoom:
-    """Return the room of a pretended node: 16 processors and 64 GiB, as a pretended host for instances has."""
+    """Return the capacity of a simulated node: 16 CPUs and 64 GiB, as a simulated host for instances has."""
     return messages.HostRoom(processors=[messages.NumaProcessors(numa_node=0, cpus="0-15")], memory_bytes=64 << 30)
 
 
@@ -114,7 +114,7 @@ class _Gpus:
         return found
 
     async def configure(self, device: messages.HostDevice, modes: Modes) -> None:
-        del device, modes  # a pretended GPU has no settings
+        del device, modes  # a simulated GPU has no settings
 
     async def openers(self, devices: Sequence[messages.HostDevice]) -> Mapping[str, Sequence[Process]]:
         del devices
@@ -166,7 +166,7 @@ class _Units:
         await self.close_slice("kubepods.slice")
 
     async def running(self, units: Sequence[str]) -> Sequence[str]:
-        del units  # a pretended node has no services
+        del units  # a simulated node has no services
         return ()
 
     async def stop(self, units: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""The ports of this machine: its real GPUs, or pretended ones."""
+"""The ports of this machine: its real GPUs, or simulated ones."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def local_ports(
     run_program: ProgramRunner,
     joins_cluster: Callable[[], bool],
 ) -> Ports:
-    """Return the ports that a configuration asks for. Pretended GPUs have records of their own."""
+    """Return the ports that a configuration asks for. Simulated GPUs have records of their own."""
     if config.devices.pretend:
         return pretended_ports(config.state_dir / "pretended-gpus", count=config.devices.pretend, node_id=node_id)
     path = ":".join(str(config.host_root / folder) for folder in _PROGRAM_FOLDERS)

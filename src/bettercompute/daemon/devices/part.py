@@ -194,7 +194,7 @@ class DevicesPart:
             return await trial.try_gpus(self._host, self._watch)
 
     async def condemn(self, problems: Mapping[str, str]) -> None:
-        """Take GPUs off sale that have failed a test. `problems` has what it said, by their addresses."""
+        """Take GPUs out of service that have failed a test. `problems` has what it said, by their addresses."""
         await self._ready.wait()
         for address, message in problems.items():
             await self._host.health.condemn(address, reason=gpu_faults.DIAG_FAILED, message=message)

@@ -166,7 +166,7 @@ class Units(Protocol):
     """The host's service manager, and what else the node says about the host."""
 
     async def describe(self) -> tuple[messages.HostRoom, Sequence[str]]:
-        """Return processors, memory, `in_cluster` and remarks, and the capabilities that this host enforces."""
+        """Return CPUs, memory, `in_cluster` and remarks, and the capabilities that this host enforces."""
         ...
 
     async def stale_cdi(self, uuids: Collection[str]) -> Mapping[str, str]:

@@ -68,7 +68,7 @@ class SystemdUnits:
         self._files = LocalFiles()
 
     async def describe(self) -> tuple[messages.HostRoom, Sequence[str]]:
-        """Return processors, memory, `in_cluster` and remarks, and the capabilities that this host enforces."""
+        """Return CPUs, memory, `in_cluster` and remarks, and the capabilities that this host enforces."""
         return await asyncio.to_thread(self._describe, joins_cluster=self._joins_cluster())
 
     async def stale_cdi(self, uuids: Collection[str]) -> Mapping[str, str]:

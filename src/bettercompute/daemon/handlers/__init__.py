@@ -307,7 +307,7 @@ class GpuHost(Protocol):
         ...
 
     async def condemn(self, problems: Mapping[str, str]) -> None:
-        """Take GPUs off sale that have failed a test. `problems` has what it said, by their addresses."""
+        """Take GPUs out of service that have failed a test. `problems` has what it said, by their addresses."""
         ...
 
     def ready_for_reset(self, uuids: Collection[str], *, force: bool) -> AbstractAsyncContextManager[ResetScope]:

@@ -112,5 +112,5 @@ HANDLER: Handler = DiagDcgm()
 
 
 def create_handler(dependencies: HandlerDependencies) -> Handler:
-    """Return the handler that takes a GPU off sale when it fails."""
+    """Return the handler that takes a GPU out of service when it fails."""
     return DiagDcgm(devices=dependencies.devices)

@@ -47,7 +47,7 @@ __all__ = ["FilesRuntime", "pretended_ports", "pretended_room"]
 _NOTICE: Final = b"This guest is only simulated by the runtime `files`: it runs nothing, and echoes your keys.\r\n"
 _LOG_BYTES_MAX: Final = 64 << 10
 _DISK_BYTES_MAX: Final = 64 << 10
-# What a pretended guest uses: a share of one processor, and bytes in each millisecond.
+# What a simulated guest uses: a share of one CPU, and bytes in each millisecond.
 _CPU_DIVISOR: Final = 20
 _RECEIVED_PER_MS: Final = 2
 _SENT_PER_MS: Final = 1
@@ -55,7 +55,7 @@ _RENEW_S: Final = 5.0
 
 
 def pretended_room() -> tuple[messages.HostRoom, messages.VolumeStorage]:
-    """Return the room of a pretended host: 16 processors, 64 GiB and 1 TiB."""
+    """Return the capacity of a simulated host: 16 CPUs, 64 GiB and 1 TiB."""
     room = messages.HostRoom(
         runtimes=[LIBVIRT_KVM],
         processors=[messages.NumaProcessors(numa_node=0, cpus="0-15")],
@@ -74,7 +74,7 @@ def pretended_ports(
     downloads: Callable[[], LogsSettings] = LogsSettings,
     ceph_folder: Path | None = None,
 ) -> Ports:
-    """Return a pretended host that keeps everything below a folder. `downloads` gives the address rules."""
+    """Return a simulated host that keeps everything below a folder. `downloads` gives the address rules."""
     disks = _Disks(folder, downloads)
     pools = None
     if ceph_folder is not None:
@@ -137,7 +137,7 @@ class FilesRuntime:
             self._pools.close(allocation_id)
 
     def arrive(self, allocation_id: str) -> None:
-        """Make a paused guest without a boot, as a live move does."""
+        """Make a paused guest without a boot, as a live migration does."""
         self._write(allocation_id, GuestState.RUNNING, paused=True)
 
     def set_paused(self, allocation_id: str, *, paused: bool) -> None:

@@ -83,7 +83,7 @@ class Fitness:
 
     @property
     def cpu_models(self) -> Sequence[str]:
-        """The processors that it can give to guests."""
+        """The CPUs that it can give to guests."""
         found = [model for verdict in self._examined for model in verdict.cpu_models]
         return _PRETENDED_CPU_MODELS if self._host is None else found
 

@@ -148,13 +148,13 @@ class LocalHosting:
         """Return the runtime's entry in Hello, unless a driver lists it."""
         if self._by_driver:
             return []
-        # The version becomes a label, by which emulated and pretended hosts are told from real ones.
+        # The version becomes a label, by which emulated and simulated hosts are told from real ones.
         version = FILES if self._pretends else self._config.instances.accelerator
         names = (self.runtime_name, *self._others)
         return [messages.DriverManifest(name=name, version=version, kind=RUNTIME_KIND) for name in names]
 
     def capabilities(self) -> list[str]:
-        """Return what the host enforces. A driver is not told of processors to pin or to limit."""
+        """Return what the host enforces. A driver is not told of CPUs to pin or to limit."""
         root = self._means.root()
         untold = [capabilities.INSTANCE_PLACEMENT, capabilities.INSTANCE_CPU_LIMIT] if self._by_driver else []
         if self._pretends and self._config.storage.simulated is None:

@@ -271,7 +271,7 @@ class Network(Protocol):
         ...
 
     async def forwarding_blocked(self) -> str:
-        """Return a sentence with the cure if another firewall drops what guests send, or else an empty text."""
+        """Return a sentence with the fix if another firewall drops what guests send, or else an empty text."""
         ...
 
     async def watch(self) -> None:

@@ -101,7 +101,7 @@ class Step(Enum):
     """Copy the running guest to another host, and decide whose it is."""
     RECEIVE = auto()
     SETTLE = auto()
-    """Take the next stage of a live move, and carry it out."""
+    """Take the next stage of a live migration, and carry it out."""
     MAKE_EMPTY = auto()
     """Make the disks into which an import copies."""
     CLOSE_IMPORT = auto()
@@ -132,7 +132,7 @@ class Record:
     power_cut_ms: int = 0
     """`changed_at_ms` of the last entry for which the guest did not shut down in time."""
     move: messages.LiveMoveStatus = field(default_factory=messages.LiveMoveStatus)
-    """Its part in its last live move."""
+    """Its part in its last live migration."""
     untouched_boots: int | None = None
     """The `boots` that the guest runs for, while it waits for a rebuild and has not been asked to shut down."""
     import_open: bool = False
@@ -156,7 +156,7 @@ class Record:
 
     @property
     def has_addresses(self) -> bool:
-        """Whether the guest's addresses are this host's, and not those of the other host of a live move."""
+        """Whether the guest's addresses are this host's, and not those of the other host of a live migration."""
         return handover.may_run(self.move.stage)
 
     @property
@@ -224,7 +224,7 @@ class Situation:
     may_receive: bool = False
     """This process has admitted the allocation for a guest that arrives, and has not begun to take it."""
     peer_stage: handover.Stage = handover.NONE
-    """What the other host of a live move has said on their link."""
+    """What the other host of a live migration has said on their link."""
     percent: int = 0
     media: tuple[bytes, ...] | None = None
     """What the running guest's CD drives hold, as `media_of` says it. None: this process has not looked."""
@@ -263,7 +263,7 @@ def media_of(entry: messages.InstanceSpec) -> tuple[bytes, ...]:
 
 
 def peer_stage(situation: Situation) -> handover.Stage:
-    """Return what a host knows of the other host of a live move, from their link or through the control plane."""
+    """Return what a host knows of the other host of a live migration, from their link or through the control plane."""
     record = situation.record
     if record is not None and record.move.move.incoming and record.entry.took_over == record.move.move.move_id:
         return handover.RELEASED
@@ -271,7 +271,7 @@ def peer_stage(situation: Situation) -> handover.Stage:
 
 
 def needs_line(situation: Situation) -> bool:
-    """Return whether the other host of a live move may still have to hear from this one."""
+    """Return whether the other host of a live migration may still have to hear from this one."""
     record = situation.record
     if record is None or record.deleted or record.move.stage == handover.NONE:
         return False
@@ -606,7 +606,7 @@ def _state_of(situation: Situation) -> tuple[messages.InstanceState.ValueType, s
 def _state_without_guest(
     situation: Situation, record: Record
 ) -> tuple[messages.InstanceState.ValueType, str, str] | None:
-    """Return the state of an instance that is to run, where a live move keeps this allocation from running it."""
+    """Return the state of an instance that is to run, where a live migration keeps this allocation from running it."""
     stage, move_id = record.move.stage, record.move.move.move_id
     if stage == handover.RELEASED and situation.entry.move.move_id == move_id:
         return _RUNNING, "", ""  # on the new host, to which the control plane is about to give the instance

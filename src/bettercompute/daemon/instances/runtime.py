@@ -126,7 +126,7 @@ class Disk:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tap:
-    """The host's end of a guest's network card."""
+    """The host's end of a guest's NIC."""
 
     name: str
     mac_address: str
@@ -166,7 +166,7 @@ class Guest:
 
     state: GuestState
     cpu_ms: int = 0
-    """Processor time since its last start."""
+    """CPU time since its last start."""
     read_bytes: int = 0
     """From its disks, since its last start. A runtime need not tell at every look."""
     written_bytes: int = 0
@@ -238,7 +238,7 @@ class AgentRuntime(Protocol):
 
 
 def cpu_weight(vcpus: int) -> int:
-    """Return a guest's claim on busy processors, which follows what was sold."""
+    """Return a guest's claim on busy CPUs, which follows what was sold."""
     return min(vcpus * _WEIGHT, _WEIGHT_MAX)
 
 

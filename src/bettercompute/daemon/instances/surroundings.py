@@ -35,7 +35,7 @@ class Surroundings:
     is_thin: Callable[[], bool] = bool
     """The host's disk may be overcommitted."""
     cpu_model: Callable[[], str] = str
-    """Returns the processor that a guest gets when it boots."""
+    """Returns the CPU that a guest gets when it boots."""
     pool_named: Callable[[str], messages.HostPool | None] = lambda _: None
     has_open: Callable[[str, str], bool] = lambda _allocation_id, _disk_id: False
     """Returns whether the guest of any other allocation may have this pooled disk open."""

@@ -38,7 +38,7 @@ class Meter:
         return replace(self, running_ms=self.running_ms + counted_ms, seen_running_at_ms=now_ms if running else None)
 
     def with_cpu(self, reading_ms: int) -> Meter:
-        """Add a reading of the guest's processor time. Zero means that the runtime could not tell."""
+        """Add a reading of the guest's CPU time. Zero means that the runtime could not tell."""
         if not reading_ms:
             return self
         return replace(self, cpu_ms=self.cpu_ms + _rise(self.cpu_reading, reading_ms), cpu_reading=reading_ms)

@@ -40,7 +40,7 @@ _ARM_CORES = {
 
 
 def collect(root: HostRoot) -> messages.CpuInventory:
-    """Return the processors."""
+    """Return the CPUs."""
     findings = Findings(root)
     online = _read_cpu_list(findings, f"{CPUS}/online")
     locations = {number: _socket_and_core(findings, number) for number in online}
@@ -56,7 +56,7 @@ def collect(root: HostRoot) -> messages.CpuInventory:
         members = [number for number, location in locations.items() if location[0] == socket]
         section.sockets.append(_socket(findings, socket, members, locations, processors))
     section.cores = len(set(locations.values()))
-    # On hybrid processors, only the fast cores may have two threads.
+    # On hybrid CPUs, only the fast cores may have two threads.
     section.threads_per_core = max(Counter(locations.values()).values(), default=0)
     flags = processors.first.get("flags") or processors.first.get("Features", "")
     section.flags.extend(set(fields(flags)))
@@ -72,7 +72,7 @@ def collect(root: HostRoot) -> messages.CpuInventory:
 
 @dataclass(slots=True)
 class _CpuInfo:
-    """Data from cpuinfo: the processor count, and the fields of the first processor and of the requested ones."""
+    """Data from cpuinfo: the CPU count, and the fields of the first CPU and of the requested ones."""
 
     count: int = 0
     first: dict[str, str] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class _CpuInfo:
 
 
 def _processors(cpuinfo: Iterable[str], wanted: Collection[int]) -> _CpuInfo:
-    """Read cpuinfo paragraph by paragraph: with a thousand processors it has more than a megabyte."""
+    """Read cpuinfo paragraph by paragraph: with a thousand CPUs it has more than a megabyte."""
     processors = _CpuInfo()
     for has_text, paragraph in itertools.groupby(cpuinfo, key=bool):
         if not has_text:
@@ -106,9 +106,9 @@ def _read_cpu_list(findings: Findings, path: str) -> list[int]:
 
 
 def _socket_and_core(findings: Findings, number: int) -> tuple[int, str]:
-    """Return a processor's socket and core. A core is identified by the list of processors that share it.
+    """Return a CPU's socket and core. A core is identified by the list of CPUs that share it.
 
-    The kernel numbers cores per die on some machines and per cluster on others. A processor without a topology, as in
+    The kernel numbers cores per die on some machines and per cluster on others. A CPU without a topology, as in
     some virtual machines, counts as its own core in socket 0.
     """
     topology = f"{CPUS}/cpu{number}/topology"
@@ -127,7 +127,7 @@ def _socket(
     locations: dict[int, tuple[int, str]],
     processors: _CpuInfo,
 ) -> messages.CpuSocket:
-    # A container may see its processors under other numbers in cpuinfo than in sysfs.
+    # A container may see its CPUs under other numbers in cpuinfo than in sysfs.
     keys = processors.by_number.get(members[0]) or processors.first
     return messages.CpuSocket(
         number=socket,

@@ -25,7 +25,7 @@ from bettercompute.protocol import messages
 
 # The limit per section. More gaps than this must have a common cause, and the first ones are enough to show it.
 MAX_REPORTED_GAPS = 128
-# A server with 2,048 processors and one with 4,096 PCI functions still fit.
+# A server with 2,048 CPUs and one with 4,096 PCI functions still fit.
 MAX_FOLDER_ENTRIES = 16_384
 # The largest uint32, and the largest sector count whose size in bytes fits a uint64.
 MAX_SMALL_NUMBER = 0xFFFF_FFFF

@@ -1,7 +1,7 @@
 """CPU, memory and I/O pressure on the host: `HostPressure` of a status report.
 
 Pressure is the kernel's average over 10 seconds (PSI, `some`). Steal is the time that the hypervisor gave to other
-guests. The kernel keeps no average of steal, so it is computed here as a share of all processor time since the last
+guests. The kernel keeps no average of steal, so it is computed here as a share of all CPU time since the last
 reading.
 """
 

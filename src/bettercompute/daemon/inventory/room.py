@@ -1,4 +1,4 @@
-"""The processors and the memory that a host can give to instances and bookings."""
+"""The CPUs and the memory that a host can give to instances and bookings."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ __all__ = ["host_room"]
 
 
 def x86_level(root: HostRoot) -> int:
-    """Return the x86-64 level of the processors. 0: they state no flags. Blocks: call it in a thread."""
+    """Return the x86-64 level of the CPUs. 0: they state no flags. Blocks: call it in a thread."""
     lines = Findings(root).lines("proc/cpuinfo", expected=False)
     flags = next((line.partition(":")[2].split() for line in lines if line.startswith("flags")), [])
     return x86_levels.of_flags(flags) if flags else 0
 
 
 def host_room(root: HostRoot) -> messages.HostRoom:
-    """Return a room with processors, memory and huge pages. Blocks: call it in a thread."""
+    """Return the host's CPUs, memory and huge pages. Blocks: call it in a thread."""
     found = memory.collect(root)
     room = messages.HostRoom(memory_bytes=min(found.total_bytes, found.cgroup_limit_bytes or found.total_bytes))
     online = Findings(root).optional("sys/devices/system/cpu/online")

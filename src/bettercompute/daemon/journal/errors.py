@@ -1,7 +1,7 @@
 """Classify SQLite and disk errors as journal damage, transient faults, or faults that a person must correct.
 
 Setting a journal aside (renaming and replacing it) loses its unsent results and events, so only damage leads to that.
-Every other error, even an unexpected one, is reported with its cure. See docs/install/daemon.md, "After a crash".
+Every other error, even an unexpected one, is reported with its fix. See docs/install/daemon.md, "After a crash".
 """
 
 from __future__ import annotations

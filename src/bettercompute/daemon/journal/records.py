@@ -106,7 +106,7 @@ JOURNAL_DISK_FULL = "JournalDiskFull"
 
 @dataclass(frozen=True, slots=True)
 class JournalHealth:
-    """Whether new commands can be stored; if not, the condition's name and a sentence with the cure."""
+    """Whether new commands can be stored; if not, the condition's name and a sentence with the fix."""
 
     accepting: bool = True
     condition: str = ""

@@ -87,7 +87,7 @@ def _default_network(boot: BootFile, *, vlan: int) -> dict[str, object]:
         if given.dns:
             interface["nameservers"] = {"addresses": list(given.dns)}
     else:
-        # With the hardware address as its id, the system gets the address that its ramdisk had.
+        # With the MAC address as its id, the system gets the address that its ramdisk had.
         interface |= {"dhcp4": True, "dhcp-identifier": "mac"}
     if not vlan:
         return {"version": 2, "ethernets": {"boot0": port | interface}}

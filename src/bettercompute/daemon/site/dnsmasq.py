@@ -1,6 +1,6 @@
 """DHCP and TFTP, by a dnsmasq that lives no longer than the agent.
 
-Firmware gets an answer only if its hardware address is in the file of hosts, which follows the leases. It loads iPXE
+Firmware gets an answer only if its MAC address is in the file of hosts, which follows the leases. It loads iPXE
 by TFTP, and iPXE asks again and is sent to its script. With Secure Boot it loads shim and GRUB instead. Where the agent
 gives addresses too, every client that is not firmware gets one, because a ramdisk or a deployed system needs it
 without a lease.

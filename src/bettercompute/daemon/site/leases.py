@@ -38,7 +38,7 @@ class Lease:
 
 
 class Leases:
-    """The leases by hardware address. `changed` is called when `status` has changed."""
+    """The leases by MAC address. `changed` is called when `status` has changed."""
 
     def __init__(self, *, stored: bytes, now_ms: Callable[[], int], changed: Callable[[], None]) -> None:
         """`stored` is the serialized `status` of an earlier process. `now_ms` is server time."""

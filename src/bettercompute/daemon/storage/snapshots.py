@@ -86,7 +86,7 @@ class _Change:
             self.record.serial = max(self.record.serial, one.serial)
             if (own := known.get(one.name)) is not None and one.deleted and not own.deleted:
                 own.deleted, own.deleted_at_ms = True, now_ms
-            # Never twice: a restored database asks for old names, and increments from those would miss writes.
+            # Never twice: a restored database asks for old names, and incremental backups from those would miss writes.
             is_new = own is None and one.serial > last_serial and pool_snapshots.subject_of(one.name)
             if is_new and not one.deleted and len(known) < _RECORDED_MAX:
                 newest = await self.cluster.newest_snapshot_number(self.image)

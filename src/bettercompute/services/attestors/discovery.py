@@ -1,9 +1,9 @@
 """Attestor `discovery`: an unknown machine proves that it has the secret from a site agent's boot script.
 
-The site agent signs an assertion with its node key. It contains the machine's hardware address and the digest of the
+The site agent signs an assertion with its node key. It contains the machine's MAC address and the digest of the
 secret, and is valid for a few minutes. The agent needs a currently valid certificate, and can vouch only for its own
 site. The machine presents the assertion, answers a challenge with the secret, and becomes a ramdisk node. Its id is
-derived from site and hardware address, so it is the same at each boot. An assertion admits one machine, once. See
+derived from site and MAC address, so it is the same at each boot. An assertion admits one machine, once. See
 docs/install/joining.md, "Other proofs than a token".
 """
 

@@ -33,7 +33,7 @@ def claims_of(request: messages.JoinRequest) -> dict[str, Any]:
 
 
 def claims_to_store(claims: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the claims to store. A long list of hardware addresses is truncated, with a count of those omitted."""
+    """Return the claims to store. A long list of MAC addresses is truncated, with a count of those omitted."""
     left_out = len(claims.get(ADDRESSES, ())) - MAC_ADDRESSES_KEPT
     if left_out <= 0:
         return dict(claims)

@@ -1,4 +1,4 @@
-"""Give the guests of mixed hosts one processor model, so that they move live. See docs/vms/moves.md."""
+"""Give the guests of mixed hosts one CPU model, so that they can migrate live. See docs/vms/moves.md."""
 
 from __future__ import annotations
 

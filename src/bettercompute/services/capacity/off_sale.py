@@ -1,4 +1,4 @@
-"""Take single GPUs off sale, and put them back. See docs/gpus/gpu-health.md."""
+"""Take single GPUs out of service, and put them back. See docs/gpus/gpu-health.md."""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ def _licences(source: Image, offer: Offer, before: Image | None) -> list[str]:
 
 
 async def _full_backup(transaction: Transaction, source: Image) -> Backup:
-    """Refuse an increment, which would keep its whole chain in the store, at the cost of the chain's owner."""
+    """Refuse an incremental backup, which would keep its whole chain in the store, at the cost of the chain's owner."""
     if not source.backup_of:
         raise conflict(
             Code.IMAGE_UNUSABLE, f"{source.name} is no backup", "`better-compute instances backup` makes one"

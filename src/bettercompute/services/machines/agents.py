@@ -41,7 +41,7 @@ def why_none(machine: NewMachine, agents: Sequence[Agent]) -> str:
 
 
 async def unknown_machines(queries: Queries) -> list[UnknownMachine]:
-    """Return them by hardware address, each with the agent that has heard it last."""
+    """Return them by MAC address, each with the agent that has heard it last."""
     reports = await machines.agent_reports(queries)
     sightings = [
         UnknownMachine(agent=agent, heard=heard)

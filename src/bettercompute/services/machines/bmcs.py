@@ -64,7 +64,7 @@ def target_of(machine: Machine) -> messages.site.BmcTarget | None:
 
 
 def _own_address(port: messages.NetworkInterface) -> str:
-    """Return a port's hardware address, unless other machines may have it too, as that of the USB link to a BMC."""
+    """Return a port's MAC address, unless other machines may have it too, as that of the USB link to a BMC."""
     address = port.permanent_mac_address or port.mac_address
     is_assigned_locally = address[1:2] in {"2", "6", "a", "e"} and not port.permanent_mac_address
     return "" if is_assigned_locally or port.driver.startswith(("cdc_", "rndis")) else address

@@ -83,7 +83,7 @@ def check_confirmed(unconfirmed: Iterable[str]) -> None:
 
 
 def why_unconfirmed() -> str:
-    """Return why an unconfirmed machine is left alone, with the cure."""
+    """Return why an unconfirmed machine is left alone, with the fix."""
     return f"{_RESTORED}: {_CONFIRM}"
 
 

@@ -16,7 +16,7 @@ DEMO_BYTES: Final = 16 << 20
 
 _ROOT_START_SECTOR: Final = 2_048
 _ROOT_KIB: Final = 12 << 10
-# Halts the processor.
+# Halts the CPU.
 _BOOT_CODE: Final = b"\xfa\xf4\xeb\xfd".ljust(440, b"\x90")
 
 

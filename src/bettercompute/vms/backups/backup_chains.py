@@ -1,4 +1,4 @@
-"""Streamed backups: a whole copy, and increments that each hold what has changed since their parent.
+"""Streamed backups: a full backup, and incremental backups that each hold what has changed since their parent.
 
 Hosts and the control plane share these names and rules. See docs/internals/backup-format.md.
 """
@@ -44,7 +44,7 @@ PARTS_MAX: Final = 1 << 24
 ADDRESSES_AT_ONCE: Final = 16
 ADDRESS_LIFETIME_S: Final = 900
 INCREMENTS_MAX: Final = 30
-# Each store costs a bitmap in QEMU's memory, of 2 MiB for each TiB of disk.
+# Each backup storage costs a bitmap in QEMU's memory, of 2 MiB for each TiB of disk.
 OTHER_STORES_MAX: Final = 3
 UEFI: Final = "uefi"
 SEED: Final = "seed"
@@ -53,12 +53,12 @@ TPM: Final = "tpm"
 _URL: Final = re.compile(rf"backup:({ID_FORM})(?:/([a-z0-9][a-z0-9-]{{0,63}}))?")
 # Besides its order. The manifests of a whole chain must fit into one secret.
 _MANIFEST_BYTES_MAX: Final = 1_700
-# Increments of this size never outweigh a whole copy: a nearly empty disk would begin a chain each night.
+# Incremental backups of this size never outweigh a full backup: a nearly empty disk would begin a chain each night.
 _TRIFLE_BYTES: Final = 64 * MIB
 
 
 def url_of(backup_id: str, volume_id: str = "") -> str:
-    """Return how an entry names a volume of a backup, or without `volume_id` its root disk."""
+    """Return how a spec names a volume of a backup, or without `volume_id` its root disk."""
     return f"backup:{backup_id}" + (volume_id and f"/{volume_id}")
 
 
@@ -73,7 +73,7 @@ def volume_in(url: str) -> str:
 
 
 def chain_of(manifest: messages.BackupManifest) -> str:
-    """Return the id of the whole copy from which a backup descends."""
+    """Return the id of the full backup from which a backup descends."""
     return manifest.order.chain_id if manifest.incremental else manifest.order.backup_id
 
 
@@ -102,7 +102,7 @@ def without_volumes(entry: messages.InstanceSpec) -> messages.InstanceSpec:
 
 
 def size_of(manifest: messages.BackupManifest) -> int:
-    """Return what a backup takes in its store."""
+    """Return what a backup takes in its backup storage."""
     return sum(file.size_bytes for file in manifest.files)
 
 
@@ -144,14 +144,14 @@ def fits(manifest: messages.BackupManifest, order: messages.BackupOrder, disks: 
 
 
 def why_new_chain(chain: Sequence[messages.BackupManifest], *, disks: Mapping[str, int], recovery_key: str) -> str:
-    """Return why the next backup does not go on from a chain, whose whole copy is first. Empty: it does."""
-    whole, *increments = chain
+    """Return why the next backup does not go on from a chain, whose full backup is first. Empty: it does."""
+    full, *increments = chain
     if disks_of(chain[-1]) != disks:
         return "a disk was added, grown or removed"
-    if whole.order.recovery_key != recovery_key:
+    if full.order.recovery_key != recovery_key:
         return "the backup storage has another recovery key"
     if len(increments) >= INCREMENTS_MAX:
         return f"the last chain has {INCREMENTS_MAX} incremental backups"
-    if sum(map(size_of, increments)) > max(size_of(whole), _TRIFLE_BYTES):
+    if sum(map(size_of, increments)) > max(size_of(full), _TRIFLE_BYTES):
         return "the incremental backups of the last chain outweigh its full backup"
     return ""

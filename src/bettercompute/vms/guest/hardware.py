@@ -55,5 +55,5 @@ def fitting_type(chipset: str, *machine_types: str) -> str:
 
 
 def is_cpu_name(text: str) -> bool:
-    """Return whether a text can be libvirt's name of a processor or of a feature, such as `EPYC-Rome` or `sse4.2`."""
+    """Return whether a text can be libvirt's name of a CPU or of a feature, such as `EPYC-Rome` or `sse4.2`."""
     return _CPU_NAME.fullmatch(text) is not None

@@ -1,7 +1,7 @@
 """Backups and snapshots of the runtime `files`, whose disks are a few lines of text.
 
 The store, its addresses and the encryption are real. Nothing is compressed, so it needs no program unless the store
-has a recovery key. An increment holds the whole text again.
+has a recovery key. An incremental backup holds the whole text again.
 """
 
 from __future__ import annotations

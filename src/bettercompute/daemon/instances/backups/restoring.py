@@ -28,7 +28,7 @@ __all__ = ["make_disk", "room_for", "variables_of"]
 # Where a qcow2 header has the place and the length of its backing file's name.
 _BACKING_AT: Final = 8
 _BACKING_BYTES: Final = 12
-# Each keeps two parts in memory. A chain's increments hardly outweigh its full backup, so they are done when that is.
+# Each keeps two parts in memory. Incremental backups hardly outweigh their full backup, so they finish with it.
 _FILES_AT_ONCE: Final = 2
 
 _T = TypeVar("_T")
@@ -62,7 +62,8 @@ async def room_at_once(space: Space, chain: Chain, volume_ids: Collection[str]) 
 async def make_disk(transfer: Transfer, chain: Chain, volume_id: str, target: Path, at_once: bool = False) -> None:
     """Fill an empty file with a volume of the backup, or without `volume_id` with its root disk, as qcow2.
 
-    `at_once` fetches the increments beside the full backup, and commits them in one pass. The caller flushes the file.
+    `at_once` fetches the incremental backups beside the full backup, and commits them in one pass.
+    The caller flushes the file.
     """
     full, *increments = chain.manifests
     slots = asyncio.Semaphore(_FILES_AT_ONCE)
@@ -126,7 +127,7 @@ async def _small_file(transfer: Transfer, chain: Chain, kind: str, *, bytes_max:
 
 
 def _batches(increments: Sequence[_T], *, at_once: bool) -> list[Sequence[_T]]:
-    """Group the increments that are on the host together."""
+    """Group the incremental backups that are on the host together."""
     return [increments] if at_once and increments else [[one] for one in increments]
 
 
@@ -176,7 +177,7 @@ async def _unpack_qcow2(
 
 
 def _check_header(path: Path, file: messages.BackupFile) -> None:
-    """An increment names a backing file on the host that made it, which must never be opened."""
+    """An incremental backup names a backing file on the host that made it, which must never be opened."""
     with path.open("r+b") as opened:
         opened.seek(_BACKING_AT)
         opened.write(bytes(_BACKING_BYTES))

@@ -163,7 +163,7 @@ class CloudHypervisor:
                 shutil.rmtree(folder)
 
     async def limit(self, plan: Plan) -> None:
-        """Set the guest's share of the processors. Disk limits and the scope's time to stop wait for a start."""
+        """Set the guest's share of the CPUs. Disk limits and the scope's time to stop wait for a start."""
         pattern = f"bc-{checked_id(plan.entry.allocation_id)}-*.scope"
         listed = await run_program("systemctl", "list-units", "--plain", "--no-legend", "--state=active", pattern)
         for line in listed.splitlines():
@@ -198,7 +198,7 @@ class CloudHypervisor:
 
 
 def _share(plan: Plan) -> tuple[str, ...]:
-    """Return the properties of a scope that divide the processors. An empty quota is none."""
+    """Return the properties of a scope that divide the CPUs. An empty quota is none."""
     percent = plan.entry.limits.cpu_percent
     return f"CPUWeight={cpu_weight(plan.entry.vcpus)}", f"CPUQuota={percent}%" if percent else "CPUQuota="
 

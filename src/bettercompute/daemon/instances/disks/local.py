@@ -209,7 +209,7 @@ class FileDisks:
         firmware_state.follow(root, entry, self._trash)
 
     async def make_empty(self, entry: messages.InstanceSpec, *, seed: bytes) -> tuple[Disk, ...]:
-        """Make the disks into which a live move copies."""
+        """Make the disks into which a live migration copies."""
         folder = self._folder(entry.allocation_id)
         with file_errors():
             await asyncio.to_thread(make_folder, folder)

@@ -73,7 +73,7 @@ def with_hardware(xml: str, hardware: messages.GuestHardware, layout: int = LAYO
 
 
 def _name_processor(cpu: Element, hardware: messages.GuestHardware) -> None:
-    # Without the full check, QEMU silently leaves out what this host's processor lacks.
+    # Without the full check, QEMU silently leaves out what this host's CPU lacks.
     cpu.attrib = {"mode": "custom", "match": "exact", "check": "full"}
     for feature in cpu.findall("feature"):
         cpu.remove(feature)

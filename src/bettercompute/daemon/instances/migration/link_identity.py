@@ -1,4 +1,4 @@
-"""The key and the endpoint by which other hosts reach this one for live moves. See docs/vms/moves.md."""
+"""The key and the endpoint by which other hosts reach this one for live migrations. See docs/vms/moves.md."""
 
 from __future__ import annotations
 

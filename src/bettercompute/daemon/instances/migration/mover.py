@@ -1,4 +1,4 @@
-"""One allocation's part in a live move: it carries out what `handover` decides."""
+"""One allocation's part in a live migration: it carries out what `handover` decides."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a live move needs of a host. The methods raise `InstanceFailed` or `RuntimeDown`."""
+"""What a live migration needs of a host. The methods raise `InstanceFailed` or `RuntimeDown`."""
 
 from __future__ import annotations
 
@@ -133,10 +133,10 @@ class Migration(Protocol):
 
 
 class MovingDisks(Protocol):
-    """What a live move needs beyond `Disks`."""
+    """What a live migration needs beyond `Disks`."""
 
     async def make_empty(self, entry: messages.InstanceSpec, *, seed: bytes) -> tuple[Disk, ...]:
-        """Make the disks into which a live move copies, and cloud-init's disk with this content."""
+        """Make the disks into which a live migration copies, and cloud-init's disk with this content."""
         ...
 
     async def seed_of(self, entry: messages.InstanceSpec) -> bytes:
@@ -145,10 +145,10 @@ class MovingDisks(Protocol):
 
 
 class MovingNetwork(Protocol):
-    """What a live move needs beyond `Network`."""
+    """What a live migration needs beyond `Network`."""
 
     async def expect(self, entry: messages.InstanceSpec, *, queues: int) -> Tap:
-        """Give a guest that arrives by a live move a tap without routes."""
+        """Give a guest that arrives by a live migration a tap without routes."""
         ...
 
     async def take_over(self, entry: messages.InstanceSpec, connections: Sequence[messages.TrackedConnection]) -> None:
@@ -162,7 +162,7 @@ class MovingNetwork(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Moving:
-    """All through which a live move touches a host."""
+    """All through which a live migration touches a host."""
 
     link: Link
     migration: Migration

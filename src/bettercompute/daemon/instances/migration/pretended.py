@@ -1,4 +1,4 @@
-"""Live moves of the runtime `files`. Its hosts are processes of one user on one machine, and need no root."""
+"""Live migrations of the runtime `files`. Its hosts are processes of one user on one machine, and need no root."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _COPY_BYTES_MAX: Final = 4 << 20
 
 
 class Guests(Protocol):
-    """The pretended guests of a host."""
+    """The simulated guests of a host."""
 
     async def open_images(self, plan: Plan) -> None:
         """Connect a guest to its disks in a storage pool."""
@@ -98,7 +98,7 @@ class PretendedMigration:
         self._link = link
         self._servers: dict[str, asyncio.Server] = {}
 
-    async def offer(self, plan: Plan) -> messages.GuestHardware:  # noqa: ARG002 - all pretended guests are alike
+    async def offer(self, plan: Plan) -> messages.GuestHardware:  # noqa: ARG002 - all simulated guests are alike
         """Return no hardware."""
         return messages.GuestHardware(emulated=True)
 

@@ -1,4 +1,4 @@
-"""Read a guest's network card from its entry.
+"""Read a guest's NIC from its spec.
 
 `ip` and `nft` get only what is printed from these parsed values, never a text of the entry.
 """
@@ -114,7 +114,7 @@ class Card:
     connections: int = 0
     """How many it may have tracked. 0: the host's default."""
     is_elsewhere: bool = False
-    """During a live move, the other host has its addresses."""
+    """During a live migration, the other host has its addresses."""
     floating: tuple[Prefix, ...] = ()
     """They are routed to its address of the same IP version."""
     ports: tuple[Port, ...] = ()

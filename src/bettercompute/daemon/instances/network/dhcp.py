@@ -44,7 +44,7 @@ def configuration(cards: Sequence[Card], nameservers: Sequence[Address]) -> str:
     for card in sorted(cards, key=lambda card: card.tap):
         address = card.address(4)
         servers = "".join(f",{one}" for one in card.nameservers or nameservers if one.version == 4)
-        # dnsmasq tags a request with its interface. Two guests may have the same hardware address.
+        # dnsmasq tags a request with its interface. Two guests may have the same MAC address.
         lines.append(f"dhcp-host={card.mac_address},tag:{card.tap},{address}")
         old = card.old_gateway(4)
         if card.imported and old is not None and address in old.network:

@@ -34,7 +34,7 @@ _FIREWALLD: Final = "; ".join(
 
 
 async def find_obstacle(versions: Collection[int]) -> str:
-    """Return a sentence with the cure if a chain drops guests' packets of these IP versions, or else an empty text."""
+    """Return a sentence with the fix if a chain drops guests' packets of these IP versions, or else an empty text."""
     uplinks = (await read_routing(uplink="", ipv6=6 in versions)).uplinks
     ways = [way for version in versions for way in await ways_of(STAND_IN, version, uplinks[version])]
     async with tracing():

@@ -509,7 +509,7 @@ class HostNetwork:
 async def try_forwarding(settings: InstancesSettings) -> str:
     """Send a packet through the forward path in each direction, as from and to a new guest with a public address.
 
-    Returns a sentence with the cure if one is dropped, or else an empty text. The host is left as it was, with or
+    Returns a sentence with the fix if one is dropped, or else an empty text. The host is left as it was, with or
     without instances. Raises `InstanceFailed` if it cannot try.
     """
     async with _LOCKS.setdefault(settings.folder, asyncio.Lock()):

@@ -48,7 +48,7 @@ class _Wanted(NamedTuple):
 
 
 class SharedLink(Protocol):
-    """What private networks need of the link that live moves use too."""
+    """What private networks need of the link that live migrations use too."""
 
     async def keep(self, peers: Collection[messages.HostLink] | None, *, mtu: int = MTU) -> IPv6Address:
         """Let these hosts send VXLAN until the next call, or with None end that. Return this host's address."""

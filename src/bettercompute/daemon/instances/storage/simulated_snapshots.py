@@ -30,7 +30,7 @@ class _Pools(Protocol):
 
 
 class SimulatedSnapshots:
-    """An increment holds the whole text of a disk again."""
+    """An incremental backup holds the whole text of a disk again."""
 
     def __init__(self, pools: _Pools, upload: Upload) -> None:
         self._pools = pools

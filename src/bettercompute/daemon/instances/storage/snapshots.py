@@ -117,7 +117,7 @@ class CephSnapshots:
         secret: Secret,
         progress: Progress,
     ) -> None:
-        """Stream a full backup straight from Ceph. Of an increment, one disk at a time passes through a local file."""
+        """Stream a full backup straight from Ceph. An incremental one passes through a local file, disk by disk."""
         order, root = manifest.order, self._disks.path_of(entry, source.images[0])
         transfer = self._chains.transfer(order.plan, order.bits_per_second, secret, progress)
         manifest.compressed, copy = True, root.with_name(f"{COPY_PREFIX}{order.backup_id}.qcow2")

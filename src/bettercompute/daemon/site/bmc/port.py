@@ -94,11 +94,11 @@ class Bmc(Protocol):
         ...
 
     async def identity(self) -> BmcIdentity:
-        """Return what it says of its machine, without hardware addresses if those take more requests."""
+        """Return what it says of its machine, without MAC addresses if those take more requests."""
         ...
 
     async def mac_addresses(self) -> tuple[str, ...]:
-        """Return the hardware addresses of its machine. It is asked only if UUID and serial do not match."""
+        """Return the MAC addresses of its machine. It is asked only if UUID and serial do not match."""
         ...
 
     async def power(self) -> Power:
