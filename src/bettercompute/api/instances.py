@@ -23,6 +23,7 @@ from bettercompute.api.auth import (
 from bettercompute.api.context import ApiContext, Context
 from bettercompute.api.idempotent import Once
 from bettercompute.api.paging import PAGE_ROWS, AfterId, Limit, Page, next_cursor
+from bettercompute.api.parameters import OwnerQuery, WhyQuery
 from bettercompute.billing import overrides
 from bettercompute.billing.charges import start_ms
 from bettercompute.billing.meters import Kind
@@ -62,7 +63,6 @@ from bettercompute.models.instances import (
     WorkflowShape,
 )
 from bettercompute.models.labels import LabelChangeRequest
-from bettercompute.models.nodes import Why
 from bettercompute.models.times import rfc3339
 from bettercompute.pki.passwords import chosen_password, mixed_password, new_password
 from bettercompute.protocol import messages
@@ -164,7 +164,6 @@ if TYPE_CHECKING:
 else:
     _StateName = Literal[tuple(map(str, State))]
 _State = Annotated[_StateName, AnyCase]
-_Why = Annotated[Why, Query(description="The reason, for the audit log.")]
 
 
 @router.get("")
@@ -173,9 +172,7 @@ async def list_instances(
     caller: callers.FilteredViewerOrCustomer,
     after: AfterId = None,
     limit: Limit = PAGE_ROWS,
-    owner: Annotated[
-        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
-    ] = None,
+    owner: OwnerQuery = None,
     node_id: Annotated[NodeId | None, Query(description="Only those on this host.")] = None,
     name: Annotated[LowerText | None, Query(description="Only those with this name. Each owner may have one.")] = None,
     state: Annotated[_State | None, Query(description="Only those in this state.")] = None,
@@ -275,7 +272,7 @@ async def update_instance(
     caller: callers.ScopedOperatorOrSelfService,
     instance: VisibleInstance,
     once: Once,
-    why: _Why = "",
+    why: WhyQuery = "",
 ) -> InstanceShape:
     """Change the plan, sizes, volumes, rules, limits, protection, suspension or the backup plan."""
     work = partial(
@@ -321,7 +318,7 @@ async def delete_instance(
     context: Context,
     caller: callers.ScopedOperatorOrSelfService,
     instance: VisibleInstance,
-    why: _Why = "",
+    why: WhyQuery = "",
     keep_backups_days: Annotated[
         int | None, Query(ge=0, le=365, description="Remove its backups after so many days, except the provider's.")
     ] = None,
@@ -553,9 +550,7 @@ async def list_usage(
     instance_id: Annotated[
         Id | None, Query(description="Only this instance's, by id or name. A deleted one needs its id.")
     ] = None,
-    owner: Annotated[
-        Text | None, Query(description="Only this customer's. Empty: only those without an owner.")
-    ] = None,
+    owner: OwnerQuery = None,
     from_day: Annotated[date | None, Query(alias="from", description="The first day (UTC).")] = None,
     until: Annotated[date | None, Query(description="The day after the last one.")] = None,
 ) -> Page[UsageShape]:
