@@ -71,6 +71,19 @@ def test_a_guest_keeps_its_disk_into_a_pool_within_it_and_out_of_it(site):
     )
 
 
+def test_a_boot_volume_gets_its_image_once_and_boots_the_next_guest_on_another_host(site):
+    provider, hosts, _ = site
+    provider.run("volumes", "create", "system", "--size", "1GiB", "--image", "sector", "--pool", "fast", *WAIT)
+    options = ("--boot-volume", "system", "--pool", "fast", "--memory", "128MiB", "--network", "segment")
+    for boots, node_id in enumerate(hosts, 1):
+        guest = provider.json("instances", "create", "app", "--node", node_id, *options, *WAIT)
+        log = file_of(hosts, guest, "serial.log")
+        counted = until(lambda log=log: re.findall(r"boot (\d)", log.read_text()), what="the boot")
+        assert counted == [str(boots)]
+        provider.run("instances", "delete", "app", "--yes", *WAIT)
+        until(lambda: provider.json("volumes", "show", "system")["state"] == "detached", what="the volume's release")
+
+
 def test_uefi_variables_arrive_live_and_follow_the_disk_out_of_a_pool_and_into_it(site, tmp_path):
     provider, hosts, ceph = site
     options = ("--image", "uefi", "--pool", "fast")
