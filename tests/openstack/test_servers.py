@@ -62,16 +62,13 @@ async def test_a_server_from_the_portal_is_in_the_zone_of_its_order(cloud, shop)
     assert (await cloud.server(key))["OS-EXT-AZ:availability_zone"] == site
 
 
-async def test_zones_are_locations_unless_servers_were_ordered_from_the_list_of_040(cloud, shop):
+async def test_zones_are_locations_but_a_customer_of_040_keeps_its_list(cloud, shop):
     async def zones(who="acme"):
         listed = await cloud.ask("GET", "compute/os-availability-zone", who=who)
         return [one["zoneName"] for one in listed["availabilityZoneInfo"]]
 
+    await shop.database.query("UPDATE customers SET lists_region = DEFAULT WHERE name = 'acme'")
     await cloud.create(who="zeta", runs=False, availability_zone="main")
-    old = await shop.order("old", runs=False, labels={"openstack/zone": "default"})
-    await cloud.create(runs=False, availability_zone="main")
-    await cloud.ask("DELETE", f"compute/servers/{old}")
-    await shop.obeys()
     assert (await zones("zeta"), await zones()) == (["default"], ["main", "default"])
 
 

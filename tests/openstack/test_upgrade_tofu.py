@@ -27,6 +27,24 @@ resource "openstack_compute_instance_v2" "copy" {
   image_id    = data.openstack_images_image_v2.newest.id
 }
 """
+# The zones of 0.4.0 are `default` and `main`, and its volumes take only the second.
+ZONED_VOLUMES = """
+variable "volumes" { default = 1 }
+
+data "openstack_compute_availability_zones_v2" "all" {}
+
+resource "openstack_blockstorage_volume_v3" "data" {
+  count             = var.volumes
+  size              = 1
+  availability_zone = element(data.openstack_compute_availability_zones_v2.all.names, count.index + 1)
+}
+"""
+
+
+def add_customer_without_servers(provider):
+    provider.post("/v1/customers", {"name": "zeta", "plans": ["pooled"]})
+    rights = {"role": "operator", "owner": "zeta", "self_service": True}
+    return provider.post("/v1/api-tokens", {"name": "volumes", **rights})["token"]
 
 
 def sell_plan_with_nat(provider):
@@ -56,10 +74,16 @@ def test_an_upgrade_changes_no_plan(earlier, monkeypatch):
                 save_image(real, tofu.state()["openstack_compute_instance_v2.web[0]"]["id"])
                 (tofu.folder / "copy.tf").write_text(FROM_THE_IMAGE)
                 assert tofu.apply() == {"openstack_compute_instance_v2.copy": ["create"]}
+                other = lasting.enter_context(customers_machine(stack, add_customer_without_servers(stack.client)))
+                zoned = Tofu(other, "zoned", HEADER + ZONED_VOLUMES)
+                zoned.apply()
 
         with openstack_stack("--dir", str(earlier.folder)) as stack:
             await_session(stack, NODE)
             assert tofu.changes() == {}
+            added = "openstack_blockstorage_volume_v3.data[1]"
+            assert zoned.apply(volumes=2) == {added: ["create"]}
+            assert (zoned.state()[added]["availability_zone"], zoned.changes(volumes=2)) == ("default", {})
             tofu.destroy()
             for kind in ("instances", "volumes", "private-networks"):
                 until(lambda kind=kind: not real.native.get(f"/v1/{kind}")["items"], what=f"no {kind}")

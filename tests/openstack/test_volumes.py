@@ -83,6 +83,17 @@ async def test_what_was_sent_reads_back_and_a_restore_changes_nothing_that_repla
     assert [row[0] for row in await shop.database.query("SELECT volume_id FROM volume_labels")] == [unnamed]
 
 
+async def test_a_volume_keeps_its_zone_though_the_database_forgets_it(cloud, shop, pool):
+    key = await create(cloud, name="data", availability_zone="default")
+    assert await shown(cloud, key, "name", "availability_zone") == ("data", "default")
+    records = await played_pool.records(shop)
+    for table in ("pool_disks", "volume_labels"):
+        await shop.database.query(f"DELETE FROM {table}")
+    await volumes.mark_unscanned(shop.database)
+    await played_pool.adopt(shop, records)
+    assert await shown(cloud, key, "availability_zone") == ("default",)
+
+
 async def test_a_refusal_says_what_to_do(cloud, shop, pool):
     async def refusal(*, who="acme", hints=None, **fields):
         return await cloud.refused("POST", "volume/volumes", {"volume": {"size": 1, **fields}, HINTS: hints}, who=who)

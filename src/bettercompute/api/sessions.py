@@ -87,6 +87,7 @@ async def get_me(
         hosts_unreported=caller.owner is not None and await recovery.has_unreported_host(context.database),
         volumes_incomplete=caller.owner is not None and await recovery.may_lack_volumes(context.database),
         older_hosts=await capacity.has_older_host(context.database) if check_hosts else None,
+        lists_region=customer is not None and customer.lists_region,
     )
 
 

@@ -198,3 +198,5 @@ class MeShape(Model):
     """It may lack some of the customer's volumes, until the provider has scanned its storage pools."""
     older_hosts: bool | None = None
     """Not all hosts can filter private networks, or take rules that name a firewall. Null without `check_hosts`."""
+    lists_region: bool = False
+    """OpenStack's API lists the region among the customer's zones, as release 0.4.0 did."""

@@ -29,8 +29,6 @@ OF_BACKUP: Final = (BACKUP, BACKUP_TITLE, BACKUP_SYSTEM, BACKUP_HIDDEN)
 KEY: Final = f"{_PREFIX}key"
 """Empty: it was ordered without a key pair."""
 ZONE: Final = f"{_PREFIX}zone"
-REAL_ZONES: Final = f"{_PREFIX}real-zones"
-"""The list of zones had only locations."""
 RESIZED_AT: Final = f"{_PREFIX}resized-at"
 """The time of a resize that no client has confirmed."""
 DESCRIPTION: Final = f"{_PREFIX}description"

@@ -21,7 +21,6 @@ from bettercompute.openstack import (
     refusals,
     server_groups,
     server_views,
-    zones,
 )
 from bettercompute.openstack.bodies import Sent
 from bettercompute.openstack.cloud import Caller, Json
@@ -127,7 +126,7 @@ async def create_server(body: _NewServer, cloud: Caller) -> Response:
         | (images.pins_for(image) if image else {})
         | network_pins
         | {pins.KEY: order.key_name or ""}
-        | await zones.pins_for(cloud, order.availability_zone),
+        | pins.present({pins.ZONE: order.availability_zone}),
     }
     server = await cloud.api.call(InstanceShape, "POST", "instances", asked)
     await associations.follow_ports(cloud, server)

@@ -1,4 +1,4 @@
-"""The only type and the only zone of volumes, for clients that look them up."""
+"""The only type and the default zone of volumes, for clients that look them up."""
 
 from __future__ import annotations
 

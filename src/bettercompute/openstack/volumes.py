@@ -1,7 +1,7 @@
 """Cinder's volumes are the volumes of storage pools.
 
 Terraform replaces a volume, and so deletes its data, if its type or its zone changes. A restore of the database can
-forget a volume's labels. So every volume has the same type and zone, and labels keep only what changes in place.
+forget a volume's labels. So all volumes have one type, and a zone is a part of our name, which the storage agent keeps.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from typing import Annotated, Any, ClassVar, Final
 from fastapi import APIRouter, Depends, Request, Response
 from pydantic import AliasChoices, Field, TypeAdapter, ValidationError
 
+from bettercompute.models.billing import PlanShape
+from bettercompute.models.locations import LocationShape
 from bettercompute.models.volumes import PoolVolumeShape
 from bettercompute.openstack import images, pins, refusals
 from bettercompute.openstack.bodies import Sent
@@ -21,10 +23,12 @@ from bettercompute.openstack.cloud import GIB, Caller, Cloud, Json
 from bettercompute.openstack.image_views import image_id
 from bettercompute.openstack.listing import Listing
 from bettercompute.protocol.statuses import Code
+from bettercompute.text.quoting import shown
 
 __all__: list[str] = []
 
 _ID: Final = re.compile(r"vol-[0-9a-f]{16}")
+_ZONED_NAME: Final = re.compile(r"volume-[0-9a-f]{8}-in-(?P<zone>[a-z0-9-]{0,44}[a-z0-9])")
 TYPE: Final = "__DEFAULT__"
 # Metadata that does what the scheduler hint does. Terraform adds it in place, but replaces a volume for a new hint.
 _FOR_FLAVOR: Final = "for_flavor"
@@ -120,14 +124,16 @@ async def list_volumes(cloud: Caller, listing: Listing) -> Response:
 async def create_volume(body: _NewVolume, cloud: Caller) -> Json:
     """Order an empty volume, or one that a server can boot from."""
     order = body.volume
-    if order.availability_zone not in {None, "", cloud.region}:
-        raise refusals.unsupported("availability zones for volumes", f"leave the zone out, or give {cloud.region}")
+    name = "" if order.name else f"volume-{secrets.token_hex(4)}"
+    flavor = (body.hints or _Hints()).flavor or (order.metadata or {}).get(_FOR_FLAVOR)
+    if order.availability_zone and order.availability_zone != cloud.region:
+        name = await _name_in_zone(cloud, order.availability_zone, flavor=flavor)
     asked = {
-        "name": "" if order.name else f"volume-{secrets.token_hex(4)}",
+        "name": name,
         "title": order.name or "",
         "labels": _labels_for(order.model_copy(update={"name": order.name or ""}), {}),
         "size_bytes": order.size * GIB,
-        "plan": (body.hints or _Hints()).flavor or (order.metadata or {}).get(_FOR_FLAVOR),
+        "plan": flavor,
         "image": (await images.image_to_order(cloud, order.image)).name if order.image else "",
     }
     try:
@@ -207,6 +213,17 @@ async def remove_item(name: str, cloud: Caller, volume: Volume) -> Response:
     return Response()
 
 
+async def _name_in_zone(cloud: Cloud, zone: str, *, flavor: str | None) -> str:
+    """Return our name for a new volume, or refuse a zone in which no server could attach it."""
+    plans = await cloud.api.every(PlanShape, "plans")
+    fitting = {one.name for one in plans if one.takes_volumes and flavor in {None, "", one.name}}
+    sites = [one.site for one in await cloud.api.every(LocationShape, "locations") if fitting.intersection(one.plans)]
+    name = f"volume-{secrets.token_hex(4)}-in-{zone}"
+    if zone not in sites or not _ZONED_NAME.fullmatch(name):
+        raise refusals.unsupported(f"such a volume in the zone {shown(zone)}", "choose another zone, or leave it out")
+    return name
+
+
 def _metadata_filter(text: str) -> dict[str, str]:
     """Cinder's clients write it as Python prints a dictionary."""
     try:
@@ -250,7 +267,7 @@ def _brief_view(cloud: Cloud, volume: PoolVolumeShape) -> Json:
         "size": -(-volume.size_bytes // GIB),
         "status": _STATUSES.get(volume.state, volume.state),
         "attachments": [{**attachment, "device": volume.device, "host_name": None}] if volume.instance_id else [],
-        "availability_zone": cloud.region,
+        "availability_zone": zoned["zone"] if (zoned := _ZONED_NAME.fullmatch(volume.name)) else cloud.region,
         "volume_type": TYPE,
         "bootable": "true" if volume.image else "false",
         "encrypted": False,

@@ -64,6 +64,8 @@ class Customer:
     title: str = ""
     reference: str = ""
     """A shop's name for the order, if it sells the account as a whole."""
+    lists_region: bool = False
+    """0.4.0 or an earlier release has added it. See `openstack.zones`."""
 
     @property
     def terms(self) -> Terms:

@@ -2,26 +2,26 @@
 
 -- name: customers.insert
 -- other: the index of names in any case decides between two requests
-INSERT INTO customers (name, reference, state_by, plans, quotas)
-VALUES (:name, :reference, :added_by, :plans::text[], :quotas::text::jsonb)
+INSERT INTO customers (name, reference, state_by, plans, quotas, lists_region)
+VALUES (:name, :reference, :added_by, :plans::text[], :quotas::text::jsonb, false)
 ON CONFLICT DO NOTHING RETURNING name;
 
 -- name: customers.find
 -- other: read
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
-       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title
+       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region
   FROM customers WHERE lower(name) = lower(:name::text COLLATE "C");
 
 -- name: customers.lock
 -- other: one customer's requests take turns; taken before any host's lock
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
-       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title
+       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region
   FROM customers WHERE lower(name) = lower(:name::text COLLATE "C") FOR NO KEY UPDATE;
 
 -- name: customers.page
 -- other: read
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
-       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title
+       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region
   FROM customers WHERE name > :after AND name >= :prefix AND starts_with(name, :prefix) AND state <> 'removed'
    AND (strpos(lower(name), lower(:search::text COLLATE "C")) > 0 OR strpos(lower(title), lower(:search::text)) > 0)
  ORDER BY name LIMIT :page_size;
