@@ -130,6 +130,33 @@ async def test_after_a_restore_the_servers_of_a_host_are_unknown_until_it_report
     assert await terraform.plan(unknown) == {unknown: {"exists": False}}
 
 
+async def test_after_a_restore_no_search_misses_the_image_of_a_server(terraform, cloud, shop):
+    async def found(**query):
+        listed = (await cloud.ask("GET", "image/images", name="golden", **query))["images"]
+        return {one["build"]: one["id"] for one in listed}
+
+    source = await cloud.create("source")
+    backup = await back_up(shop)
+    for build in ("used", "unused"):
+        await cloud.act(source, "createImage", {"name": "golden", "metadata": {"build": build}})
+        await shop.work()
+    await backup_of(shop, source, "providers", title="golden")
+    before = await found()
+    await cloud.ask("PUT", tag := f"image/images/{before['used']}/tags/stable")
+    await terraform.create("web", imageRef=before["used"])
+
+    await backup.restore()
+    await confirm_all(shop)
+    assert (await cloud.refused("GET", "image/images")).startswith("503 the provider is checking its records of images")
+    await cloud.ask("GET", "image/images", who="zeta")
+    await shop.scan()
+    assert (await found(), await terraform.plan()) == (before, {})
+    assert "may have lost tags" in await cloud.refused("GET", "image/images", tag="stable")
+    await cloud.ask("PUT", tag)
+    assert await found(tag="stable") == {"used": before["used"]}
+    await cloud.ask("DELETE", f"image/images/{before['unused']}")
+
+
 @pytest.mark.long
 async def test_the_database_may_fail_at_any_statement(terraform, shop, monkeypatch):
     await terraform.create("web")

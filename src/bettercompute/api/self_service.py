@@ -90,6 +90,7 @@ PARAMETERS: Final = frozenset(
     [
         "after",
         "limit",
+        "check_backups",
         "check_hosts",
         "owner",
         "name",

@@ -22,7 +22,7 @@ from bettercompute.models.times import rfc3339
 from bettercompute.services import api_sessions as services
 from bettercompute.services import recovery
 from bettercompute.services.customers import tokens as customer_tokens
-from bettercompute.store import api_sessions, capacity, customers
+from bettercompute.store import api_sessions, capacity, customers, stores
 
 router = APIRouter(prefix="/v1", tags=["sessions"])
 
@@ -60,6 +60,7 @@ async def get_me(
     caller: callers.AnyViewerOrCustomer,
     *,
     check_hosts: Annotated[bool, Query(description="Also answer `older_hosts`.")] = False,
+    check_backups: Annotated[bool, Query(description="Also answer `backups_incomplete`.")] = False,
 ) -> MeShape:
     """Return what the caller's own token may do, and until when."""
     customer = await customers.find(context.database, caller.owner) if caller.owner else None
@@ -88,6 +89,7 @@ async def get_me(
         volumes_incomplete=caller.owner is not None and await recovery.may_lack_volumes(context.database),
         older_hosts=await capacity.has_older_host(context.database) if check_hosts else None,
         lists_region=customer is not None and customer.lists_region,
+        backups_incomplete=bool(await stores.due_for_scan(context.database)) if check_backups else None,
     )
 
 

@@ -200,3 +200,5 @@ class MeShape(Model):
     """Not all hosts can filter private networks, or take rules that name a firewall. Null without `check_hosts`."""
     lists_region: bool = False
     """OpenStack's API lists the region among the customer's zones, as release 0.4.0 did."""
+    backups_incomplete: bool | None = None
+    """A restored database may lack backups, until the provider has scanned for them. Null without `check_backups`."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from pydantic import Field
 
@@ -10,6 +10,11 @@ from bettercompute.models.fields import Body, Text
 from bettercompute.protocol.limits import MAX_LABELS
 
 __all__ = ["LabelChangeRequest", "LabelledRequest"]
+
+HIDDEN_KEY: Final = "openstack/hidden"
+"""Says whether OpenStack's list of images leaves a backup out."""
+RESCANNED_KEY: Final = "openstack/rescanned"
+"""A scan has found a customer's image again, without the tags that it got after its creation."""
 
 # This only bounds the request. `vms.labels` has the limit, and names it.
 _Labels = Annotated[dict[Text, Text], Field(max_length=MAX_LABELS)]

@@ -9,12 +9,12 @@ from typing import Any, Final
 
 from bettercompute.models.billing import PricesShape
 from bettercompute.models.images import ImageShape
+from bettercompute.models.labels import HIDDEN_KEY, RESCANNED_KEY
 from bettercompute.openstack import pins, refusals, tags
 from bettercompute.openstack.cloud import GIB, Cloud, Json, derived_id
 
 __all__: list[str] = []
 
-HIDDEN: Final = "openstack/hidden"
 _MINIMA: Final = {"min_disk": "openstack/min-disk", "min_ram": "openstack/min-ram"}
 _NUMBER: Final = re.compile("[0-9]{1,9}")
 _SYSTEM: Final = re.compile(
@@ -33,8 +33,8 @@ def is_hidden(image: ImageShape) -> bool:
 
     A configuration that takes the newest image would otherwise replace its servers after every backup.
     """
-    if HIDDEN in image.labels:
-        return image.labels[HIDDEN] == "true"
+    if HIDDEN_KEY in image.labels:
+        return image.labels[HIDDEN_KEY] == "true"
     return bool(image.backup_of) and not (image.by_customer and image.title)
 
 
@@ -49,11 +49,11 @@ def with_field(labels: dict[str, str], field: str, value: Any) -> dict[str, str]
     if field == "os_hidden":
         if not isinstance(value, bool):
             raise refusals.invalid("os_hidden is not valid: give true or false")
-        return labels | {HIDDEN: str(value).lower()}
+        return labels | {HIDDEN_KEY: str(value).lower()}
     if field == "tags":
         if not (isinstance(value, list) and all(isinstance(one, str) for one in value)):
             raise refusals.invalid("the tags are not valid: give a list of strings")
-        return tags.replaced(labels, value)
+        return tags.replaced({key: text for key, text in labels.items() if key != RESCANNED_KEY}, value)
     if field not in _MINIMA:
         raise refusals.unsupported(f"changing an image's {field}")
     if not _NUMBER.fullmatch(str(value)):

@@ -8,11 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
-from fastapi import APIRouter, Response
+from fastapi import APIRouter, Request, Response
 
+from bettercompute.models.api_tokens import MeShape
 from bettercompute.models.billing import PlanShape, PricesShape
 from bettercompute.models.images import ImageShape
 from bettercompute.models.instances import InstanceShape, WorkflowShape
+from bettercompute.models.labels import RESCANNED_KEY
 from bettercompute.openstack import image_views, pins, refusals, tags
 from bettercompute.openstack.bodies import Sent
 from bettercompute.openstack.cloud import GIB, Caller, Cloud, Json, is_uuid
@@ -73,11 +75,12 @@ async def image_to_order(cloud: Cloud, reference: str) -> ImageShape:
 
 
 @router.get("/image/v2/images")
-async def list_images(cloud: Caller, listing: Listing) -> Json:
+async def list_images(cloud: Caller, listing: Listing, request: Request) -> Json:
     """List the images that a server can be made from."""
     listing.take("member_status")  # nothing is shared, so it selects nothing
     listing.rename(tag="tags")
-    found = [view for view, _ in await _listed(cloud, hidden=listing.take("os_hidden").lower() == "true")]
+    hidden, by_tag = listing.take("os_hidden").lower() == "true", bool(request.query_params.get("tag"))
+    found = [view for view, _ in await _listed(cloud, hidden=hidden, by_tag=by_tag)]
     visibility = listing.take("visibility")
     page, following = listing.page(one for one in found if visibility in {"", "all", one["visibility"]})
     more = {"next": following.removeprefix(f"{cloud.url}/image")} if following else {}
@@ -159,13 +162,19 @@ async def show_image_as_nova(key: str, cloud: Caller) -> Json:
     return {"image": image_views.as_nova(cloud, await show_image(key, cloud), {})}
 
 
-async def _listed(cloud: Cloud, *, hidden: bool = False) -> list[tuple[Json, Mapping[str, str]]]:
+async def _listed(cloud: Cloud, *, hidden: bool = False, by_tag: bool = False) -> list[tuple[Json, Mapping[str, str]]]:
     """Return the view and the labels of each image, also of those that are being saved."""
     # Servers first, so that an image that is finished meanwhile is not missed.
     servers = await cloud.api.every(InstanceShape, "instances")
     oldest = {image_of(one)[0]: one for one in reversed(servers) if pins.BACKUP in one.labels}
     stored = [_as_known(image, oldest.get(image.name)) for image in await cloud.api.every(ImageShape, "images")]
     prices, names = await _prices(cloud, stored), {image.name for image in stored}
+    # If a search misses a server's image, `most_recent` takes an older one, and Terraform erases the server.
+    if any(name not in names and name == one.labels[pins.BACKUP] for name, one in oldest.items()):
+        await _check_scanned(cloud)
+    if by_tag and (lost := next((one for one in stored if one.name in oldest and RESCANNED_KEY in one.labels), None)):
+        fix = f"give it one or more with `openstack image set --tag TAG {image_id(lost.name)}`"
+        raise refusals.conflict(f"your server's image {shown(lost.title)} may have lost tags in an outage: {fix}")
     found = [(image_views.view(cloud, image, prices), image.labels) for image in stored]
     found += [
         (_unfinished(cloud, server, work), {})
@@ -173,6 +182,11 @@ async def _listed(cloud: Cloud, *, hidden: bool = False) -> list[tuple[Json, Map
         if (work := server.workflow) and is_saving(work) and work.image not in names
     ]
     return [(view, labels) for view, labels in found if view["os_hidden"] == hidden]
+
+
+async def _check_scanned(cloud: Cloud) -> None:
+    if MeShape.model_validate_json(await cloud.api.send("GET", "me", check_backups="true")).backups_incomplete:
+        raise refusals.unavailable("the provider is checking its records of images after an outage: try again later")
 
 
 async def _stored(cloud: Cloud, key: str) -> ImageShape | None:

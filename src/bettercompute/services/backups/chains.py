@@ -20,7 +20,7 @@ from bettercompute.store.images import NewImage
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.text.quoting import shown
 from bettercompute.vms.backups import backup_chains, kept_guests
-from bettercompute.vms.backups.backup_store import CONFIGURED, Store, origin_of
+from bettercompute.vms.backups.backup_store import CONFIGURED, Store, origin_of, system_of
 from bettercompute.vms.images import licences
 from bettercompute.vms.storage import pool_disks
 from bettercompute.workflows.copying import Copy
@@ -157,6 +157,10 @@ async def order_for(
     )
     if not order.image:
         return order
+    if data.by_customer:
+        own = order.by_customer
+        own.asked_by, own.title, own.origin_name = workflow.asked_by, data.title, system_of(entry.image)
+        own.labels.extend(f"{key}={value}" for key, value in data.labels.items())
     parent = (await _last_by_series(transaction, entry.instance_id)).get((store.name, order.root_only))
     if data.whole:
         order.why_whole = "that was asked for"

@@ -16,6 +16,7 @@ from cryptography import x509
 
 from bettercompute.delivery.commands import CommandState
 from bettercompute.errors import Refused
+from bettercompute.models.labels import HIDDEN_KEY, RESCANNED_KEY
 from bettercompute.pki import attestation, certificates, rotation
 from bettercompute.pki.rotation import Purpose
 from bettercompute.protocol import messages
@@ -30,6 +31,7 @@ from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.store_client import StoreClient
 from bettercompute.store import backup_audits, backups, images, lost_time, stores, trust
 from bettercompute.store.database import Transaction
+from bettercompute.text.quoting import printable
 from bettercompute.vms import entries
 from bettercompute.vms.backups import backup_chains, backup_manifests
 from bettercompute.vms.backups.backup_chains import AFTER_ALL_IDS
@@ -37,6 +39,7 @@ from bettercompute.vms.backups.backup_manifests import Stored
 from bettercompute.vms.backups.backup_store import Store
 from bettercompute.vms.images import images as image_rules
 from bettercompute.vms.images import licences
+from bettercompute.vms.labels import Labelled
 from bettercompute.workflows import copying
 from bettercompute.workflows.backup_plans import ACTOR_PREFIX
 
@@ -190,8 +193,9 @@ class _Page:
             manifest, sha256=messages.InstanceSnapshotResult.FromString(stored.result).sha256.hex()
         )
         name, numbers = order.image, count(2)
-        created_by = ACTOR_PREFIX + order.plan if order.plan else self.asked_by
-        while not await images.insert(transaction, chains.image_of(name, copies, order, created_by=created_by)):
+        created_by = ACTOR_PREFIX + order.plan if order.plan else printable(order.by_customer.asked_by) or self.asked_by
+        image = partial(chains.image_of, copies=copies, order=order, created_by=created_by)
+        while not await images.insert(transaction, _described(image(name), order)):
             name = f"{order.image[:56]}-{next(numbers)}"
         await images.backdate(transaction, name, created_at_ms=order.asked_at_ms)
         await lost_time.backdate_backup(transaction, name)
@@ -216,6 +220,16 @@ class _Page:
             raise _skipped("the key in its manifest is not the one that its host has signed")
         await self.secrets.put_internal(transaction, name=key_name(chain_id), value=identity.encode())
         await backups.set_sealed_key(transaction, chain_id, stored.sealed_key)
+
+
+def _described(image: images.NewImage, order: messages.BackupOrder) -> images.NewImage:
+    """Give a customer's backup what it was made with, by which Terraform looks for it."""
+    own = order.by_customer
+    labels = {key: value for key, _, value in (one.partition("=") for one in own.labels)}
+    checked = Labelled(title=own.title, labels=labels)
+    # The database may also have forgotten the token, and would then take the image for the provider's backup.
+    marks = {HIDDEN_KEY: "false", RESCANNED_KEY: "true"} if own.title else {}
+    return replace(image, title=checked.title, labels=marks | labels, origin_name=printable(own.origin_name))
 
 
 def _skipped(why: str) -> Refused:

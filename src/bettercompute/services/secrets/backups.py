@@ -89,8 +89,9 @@ class BackupSecrets:
                 for number, file in enumerate(access.chain[0].files):
                     if is_template and number not in _files_of_template(manifests[0]):
                         file.Clear()  # it stays in the list, because a file's position is its number in the store
-                for manifest in access.chain:  # the host has it in its spec, and a long chain would not fit a secret
-                    manifest.order.ClearField("kept_guest")
+                for manifest in access.chain:  # a long chain would not fit a secret
+                    manifest.order.ClearField("kept_guest")  # the host has it in its spec
+                    manifest.order.ClearField("by_customer")
                 if (guest := manifests[-1].order.kept_guest).HasField("platform"):  # the spec may have another
                     access.chain[-1].order.kept_guest.platform.CopyFrom(guest.platform)
                 return access

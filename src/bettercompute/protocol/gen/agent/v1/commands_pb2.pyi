@@ -803,6 +803,7 @@ class BackupOrder(_message.Message):
     KEPT_GUEST_FIELD_NUMBER: _builtins.int
     LICENCES_FIELD_NUMBER: _builtins.int
     ROOT_ONLY_FIELD_NUMBER: _builtins.int
+    BY_CUSTOMER_FIELD_NUMBER: _builtins.int
     backup_id: _builtins.str
     """24 hexadecimal digits."""
     parent_id: _builtins.str
@@ -845,6 +846,10 @@ class BackupOrder(_message.Message):
     def licences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in `InstanceSpec`. A restore and a clone pay for them too."""
 
+    @_builtins.property
+    def by_customer(self) -> Global___CustomerBackup:
+        """Absent: no customer has asked for it. Hosts only pass it on, also those that do not know it."""
+
     def __init__(
         self,
         *,
@@ -866,14 +871,51 @@ class BackupOrder(_message.Message):
         kept_guest: Global___KeptGuest | None = ...,
         licences: _abc.Iterable[_builtins.str] | None = ...,
         root_only: _builtins.bool = ...,
+        by_customer: Global___CustomerBackup | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["kept_guest", b"kept_guest"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["by_customer", b"by_customer", "kept_guest", b"kept_guest"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_at_ms", b"asked_at_ms", "backup_id", b"backup_id", "bits_per_second", b"bits_per_second", "chain_id", b"chain_id", "disk_bytes", b"disk_bytes", "firmware", b"firmware", "image", b"image", "instance_id", b"instance_id", "instance_name", b"instance_name", "kept_guest", b"kept_guest", "licences", b"licences", "origin_sha256", b"origin_sha256", "owner", b"owner", "parent_id", b"parent_id", "plan", b"plan", "recovery_key", b"recovery_key", "root_only", b"root_only", "why_whole", b"why_whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_at_ms", b"asked_at_ms", "backup_id", b"backup_id", "bits_per_second", b"bits_per_second", "by_customer", b"by_customer", "chain_id", b"chain_id", "disk_bytes", b"disk_bytes", "firmware", b"firmware", "image", b"image", "instance_id", b"instance_id", "instance_name", b"instance_name", "kept_guest", b"kept_guest", "licences", b"licences", "origin_sha256", b"origin_sha256", "owner", b"owner", "parent_id", b"parent_id", "plan", b"plan", "recovery_key", b"recovery_key", "root_only", b"root_only", "why_whole", b"why_whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BackupOrder: _TypeAlias = BackupOrder  # noqa: Y015
+
+@_typing.final
+class CustomerBackup(_message.Message):
+    """What a scan needs to give a forgotten backup back to the customer who has made it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ASKED_BY_FIELD_NUMBER: _builtins.int
+    TITLE_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    ORIGIN_NAME_FIELD_NUMBER: _builtins.int
+    asked_by: _builtins.str
+    """The name of the customer's token."""
+    title: _builtins.str
+    """Its name for people; may be empty."""
+    origin_name: _builtins.str
+    """The image from which the instance's system was installed."""
+    @_builtins.property
+    def labels(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As `KEY=VALUE`. A map has no fixed order, and manifests are compared byte by byte."""
+
+    def __init__(
+        self,
+        *,
+        asked_by: _builtins.str = ...,
+        title: _builtins.str = ...,
+        labels: _abc.Iterable[_builtins.str] | None = ...,
+        origin_name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_by", b"asked_by", "labels", b"labels", "origin_name", b"origin_name", "title", b"title"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CustomerBackup: _TypeAlias = CustomerBackup  # noqa: Y015
 
 @_typing.final
 class KeptGuest(_message.Message):
