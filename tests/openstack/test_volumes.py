@@ -1,6 +1,7 @@
 """Cinder's volumes and Nova's attachments. The test plays the hosts and the storage agent."""
 
-from bettercompute.store import volumes
+from bettercompute.services.backups import schedule
+from bettercompute.store import backup_plans, volumes
 from tests.instances import played_pool
 from tests.instances.shop import SMALL
 from tests.openstack.pooled import create, let_agent_work, let_hosts_work, pool, shown, statuses
@@ -92,6 +93,31 @@ async def test_a_volume_keeps_its_zone_though_the_database_forgets_it(cloud, sho
     await volumes.mark_unscanned(shop.database)
     await played_pool.adopt(shop, records)
     assert await shown(cloud, key, "availability_zone") == ("default",)
+
+
+async def test_a_scheduled_backup_gives_way_to_a_volume_and_terraform_waits_for_another(cloud, shop, pool):
+    async def backup_state():
+        return (await shop.ask("GET", f"instances/{server}"))["workflow"]["state"]
+
+    server, key = await cloud.create(runs=False, flavorRef="pooled"), await create(cloud)
+    attachments = f"compute/servers/{server}/os-volume_attachments"
+    attach = "POST", attachments, {"volumeAttachment": {"volumeId": key}}
+    detach = "DELETE", f"{attachments}/{key}"
+    await shop.ask("POST", "backup-plans", {"name": "nightly"})
+    await shop.ask("PATCH", f"instances/{server}", {"backup_plan": "nightly"})
+    await shop.turn_to((await backup_plans.members(shop.database, [server]))[server].due_at_ms)
+    for request in (attach, ("POST", f"volume/volumes/{key}/action", {"os-extend": {"new_size": 2}}), detach, attach):
+        await statuses(cloud, key)
+        await schedule.begin(shop.context, server)
+        assert await backup_state() == "running"
+        await cloud.ask(*request)
+        assert await backup_state() == "cancelled"
+        async with shop.database.transaction() as transaction:
+            await schedule.finish(shop.context, transaction, instance_id=server)
+
+    await shop.ask("POST", f"instances/{server}/backup", {"over_quota": True})
+    assert (await cloud.refused(*detach)).startswith("400 a backup of instance web is running")
+    assert await backup_state() == "running"
 
 
 async def test_a_refusal_says_what_to_do(cloud, shop, pool):

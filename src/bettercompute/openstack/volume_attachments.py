@@ -13,6 +13,7 @@ from bettercompute.openstack.bodies import Sent
 from bettercompute.openstack.cloud import Caller, Json
 from bettercompute.openstack.listing import Listing
 from bettercompute.openstack.server_views import Server
+from bettercompute.protocol.statuses import Code
 
 __all__: list[str] = []
 
@@ -67,7 +68,12 @@ async def show_attachment(volume: _Attached) -> Json:
 @router.delete("/{volume_id}")
 async def detach(cloud: Caller, volume: _Attached) -> Response:
     """Begin to detach a volume. Terraform repeats this until the attachment is gone."""
-    await cloud.api.send("POST", f"volumes/{volume.volume_id}/detach")
+    try:
+        await cloud.api.send("POST", f"volumes/{volume.volume_id}/detach")
+    except refusals.Refusal as refusal:
+        if refusal.code == Code.INSTANCE_BUSY:  # Terraform tries again after 400, and gives up after 409
+            raise refusals.invalid(refusal.message) from None
+        raise
     return Response(status_code=202)
 
 

@@ -16,6 +16,8 @@ __all__ = ["admits", "changes_disks"]
 _ALWAYS: Final = frozenset({"stop", "suspend", "delete", "label"})
 # A move has stopped the guest, and has taken room for the instance as it was.
 _BESIDES: Final[Mapping[str, frozenset[str]]] = {"backup": frozenset({"start", "restart", "password", "set"})}
+ENDS_SCHEDULED_BACKUP: Final = frozenset({"attach-volume", "detach-volume", "grow-volume"})
+"""Nobody can foresee that backup, and a refusal would stop Terraform halfway, with a server that lacks its volume."""
 
 
 def admits(workflow_type: str, verb: str) -> bool:

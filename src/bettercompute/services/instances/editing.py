@@ -25,6 +25,7 @@ from bettercompute.vms import entries
 from bettercompute.vms.images import licences
 from bettercompute.vms.sections import Learned
 from bettercompute.vms.storage import pool_disks
+from bettercompute.workflows import sharing
 
 __all__ = ["Asker", "change", "record", "store"]
 
@@ -54,6 +55,8 @@ async def change(
     held = await rows.hold(transaction, instance)
     await lookup.check_visible(transaction, held, asker.scope)
     workflow = await instance_workflows.running(transaction, held.instance_id)
+    if workflow is not None and verb in sharing.ENDS_SCHEDULED_BACKUP:
+        workflow = await workflows.give_way(asker.context, transaction, workflow)
     # The guards also run before the edit, which may act without changing the spec, as a new password does.
     asked = guards.Change(asker, held, held.entry, held.node_id, workflow, counts_as or verb)
     await guards.check(transaction, asked)

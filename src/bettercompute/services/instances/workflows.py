@@ -27,7 +27,7 @@ from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
 from bettercompute.text.nouns import workflow_noun
 from bettercompute.vms.backups.backup_store import Store
-from bettercompute.workflows.data import CopyingData, MoveData
+from bettercompute.workflows.data import BackupData, CopyingData, MoveData
 
 __all__ = ["TakeStep", "ask", "begin", "busy", "call_person", "cancel", "end", "note_failure", "store_of", "take_step"]
 
@@ -138,6 +138,16 @@ async def end(
     await chains.drop_pool_snapshots(transaction, workflow.instance_id)
     await _announce(context, transaction, ended)
     return ended
+
+
+async def give_way(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> Workflow | None:
+    """End a scheduled backup, which its plan repeats, under its host's lock. Return a workflow that goes on."""
+    if workflow.restored or not BackupData.of(workflow.data).plan:
+        return workflow
+    if (locked := await engine.lock(transaction, workflow.workflow_id)) is not None:
+        message = "a volume of the instance was changed, so the plan tries again in an hour"
+        await end(context, transaction, locked, WorkflowState.CANCELLED, reason="cancelled", message=message)
+    return None
 
 
 async def ask(
