@@ -1,6 +1,7 @@
 """Routers, private-only servers, and ports that a client creates."""
 
 import asyncio
+import dataclasses
 
 import pytest
 
@@ -198,3 +199,14 @@ async def test_a_router_and_a_port_that_a_restore_has_forgotten_keep_working_and
     assert (await cloud.ask("GET", paths[-1]))["port"]["device_id"] == router
     renamed = await cloud.ask("PUT", f"network/ports/{port['id']}", {"port": {"name": "again"}})
     assert (renamed["port"]["name"], renamed["port"]["fixed_ips"]) == ("again", port["fixed_ips"])
+
+
+async def test_the_provider_can_keep_public_plans_off_its_hosts_addresses(cloud, shop):
+    shop.app.state.context = dataclasses.replace(shop.app.state.context, nat_with_public_plans=False)
+    await shop.ask("POST", "networks", {"name": "internet", "ranges": ["198.51.100.0/28"]})
+    await shop.ask("POST", "plans", {"name": "open", "network": "internet"})
+    await shop.ask("PATCH", "customers/acme", {"plans": ["small", "open"]})
+    nics = [{"uuid": (await lan(cloud))[0]}]
+    refusal = await cloud.refused("POST", "compute/servers", order(networks=nics, flavorRef="open"))
+    assert refusal.startswith("409 your provider offers no private-only instance with this plan")
+    assert (await spec_of(cloud, await cloud.create(runs=False, networks=nics))).private_only

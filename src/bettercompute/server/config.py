@@ -472,11 +472,15 @@ def _recovery_key(text: str) -> str:
 
 
 class InstancesSection(_Section):
-    """A store for backups and moves, besides those of `stores add`. Empty `store_url`: none."""
+    """A store for backups and moves, besides those of `stores add`. Empty `store_url`: none.
+
+    Without `nat_with_public_plans`, only a plan that is behind NAT can have private-only instances.
+    """
 
     store_url: Annotated[str, AfterValidator(_store_url)] = ""
     store_authorization: Annotated[str, AfterValidator(_secret_reference)] = ""
     store_recovery_key: Annotated[str, AfterValidator(_recovery_key)] = ""
+    nat_with_public_plans: bool = True
 
     @property
     def store(self) -> Store | None:

@@ -35,4 +35,5 @@ def service_context(
         store_client=store_client,
         confirms_backups=True,
         open_store=open_store,
+        nat_with_public_plans=config.instances.nat_with_public_plans,
     )

@@ -50,6 +50,8 @@ class ServiceContext:
     """Returns the client of any store. None: this process cannot read secrets."""
     person: str = ""
     """The person behind the request that this context serves, if a link has named one. Audit entries say so."""
+    nat_with_public_plans: bool = True
+    """A private-only instance may use the default network in place of its plan's public one."""
 
     def transaction(self, within: Transaction | None) -> AbstractAsyncContextManager[Transaction]:
         """Go on in the caller's transaction, or open one if the caller has none."""

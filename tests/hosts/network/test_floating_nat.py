@@ -156,3 +156,8 @@ async def test_connections_survive_a_live_migration(bench, own, guest_speaks_fir
                 sender.send(b"x")
                 assert receiver.recv(1) == b"x"
         assert passes(web, bench.router, FAR) == FLOATING
+
+
+async def test_a_private_only_guest_sends_mail_from_its_floating_address(bench):
+    spec = translated(NAT_A, private_only=True)
+    assert f"{passes(await bench.start(spec), bench.router, FAR, 'tcp/25')}/32" == spec.floating_addresses[0].prefix

@@ -83,6 +83,7 @@ async def test_a_private_only_guest_leaves_only_while_it_has_a_router(bench):
     nic = {"network_id": "n", "name": "lan", "address": "10.0.1.2/24", "router_id": "r"}
     await bench.change(guest, private_only=True, private_cards=[nic])
     assert passes(guest, bench.router, FAR, "tcp/80") == HOST
+    assert bench.dropped(guest, bench.router, FAR, "tcp/25")
 
 
 async def test_all_eight_addresses_of_a_routed_subnet_work(bench):

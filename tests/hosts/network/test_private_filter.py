@@ -2,6 +2,7 @@
 
 import copy
 import socket
+import struct
 import uuid
 
 import pytest
@@ -116,6 +117,29 @@ async def test_a_filtered_nic_sends_only_from_its_addresses_and_what_its_rules_l
         far.send(b"answer")
         near.settimeout(PATIENCE_S)
         assert near.recv(99).endswith(b"answer")
+
+
+async def test_a_connection_outlives_its_rule_and_gets_no_segment_from_a_neighbour(rack):
+    web, db, other = [await rack.start(rack.hosts[0], "acme", f"10.0.0.{n}", filtered=True) for n in (1, 2, 3)]
+    allow(db, f"tcp/5432@{web.address}")
+    await rack.publish()
+    with Attempt(web, db, db.address, "tcp/5432") as connection:
+        connection.wait()
+        allow(db)
+        await rack.publish()
+        passes(other, db, db.address, OPEN)
+        other.ip(f"address add {web.address}/32 dev lo")
+        reset_and_ack = 0x14
+        segment = struct.pack("!HH8xBB6x", connection.client.getsockname()[1], 5432, 5 << 4, reset_and_ack)
+        with db.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as listener:
+            for source in (web.address, other.address):
+                with other.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as sender:
+                    sender.bind((source, 0))
+                    sender.sendto(segment, (db.address, 0))
+            listener.settimeout(PATIENCE_S)
+            assert listener.recvfrom(99)[1][0] == other.address
+        carries(connection.client, connection.accepted)
+    assert dropped(web, db, "tcp/5432")
 
 
 async def test_a_connection_through_a_filtered_nic_survives_a_migration(rack):

@@ -185,7 +185,7 @@ async def create(
         _check_private_only(join, has_addresses=bool(chosen_addresses) or placing.network != networks.DEFAULT)
         entry.private_only, allowed = (
             True,
-            replace(allowed, network=await networks.behind_nat(transaction, allowed.network)),
+            replace(allowed, network=await networks.behind_nat(asker.context, transaction, allowed.network)),
         )
     if join and not (settings.firewalls or settings.allow):
         settings = replace(

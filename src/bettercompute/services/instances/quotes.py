@@ -83,7 +83,7 @@ async def of_order(
     sold = await catalog.find_plan(queries, plan, ordered_by=ordered_by) if plan else None
     placing = creation.placing_for(sold, placing) if sold else placing
     if private_only:
-        placing = replace(placing, network=await networks.behind_nat(queries, placing.network))
+        placing = replace(placing, network=await networks.behind_nat(asker.context, queries, placing.network))
     order = sales.Order(boot_disk_bytes=boot_disk_bytes)
     entry = drafts.new(settings, await _system(asker, queries, image, isos, owner=owner), sold, order)
     if placing.gpus and not (sold or placing.model):

@@ -429,12 +429,15 @@ async def give_addresses(transaction: Transaction, entry: messages.InstanceSpec,
     nic.CopyFrom(leased)
 
 
-async def behind_nat(queries: Queries, preferred: str) -> str:
+async def behind_nat(context: ServiceContext, queries: Queries, preferred: str) -> str:
     """Return the network for a private-only instance: its plan's, unless that has public addresses."""
-    for name in (preferred, DEFAULT):
+    for name in (preferred, DEFAULT) if context.nat_with_public_plans else (preferred,):
         if (found := await networks.get(queries, name)) is not None and found.nat and not found.public_ipv6:
             return name
     problem, fix = f"private-only instances need the network {DEFAULT}", "add it with --nat and without --public-ipv6"
+    if not context.nat_with_public_plans and preferred != DEFAULT:
+        problem = f"the network {preferred} is public, so its plans have no private-only instances"
+        fix = "choose a plan behind NAT, or set `nat_with_public_plans` under [instances]"
     told = "your provider offers no private-only instance with this plan: order it with the public network"
     raise conflict(Code.NETWORK_MISMATCH, problem, fix, for_customer=told)
 

@@ -17,6 +17,7 @@ from bettercompute.daemon.instances.network.nft_syntax import (
     chain,
     named_set,
     on_addresses,
+    on_interfaces,
     verdict_map,
 )
 
@@ -83,6 +84,8 @@ def _sources(cards: Sequence[Card]) -> Iterator[str]:
             yield from chain(f"floating_{card.tap}", _floating_source(card))
         rules.append("meta nfproto ipv4 iifname vmap @floating")
     rules += [f"iifname != {TAPS} accept", f"oifname {TAPS} accept"]
+    # One spammer would get the host's address blocklisted, and a plan with public addresses may well allow mail.
+    rules += on_interfaces("iifname", [card.tap for card in cards if card.is_private_only], "tcp dport 25 drop")
     # A peer, such as a game's master server, takes the port that a datagram comes from for the service's.
     public = {
         f"{card.address(4)} . {port.guest_port}": f"{port.address} . {port.port}"
