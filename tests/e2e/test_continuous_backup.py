@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import gzip
 import json
+import os
 import re
 import shutil
+import signal
 import time
 from dataclasses import replace
 
@@ -162,6 +164,93 @@ def test_the_time_that_a_refusal_offers_restores_all_before_the_fault(history, c
     assert new.restored(copy, "--until", offered) == [1, 2]
 
 
+@pytest.mark.parametrize("change", ["content", "name", "signer"])
+def test_a_restore_takes_only_what_the_signer_has_signed(history, copy, new, change):
+    signer = settings.signer((new if change == "signer" else Server(history[0].with_name("old"))).config)
+    [series] = series_in(copy)
+    piece = series.plan(series.bases[0]).keys[0]
+    stored = (copy / piece.name).read_bytes()
+    (copy / piece.name).unlink()
+    if change == "content":
+        stored = gzip.compress(b"other keys") + stored[-64:]
+    piece = replace(piece, digest=catalog.digest_of(stored), at_ms=piece.at_ms + (change == "name"))
+    (copy / piece.name).write_bytes(stored)
+    assert f"{piece.name} is not from this signer" in new.refusal("restore", copy, "--signer", signer)
+    assert not embedded.exists(new.folder / "postgres")
+
+
+@pytest.mark.long
+def test_format_1_without_signatures_is_restored(copy, new):
+    [series], names = series_in(copy), {}
+    for piece in series.pieces:
+        stored = (copy / piece.name).read_bytes()[:-64]
+        names[piece] = replace(piece, digest=catalog.digest_of(stored)).name
+        (copy / piece.name).rename(copy / names[piece]).write_bytes(stored)
+    (copy / head_name(series.name)).write_text(json.dumps({"format": 1, "newest": [names[one] for one in series.head]}))
+    assert new.restored(copy, "--signer", "any") == [1, 2, 3]
+
+
+def test_changes_after_a_restart_or_a_crash_are_saved_before_the_next_base_backup(new, tmp_path, monkeypatch):
+    old, target = Server(tmp_path / "old"), tmp_path / "target"
+    with old.running():
+        old.enable(target)
+        old.save(1)
+    monkeypatch.setattr(writer.SeriesWriter, "_save_base", lambda *_: asyncio.Event().wait())
+    with old.running():
+        old.save(2)
+        old.ask("INSERT INTO numbers VALUES (3) RETURNING pg_switch_wal()::text")
+        os.kill(old.database.process_id, signal.SIGQUIT)
+        until(lambda: not old.database.running() and embedded.is_free(old.folder / "postgres"))
+    with old.running():
+        old.save(4)
+    assert new.restored(target, "--signer", settings.signer(old.config)) == [1, 2, 3, 4]
+    assert "are lost" not in new.said.stderr
+    every = series_in(target)
+    needed = {piece.name for piece in catalog.choose(every, until_ms=None)[0].pieces}
+    assert needed.isdisjoint(catalog.expired(every, before_ms=now_ms()))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", ["snapshot", "restore"])
+def test_a_database_that_went_back_does_not_follow_the_last_series(new, tmp_path, monkeypatch, way):
+    monkeypatch.setattr(connect._TIMELINES, "admit", lambda _: True)  # one process plays all servers
+    old, target = Server(tmp_path / "old"), tmp_path / "target"
+    with old.running():
+        old.enable(target)
+    shutil.copytree(old.folder / "postgres" / "cluster", tmp_path / "snapshot")
+    with old.running():
+        old.save(1)
+    if way == "restore":
+        old.run("restore", target, "--replace")
+    else:
+        shutil.copytree(tmp_path / "snapshot", old.folder / "postgres" / "cluster", dirs_exist_ok=True)
+    with old.running():
+        old.save(2)
+    assert len({piece.series for piece in series_in(target)[-1].pieces}) == 1
+    assert new.restored(target) == ([1, 2] if way == "restore" else [2])
+
+
+@pytest.mark.long
+def test_a_bad_upload_is_repeated_at_once_and_a_listing_finds_a_lost_file(old, monkeypatch):
+    monkeypatch.setattr(writer, "_PART_WEIGHT", 10**6)  # as large a backup as is read only every four hours
+    monkeypatch.setattr(writer, "_LIST_PAUSE_S_MAX", 1)
+    old.enable(old.target)
+    folder, cut = type(open_target(str(old.target))), []
+    write = folder.write
+
+    async def cut_once(self, file, content):
+        if "/log-" in file and not cut:
+            cut.append(file)
+            content = content[:-1]
+        await write(self, file, content)
+
+    monkeypatch.setattr(folder, "write", cut_once)
+    old.save(1)
+    old.run("status", "--verify")
+    (old.target / cut[0]).unlink()
+    until(lambda: "is missing" in old.finding().sentence)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("state", ["damaged", "missing"])
 def test_doctor_names_a_bad_piece_and_a_new_base_backup_heals_it(old, new, state):
@@ -214,7 +303,8 @@ def test_it_outlives_a_restart_of_the_database_and_removes_what_has_expired(old,
     old.database.stop()
     old.database.start()
     old.save(2)
-    first = series_in(old.target)[-1].bases[0]
+    until(lambda: (series := series_in(old.target)[-1]).bases[-1].series == series.name)
+    first = series_in(old.target)[-1].bases[-1]
     monkeypatch.setattr(writer, "DAY_MS", 0)
     until(lambda: not (old.target / first.name).exists())
     monkeypatch.setattr(writer, "DAY_MS", 86_400_000)

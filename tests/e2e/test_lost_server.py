@@ -112,7 +112,7 @@ def test_a_new_server_has_the_saved_orders_and_sells_no_address_twice(provider, 
     provider.run("pki", "init")
     provider.run("pki", "issue-gateway", "--san", "127.0.0.1")
     server = provider.serve()
-    provider.run("db", "continuous", "enable", *target, "--recovery-key", key.to_public(), *pace)
+    enabled = provider.run("db", "continuous", "enable", *target, "--recovery-key", key.to_public(), *pace)
     host = provider.add_host()
     provider.api.post("/v1/images", json=_DEMO_IMAGE).raise_for_status()
     provider.run("networks", "add", "public", "--range", "203.0.113.0/25")
@@ -143,6 +143,8 @@ def test_a_new_server_has_the_saved_orders_and_sells_no_address_twice(provider, 
     provider.stack.callback(host.resume)
 
     assert all(bucket.ask("GET", name).startswith(b"age-") for name in bucket.files() if "/heads/" not in name)
+    assert "--signer needs" in provider.run("db", "continuous", "restore", *target, check=False).stderr
+    target = (*target, *enabled.stdout.split()[-2:])
     assert "is encrypted" in provider.run("db", "continuous", "restore", *target, check=False).stderr
     restored = provider.run("db", "continuous", "restore", *target, "--recovery-key", tmp_path / "recovery.key")
     assert "may be lost" in restored.stderr

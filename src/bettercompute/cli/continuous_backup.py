@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import sys
 import time
 from datetime import datetime
@@ -52,7 +53,7 @@ def enable(
       better-compute db continuous enable https://s3.example.com/backups/db --login-file s3.keys --recovery-key age1...
     """
     from bettercompute.server.config import load
-    from bettercompute.server.continuous import enabling
+    from bettercompute.server.continuous import enabling, settings
     from bettercompute.server.continuous.settings import Settings
 
     chosen = Settings(
@@ -68,11 +69,13 @@ def enable(
     if recovery_key == "":
         raise typer.BadParameter("--recovery-key is empty: give the public key, age1...")
     is_saved = output.run(lambda: enabling.enable(load(config), chosen))
+    signer = output.run(lambda: settings.signer(load(config)))
     if json:
-        output.print_json({"target": chosen.target, "enabled": True, "saved": is_saved})
+        output.print_json({"target": chosen.target, "enabled": True, "saved": is_saved, "signer": signer})
         return
     state = "the first base backup is complete" if is_saved else "`serve` has yet to make the first base backup"
     output.console.print(f"the continuous backup to {chosen.target} is on, and {state}", markup=False)
+    output.console.print(f"keep this away from the server, for a restore: --signer {signer}", markup=False)
     if not chosen.recovery_key:
         output.note("it is not encrypted: anybody who reads it can command the fleet")
 
@@ -106,7 +109,7 @@ def status(
         output.fail("the continuous backup is off: `better-compute db continuous enable TARGET` turns it on")
     finding = evaluate_archive(output.run(lambda: settings.read_status(loaded)), now_ms=time.time_ns() // 1_000_000)
     target, server = open_target(chosen.target, region=chosen.region, login=chosen.login), settings.server_name(loaded)
-    facts = {"target": chosen.target, "server": server, "state": finding.sentence}
+    facts = {"target": chosen.target, "server": server, "signer": settings.signer(loaded), "state": finding.sentence}
     if not json:  # first, because the target may be down
         kept = output.pluralize(chosen.keep_days, "day")
         output.print_facts({**facts, "recovery key": chosen.recovery_key or "none", "kept for": kept})
@@ -137,6 +140,9 @@ def restore(
     ] = None,
     login_file: _LoginFile = None,
     region: _Region = _REGION,
+    signer: Annotated[
+        str | None, typer.Option(metavar="KEY", help="As `enable` printed it, or `any`. A bucket needs it.")
+    ] = None,
     until: Annotated[
         str | None, typer.Option(metavar="TIME", help="Drop what came after this time, such as 14:05 or 10m.")
     ] = None,
@@ -168,6 +174,7 @@ def restore(
                 loaded,
                 open_target(_address(target), region=region, login=_login(login_file)),
                 identities=[identity for path in recovery_key or () for identity in recovery_keys.identities(path)],
+                signer=_signer(signer, target=target),
                 until_ms=_time_ms(until, now=now),
                 failed_ms=_time_ms(failed_at, now=now),
                 server=server or "",
@@ -182,6 +189,18 @@ def restore(
         output.note(f"the old server had another configuration, which is in {saved}")
     if output.run(lambda: settings.read(loaded)) is None:
         output.note("the continuous backup is off here: unless this is a drill, run `db continuous enable` again")
+
+
+def _signer(text: str | None, *, target: str) -> bytes | None:
+    if text == "any" or (text is None and "://" not in target):
+        output.note(f"no signature is checked, so this trusts everybody who can write to {target}")
+        return None
+    if text is None or not re.fullmatch(r"[0-9a-fA-F]{64}", text.strip()):
+        raise typer.BadParameter(
+            "--signer needs the 64 characters that `db continuous enable` printed: if they are lost, `--signer any` "
+            "trusts everybody who can write to the target"
+        )
+    return bytes.fromhex(text)
 
 
 def _time_ms(text: str | None, *, now: datetime) -> int | None:

@@ -77,6 +77,8 @@ SETTINGS: Mapping[str, str] = {
     "logging_collector": "off",
     # A receiver of the log that hangs must not fill the disk.
     "max_slot_wal_keep_size": "1GB",
+    # After a restart, the continuous backup goes on from its last upload.
+    "wal_keep_size": "256MB",
 }
 HOST_BASED_ACCESS = (
     "local all all peer map=owner\nlocal replication all peer map=owner\nhost all all all scram-sha-256\n"

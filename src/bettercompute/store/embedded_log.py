@@ -19,12 +19,15 @@ __all__: list[str] = []
 
 SEGMENT_BYTES: Final = 16 << 20
 _PART_BYTES: Final = 8 << 20
+_FINGERPRINT_BYTES: Final = 8192
 _SLOT: Final = "continuous_backup"
 _APPLICATION: Final = "better-compute db continuous"
 
 _MARK: Final = "SELECT (pg_logical_emit_message(true, 'mark', '') - '0/0')::bigint AS position"
 _RECEIVED: Final = """SELECT (write_lsn - '0/0')::bigint AS position
   FROM pg_replication_slots JOIN pg_stat_replication ON pid = active_pid WHERE slot_name = $1"""
+_FINGERPRINT: Final = """SELECT encode(sha256(convert_to($1, 'UTF8') || pg_read_binary_file($1, $2, $3, true)), 'hex')
+    AS digest"""
 _END_SENDER: Final = "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = $1"
 _DROP_SLOT: Final = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1"
 
@@ -34,10 +37,24 @@ def segment_of(position: int) -> str:
     return f"{position >> 32:08X}{(position & 0xFFFFFFFF) // SEGMENT_BYTES:08X}"
 
 
+def _file_of(connection: DedicatedConnection, position: int) -> str:
+    return f"{connection.server.timeline:08X}{segment_of(position)}"
+
+
+async def _fingerprint(connection: DedicatedConnection, end: int) -> str:
+    start = max(end - _FINGERPRINT_BYTES, (end - 1) // SEGMENT_BYTES * SEGMENT_BYTES)
+    path = f"pg_wal/{_file_of(connection, start)}"
+    [row] = await connection.query(_FINGERPRINT, path, start % SEGMENT_BYTES, end - start)
+    return row["digest"] or ""
+
+
 class Receiver:
     """A running pg_receivewal and its folder. Positions are LSNs. Commits never wait for it."""
 
-    def __init__(self, connection: DedicatedConnection, process: asyncio.subprocess.Process, spool: Path) -> None:
+    def __init__(
+        self, connection: DedicatedConnection, process: asyncio.subprocess.Process, spool: Path, *, is_resumed: bool
+    ) -> None:
+        self.is_resumed = is_resumed
         self._connection = connection
         self._process = process
         self._spool = spool
@@ -51,6 +68,14 @@ class Receiver:
         await self._ask(_MARK)
         return await self._ask(_MARK)
 
+    async def fingerprint(self, end: int) -> str:
+        """Return a hash of the timeline and of the log just before a mark. Empty: PostgreSQL no longer has that log.
+
+        Those bytes hold the times of commits, so a database with another history has another hash.
+        """
+        async with self._turn:
+            return await _fingerprint(self._connection, end)
+
     async def until_received(self, position: int) -> None:
         """Wait until the folder has the log up to `position`."""
         while await self._ask(_RECEIVED, _SLOT) < position:
@@ -60,7 +85,7 @@ class Receiver:
 
     def read(self, start: int, end: int) -> bytes:
         """Return the log from `start` to `end`, or to the end of the segment if that comes first."""
-        path = self._spool / f"{self._connection.server.timeline:08X}{segment_of(start)}"
+        path = self._spool / _file_of(self._connection, start)
         try:
             file = path.with_suffix(".partial").open("rb")
         except FileNotFoundError:  # it is renamed when it is full
@@ -82,8 +107,11 @@ class Receiver:
 
 
 @contextlib.asynccontextmanager
-async def receiving(dsn: str, spool: Path) -> AsyncIterator[Receiver]:
-    """Receive the log from now until the block ends, into a folder that exists for that time."""
+async def receiving(dsn: str, spool: Path, *, since: int, fingerprint: str) -> AsyncIterator[Receiver]:
+    """Receive the log until the block ends, into a folder that exists for that time.
+
+    It resumes at the position `since` if the log there has this fingerprint. Otherwise it begins now.
+    """
     async with contextlib.AsyncExitStack() as stack:
         connection = await DedicatedConnection.open(dsn, application_name=_APPLICATION)
         stack.push_async_callback(connection.close)
@@ -94,9 +122,12 @@ async def receiving(dsn: str, spool: Path) -> AsyncIterator[Receiver]:
         shutil.rmtree(spool, ignore_errors=True)
         await asyncio.to_thread(spool.mkdir, mode=0o700)
         stack.callback(shutil.rmtree, spool, ignore_errors=True)
+        if is_resumed := bool(fingerprint) and fingerprint == await _fingerprint(connection, since):
+            (spool / f"{_file_of(connection, since)}.partial").touch()  # pg_receivewal begins with such a file
         # Nothing reads the folder after a crash, so it needs no fsync, which would compete with the commits.
         options = (f"--slot={_SLOT}", f"--directory={spool}", "--no-sync", "--no-loop", "--status-interval=1")
-        yield Receiver(connection, await stack.enter_async_context(_running("pg_receivewal", dsn, *options)), spool)
+        process = await stack.enter_async_context(_running("pg_receivewal", dsn, *options))
+        yield Receiver(connection, process, spool, is_resumed=is_resumed)
 
 
 async def base_backup(dsn: str) -> AsyncGenerator[bytes, None]:

@@ -79,13 +79,14 @@ class Archiver:
     async def _write(self, chosen: Settings, stopping: asyncio.Event) -> None:
         from bettercompute.server.continuous.writer import SeriesWriter  # most processes never need it
 
-        pause_s = 1
+        pause_s, may_follow = 1, True
         while not stopping.is_set():
             writer = SeriesWriter(self._config, chosen, dsn=self._dsn, stopping=stopping)
             try:
-                await writer.run()
+                await writer.run(may_follow=may_follow)
             except* (BetterComputeError, OSError) as errors:
                 writer.report(problem=str(errors.exceptions[0]))
+            may_follow = not writer.has_dropped_log  # the same log would fill the disk again
             pause_s = 1 if writer.has_base else min(2 * pause_s, _RETRY_S_MAX)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):

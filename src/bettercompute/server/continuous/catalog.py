@@ -1,7 +1,9 @@
-"""The files of a continuous backup, and which of them a restore needs. This is format 1.
+"""The files of a continuous backup, and which of them a restore needs. This is format 2.
 
 Each run of a server writes a *series* of its own: an unbroken write-ahead log, with a base backup at its start and one
-a day. Nothing continues a series. So a restore, a major upgrade or the rollback of a snapshot cannot mix two histories.
+a day. No later run adds to it, so a restore, a major upgrade or the rollback of a snapshot cannot mix two histories.
+After a plain restart, the new series *follows* the last one: its log begins where that one's ends, and it inherits the
+newest base backup. So it can be restored before its own base backup is complete.
 
     SERVER/BEGAN/KIND-START-END-NUMBER-TIME-DIGEST.gz[.age]    a piece, which never changes
     heads/SERVER-BEGAN.json                                    the names of the newest base backup and piece of the log
@@ -14,7 +16,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
@@ -24,7 +26,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 
 __all__: list[str] = []
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 HEADS: Final = "heads/"
 HEAD_NAME: Final = re.compile(rf"{HEADS}([0-9a-f]{{8}})-([0-9]{{13}})\.json")
 _PIECE_NAME: Final = re.compile(
@@ -65,6 +67,10 @@ class Piece:
         fields = f"{self.kind}-{self.start:016X}-{self.end:016X}-{self.number:08}-{self.at_ms:013}-{self.digest}"
         return f"{self.series}/{fields}.gz{'.age' if self.is_encrypted else ''}"
 
+    def shares_keys(self, other: Piece) -> bool:
+        """Return whether two pieces of the log or of keys name the same keys."""
+        return (self.series, self.number) == (other.series, other.number)
+
     @classmethod
     def named(cls, name: str) -> Piece | None:
         """Read a path. None: it is another file."""
@@ -80,6 +86,32 @@ class Piece:
             digest=found[7],
             is_encrypted=bool(found[8]),
         )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Head:
+    """How far a series goes, and what it follows."""
+
+    newest: Sequence[Piece] = ()
+    """The newest base backup and piece of the log. Empty: nothing can be restored yet."""
+    follows: Sequence[Piece] = ()
+    """The inherited base backup, and then the last piece of the log of each series since."""
+    fingerprint: str = ""
+    """Identifies the database's history at the end of the log."""
+
+    def inherited(self, pieces: Mapping[str, Set[Piece]]) -> set[Piece]:
+        """Return what it inherits, from the pieces of all series."""
+        if not self.follows:
+            return set()
+        base, *tails = self.follows
+        if base not in self.newest and base not in pieces.get(base.series, ()):  # it has expired
+            return set()
+        found = {one for one in pieces.get(base.series, ()) if one.kind is Kind.PART and one.start == base.start}
+        for tail in tails:
+            for one in pieces.get(tail.series, ()):
+                if one.kind is Kind.KEYS or (one.kind is Kind.LOG and base.start < one.end <= tail.end):
+                    found.add(one)
+        return {base, *found}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,7 +148,7 @@ class Plan:
             if piece.start > position:
                 sentence = f"the log from {position:016X} to {piece.start:016X} is missing in {series}"
                 faults.append(Fault(sentence=sentence, intact_until_ms=self._time_before(position)))
-            position = piece.end
+            series, position = piece.series, piece.end
         if not self.keys:
             sentence = f"{series}/keys-*-{self.log[-1].number:08}-*, which holds the keys, is missing"
             faults.append(Fault(sentence=sentence, intact_until_ms=self._time_before_keys()))
@@ -128,7 +160,7 @@ class Plan:
         return Fault(sentence=f"{piece.name} is {state}", intact_until_ms=until_ms)
 
     def _time_before_keys(self) -> int:
-        return self._time_before(next(piece.start for piece in self.log if piece.number == self.log[-1].number))
+        return self._time_before(next(piece.start for piece in self.log if piece.shares_keys(self.log[-1])))
 
     def _time_before(self, position: int) -> int:
         usable = (piece for piece in self.log if piece.end <= position and piece.at_ms > self.base.at_ms)
@@ -137,7 +169,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Series:
-    """The pieces that the target lists or the head names."""
+    """The pieces that the target lists or the head names, with the inherited ones."""
 
     name: str
     pieces: Sequence[Piece]
@@ -188,7 +220,7 @@ class Series:
             base=base,
             parts=[part for part in self.of(Kind.PART) if part.start == base.start],
             log=log,
-            keys=[keys for keys in self.of(Kind.KEYS) if keys.number == log[-1].number],
+            keys=[keys for keys in self.of(Kind.KEYS) if keys.shares_keys(log[-1])],
         )
 
 
@@ -252,4 +284,4 @@ def expired(own: Sequence[Series], *, before_ms: int) -> list[str]:
             old += [piece for piece in series.log if piece.start < first.start]
             old += [piece for piece in series.of(Kind.KEYS) if piece.number < first.number]
             names += [piece.name for piece in old]
-    return names
+    return list(dict.fromkeys(names))

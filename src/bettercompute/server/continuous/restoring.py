@@ -6,13 +6,11 @@ All is downloaded, checked and replayed in a scratch folder, so a failure leaves
 from __future__ import annotations
 
 import asyncio
-import gzip
+import functools
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
-
-import pyrage
 
 from bettercompute.pki import durable_files
 from bettercompute.pki.durable_files import LocalFiles
@@ -20,7 +18,7 @@ from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server import backup, backup_file
 from bettercompute.server.backup import RestoreResult
 from bettercompute.server.config import ServerConfig
-from bettercompute.server.continuous import catalog, settings
+from bettercompute.server.continuous import catalog, packing, settings
 from bettercompute.server.continuous.catalog import Fault, Kind, Piece, Plan, time_text
 from bettercompute.server.continuous.enabling import require_embedded
 from bettercompute.server.continuous.target import Target, fetch, read_catalog
@@ -32,6 +30,7 @@ __all__: list[str] = []
 
 SAVED_CONFIGURATION: Final = "config.restored.toml"
 _KEYS: Final = "keys.backup"
+_Unpack = Callable[[Piece, bytes], bytes]
 
 
 def restore(
@@ -39,6 +38,7 @@ def restore(
     target: Target,
     *,
     identities: Sequence[Any],
+    signer: bytes | None,
     until_ms: int | None,
     failed_ms: int | None,
     server: str,
@@ -62,7 +62,8 @@ def restore(
         raise refuse(Reason.BAD_REQUEST, f"--failed-at {time_text(failed_ms)} cannot be right: {fix}")
     durable_files.make_folders(LocalFiles(), data_dir)
     with embedded.replacing(data_dir) as scratch:
-        plan, faults = asyncio.run(_download_any(target, plans, scratch, identities=identities))
+        unpack = functools.partial(packing.unpack, identities=identities, signer=signer)
+        plan, faults = asyncio.run(_download_any(target, plans, scratch, unpack))
         if plan is None:
             earlier_ms = [one.until_ms for one in every if one.bases and one.until_ms < plans[-1].base.at_ms]
             intact_ms = max(*(fault.intact_until_ms for fault in faults), *earlier_ms, 0)
@@ -70,8 +71,8 @@ def restore(
             raise refuse(Reason.CONFLICT, f"{faults[0].sentence}, so nothing was restored: put it back, or {other}")
         for fault in faults:
             warn(f"{fault.sentence}: an older base backup is used, and nothing is lost")
-        if until_ms is None and every[-1].name != plan.base.series:
-            warn(f"the server finished no base backup after {time_text(every[-1].began_ms)}, so later changes are lost")
+        if until_ms is None and every[-1].name != plan.log[-1].series:
+            warn(f"the server saved nothing after {time_text(every[-1].began_ms)}, so later changes are lost")
         with backup_file.open_backup(scratch / _KEYS) as saved:
             keys = backup.checked_keys(config, saved, source="the backup", replace=replace)
             last_commit_ms = embedded_replay.replay(scratch, end=plan.log[-1].end, until_ms=until_ms)
@@ -111,12 +112,12 @@ async def _hold_lost_tail(dsn: str, failed_ms: int | None) -> Mapping[str, int]:
 
 
 async def _download_any(
-    target: Target, plans: Sequence[Plan], scratch: Path, *, identities: Sequence[Any]
+    target: Target, plans: Sequence[Plan], scratch: Path, unpack: _Unpack
 ) -> tuple[Plan | None, list[Fault]]:
     """Return the first plan that could be downloaded, and the faults of those before it."""
     faults: list[Fault] = []
     for plan in plans:
-        fault = next(iter(plan.gaps()), None) or await _download(target, plan, scratch, identities=identities)
+        fault = next(iter(plan.gaps()), None) or await _download(target, plan, scratch, unpack)
         if fault is None:
             return plan, faults
         faults.append(fault)
@@ -125,12 +126,12 @@ async def _download_any(
     return None, faults
 
 
-async def _download(target: Target, plan: Plan, scratch: Path, *, identities: Sequence[Any]) -> Fault | None:
+async def _download(target: Target, plan: Plan, scratch: Path, unpack: _Unpack) -> Fault | None:
     with (scratch / embedded_replay.BASE).open("wb") as base:
         async for piece, stored, state in fetch(target, plan.pieces):
             if state:
                 return plan.fault(piece, state)
-            data = _unpack(piece, stored, identities)
+            data = unpack(piece, stored)
             if piece.kind is Kind.LOG:
                 embedded_replay.add_log(scratch, data, start=piece.start)
             elif piece.kind is Kind.PART:
@@ -138,14 +139,3 @@ async def _download(target: Target, plan: Plan, scratch: Path, *, identities: Se
             else:
                 (scratch / _KEYS).write_bytes(data)
     return None
-
-
-def _unpack(piece: Piece, stored: bytes, identities: Sequence[Any]) -> bytes:
-    if identities and not piece.is_encrypted:  # anybody who can write to the target could have made it
-        raise refuse(Reason.CONFLICT, f"{piece.name} is not encrypted: if you expect that, leave --recovery-key out")
-    try:
-        return gzip.decompress(pyrage.decrypt(stored, list(identities)) if piece.is_encrypted else stored)
-    except pyrage.DecryptError:
-        problem = "the backup is encrypted for another key" if identities else "the backup is encrypted"
-        fix = "give --recovery-key FILE, with the secret half of the key that `db continuous enable` had"
-        raise refuse(Reason.BAD_REQUEST, f"{problem}: {fix}") from None

@@ -11,6 +11,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
 from bettercompute.pki import durable_files
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.protocol.statuses import Reason, refuse
@@ -22,6 +24,7 @@ __all__: list[str] = []
 _SETTINGS: Final = "settings.json"
 _STATUS: Final = "status.json"
 _SERVER: Final = "server"
+_SIGNING_KEY: Final = "signing.key"
 _FAULT: Final = "fault"
 
 T = TypeVar("T")
@@ -54,6 +57,7 @@ def read(config: ServerConfig) -> Settings | None:
 
 def write(config: ServerConfig, settings: Settings) -> None:
     """Turn the backup on, or change it. A running server follows within a second."""
+    signing_key(config)  # first, or the command and the server might each make one
     LocalFiles().remove(folder_of(config) / _STATUS)
     _write(folder_of(config) / _SETTINGS, json.dumps(asdict(settings)))
 
@@ -66,9 +70,23 @@ def remove(config: ServerConfig) -> None:
 
 def server_name(config: ServerConfig) -> str:
     """Return the name of this server's folder in the target. It writes and deletes only there."""
-    path = folder_of(config) / _SERVER
+    return _random_once(folder_of(config) / _SERVER, size_bytes=4)
+
+
+def signing_key(config: ServerConfig) -> Ed25519PrivateKey:
+    """Return the key with which this server signs its pieces."""
+    secret = _random_once(folder_of(config) / _SIGNING_KEY, size_bytes=32)
+    return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(secret))
+
+
+def signer(config: ServerConfig) -> str:
+    """Return the public half of that key, as `--signer` takes it."""
+    return signing_key(config).public_key().public_bytes_raw().hex()
+
+
+def _random_once(path: Path, *, size_bytes: int) -> str:
     if not path.exists():
-        _write(path, secrets.token_hex(4))
+        _write(path, secrets.token_hex(size_bytes))
     return path.read_text(encoding="ascii").strip()
 
 

@@ -10,13 +10,13 @@ import shutil
 from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from bettercompute.pki import durable_files
 from bettercompute.pki.durable_files import LocalFiles
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.server.continuous import catalog
-from bettercompute.server.continuous.catalog import Piece, Series
+from bettercompute.server.continuous.catalog import Head, Piece, Series
 from bettercompute.services.backups.stores import check_address
 from bettercompute.services.store_client import StoreClient
 from bettercompute.vms.backups.backup_store import Store, StoreKind
@@ -109,39 +109,49 @@ def open_target(address: str, *, region: str = "", login: str = "") -> Target:
     return StoreClient(store, authorization)
 
 
-async def write_head(target: Target, series: str, newest: Sequence[Piece]) -> None:
+async def write_head(target: Target, series: str, head: Head) -> None:
     """Record how far a series goes."""
-    content = {"format": catalog.FORMAT, "newest": [piece.name for piece in newest]}
+    content = {
+        "format": catalog.FORMAT,
+        "newest": [piece.name for piece in head.newest],
+        "follows": [piece.name for piece in head.follows],
+        "fingerprint": head.fingerprint,
+    }
     await target.write(catalog.head_name(series), json.dumps(content).encode())
+
+
+async def read_head(target: Target, series: str) -> Head | None:
+    """Return the head of a series. None: it is missing or damaged."""
+    content = await target.read(catalog.head_name(series), bytes_max=_FILE_BYTES_MAX)
+    try:
+        head: dict[str, Any] = {"follows": [], "fingerprint": "", **json.loads(content or b"")}
+        if head["format"] > catalog.FORMAT:
+            raise refuse(Reason.CONFLICT, "a newer release of better-compute wrote this backup: install that release")
+        newest, follows = ([one for name in head[key] if (one := Piece.named(name))] for key in ("newest", "follows"))
+        is_whole = len(newest) in (0, 2) and len(newest + follows) == len(head["newest"] + head["follows"])
+    except (ValueError, TypeError, KeyError):
+        return None
+    return Head(newest=newest, follows=follows, fingerprint=head["fingerprint"]) if is_whole else None
 
 
 async def read_catalog(target: Target, *, server: str = "") -> list[Series]:
     """Return the series of one server or of all, the oldest first."""
-    heads: dict[str, list[Piece] | None] = {}
+    heads: dict[str, Head | None] = {}
     # The heads come first, so that the listing has all that they name, even while a server writes.
     for name in await target.names(catalog.HEADS):
         if (found := catalog.HEAD_NAME.fullmatch(name)) and server in ("", found[1]):
-            heads[f"{found[1]}/{found[2]}"] = _parse_head(await target.read(name, bytes_max=_FILE_BYTES_MAX) or b"")
-    pieces = defaultdict(set, {series: set(head or ()) for series, head in heads.items()})
+            series = f"{found[1]}/{found[2]}"
+            heads[series] = await read_head(target, series)
+    pieces = defaultdict(set, {series: set(head.newest if head else ()) for series, head in heads.items()})
     for name in await target.names(f"{server}/" if server else ""):
         if piece := Piece.named(name):
             pieces[piece.series].add(piece)
-    every = [
-        Series(name=name, pieces=sorted(own, key=lambda piece: (piece.start, piece.number)), head=heads.get(name))
-        for name, own in pieces.items()
-    ]
+    every = []
+    for name, own in pieces.items():
+        head = heads.get(name)
+        ordered = sorted(own | (head or Head()).inherited(pieces), key=lambda piece: (piece.start, piece.number))
+        every.append(Series(name=name, pieces=ordered, head=head.newest if head else None))
     return sorted(every, key=lambda series: series.began_ms)
-
-
-def _parse_head(content: bytes) -> list[Piece] | None:
-    try:
-        head = json.loads(content)
-        if head["format"] > catalog.FORMAT:
-            raise refuse(Reason.CONFLICT, "a newer release of better-compute wrote this backup: install that release")
-        newest = [piece for name in head["newest"] if (piece := Piece.named(name))]
-    except (ValueError, TypeError, KeyError):
-        return None
-    return newest if len(newest) == len(head["newest"]) else None
 
 
 async def fetch(target: Target, pieces: Sequence[Piece]) -> AsyncIterator[tuple[Piece, bytes, str]]:
@@ -163,6 +173,6 @@ async def faults_of(target: Target, every: Sequence[Series], *, reads_all: bool)
         if series.head is None:
             faults.append(f"{catalog.head_name(series.name)} is missing or damaged")
         faults += [gap.sentence for base in series.bases for gap in series.plan(base).gaps()]
-        read = series.pieces if reads_all else series.head or ()
+        read = [one for one in series.pieces if one.series == series.name] if reads_all else series.head or ()
         faults += [f"{piece.name} is {state}" async for piece, _, state in fetch(target, read) if state]
     return list(dict.fromkeys(faults))

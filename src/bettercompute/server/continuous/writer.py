@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gzip
 import io
 import shutil
 import time
@@ -13,15 +12,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-import pyrage
 import structlog
 
 import bettercompute
 from bettercompute.errors import BetterComputeError, Unavailable
 from bettercompute.server import backup, backup_file
 from bettercompute.server.config import ServerConfig
-from bettercompute.server.continuous import catalog, settings
-from bettercompute.server.continuous.catalog import Kind, Piece
+from bettercompute.server.continuous import catalog, packing, settings
+from bettercompute.server.continuous.catalog import Head, Kind, Piece
 from bettercompute.server.continuous.settings import Settings
 from bettercompute.server.continuous.target import (
     RESERVE_BYTES,
@@ -29,6 +27,7 @@ from bettercompute.server.continuous.target import (
     fetch,
     open_target,
     read_catalog,
+    read_head,
     write_head,
 )
 from bettercompute.services.doctor.dates import DAY_MS
@@ -42,7 +41,9 @@ __all__: list[str] = []
 BASE_EVERY_S: Final = 86_400
 # If more of the log waits for the target, the series ends. The next one begins when the target is back.
 SPOOL_BYTES_MAX: Final = 1 << 30
-_CHECK_PAUSE_S_MAX: Final = 4 * 3600
+# A listing finds missing files. Only reading them finds one that was damaged after its upload.
+_LIST_PAUSE_S_MAX: Final = 15 * 60
+_READ_PAUSE_S_MAX: Final = 4 * 3600
 # Reading a part of a base backup counts as much as this many pieces of the log.
 _PART_WEIGHT: Final = 10
 
@@ -62,6 +63,7 @@ class SeriesWriter:
         self._stopping = stopping
         self._target = open_target(chosen.target, region=chosen.region, login=chosen.login)
         self._server = settings.server_name(config)
+        self._signing_key = settings.signing_key(config)
         self._spool = settings.folder_of(config) / "spool"
         self._status = replace(settings.read_status(config) or ArchiveStatus(), enabled_ms=chosen.enabled_ms)
         self._series = ""
@@ -70,21 +72,31 @@ class SeriesWriter:
         self._keys: Mapping[str, bytes] | None = None
         self._keys_number = 0
         self._base: Piece | None = None
+        self._follows: list[Piece] = []
         self._shipping = asyncio.Lock()
+        self.has_dropped_log = False
 
     @property
     def has_base(self) -> bool:
-        """Whether the series has got as far as a base backup."""
-        return self._base is not None
+        """Whether the series has got as far as a base backup of its own."""
+        return self._base is not None and self._base.series == self._series
 
-    async def run(self) -> None:
+    async def run(self, *, may_follow: bool) -> None:
         """Write until `stopping` is set, and then the rest of the log."""
         heads = await self._persist(lambda: self._target.names(catalog.HEADS))
         earlier = [int(one[2]) for one in map(catalog.HEAD_NAME.fullmatch, heads) if one and one[1] == self._server]
         self._series = f"{self._server}/{max(_now_ms(), max(earlier, default=0) + 1)}"
-        await self._persist(lambda: write_head(self._target, self._series, []))
-        async with embedded_log.receiving(self._dsn, self._spool) as receiver, asyncio.TaskGroup() as group:
-            self._position = await receiver.mark()
+        await self._persist(lambda: write_head(self._target, self._series, Head()))
+        last = await self._last_head(earlier) if may_follow else Head()
+        since = last.newest[-1].end if last.newest else 0
+        receiving = embedded_log.receiving(self._dsn, self._spool, since=since, fingerprint=last.fingerprint)
+        async with receiving as receiver, asyncio.TaskGroup() as group:
+            if receiver.is_resumed:
+                base, tail = last.newest
+                self._follows = [base, tail] if base.series == tail.series else [*last.follows, tail]
+                self._base, self._position, self._marked_ms = base, tail.end, tail.at_ms
+            else:
+                self._position = await receiver.mark()
             tasks = [group.create_task(self._guard_disk()), group.create_task(self._keep_restorable(receiver))]
             is_last = False
             while not is_last:
@@ -102,6 +114,14 @@ class SeriesWriter:
             _log.warning("the continuous backup fails", error=self._status.problem)
         with contextlib.suppress(OSError):
             settings.write_status(self._config, self._status)
+
+    async def _last_head(self, earlier_ms: list[int]) -> Head:
+        """Return the newest head with a log. One from before `enable` is left out: it may need another recovery key."""
+        with contextlib.suppress(BetterComputeError, OSError):  # a target that cannot be read still gets a backup
+            for began_ms in sorted((one for one in earlier_ms if one >= self._settings.enabled_ms), reverse=True):
+                if (head := await read_head(self._target, f"{self._server}/{began_ms}")) and head.newest:
+                    return head
+        return Head()
 
     async def _ship(self, receiver: Receiver) -> None:
         """Save all that is committed by now."""
@@ -121,7 +141,8 @@ class SeriesWriter:
                 receiver.discard(before=stop)
             self._marked_ms = now_ms
             if base is not None:
-                await self._persist(lambda: write_head(self._target, self._series, [base, last]))
+                head = Head(newest=[base, last], follows=self._follows, fingerprint=await receiver.fingerprint(end))
+                await self._persist(lambda: write_head(self._target, self._series, head))
                 self.report(saved_ms=now_ms, problem="")
 
     async def _save_keys(self) -> None:
@@ -146,17 +167,20 @@ class SeriesWriter:
         while True:
             await self._save_base(receiver)
             due_s, is_intact, count = time.monotonic() + BASE_EVERY_S, True, 0
+            read_s = time.monotonic()
             while is_intact and time.monotonic() < due_s:
                 # A check costs requests and traffic for each piece, so a larger backup is checked less often.
-                pause_s = min(_CHECK_PAUSE_S_MAX, self._settings.interval_s * (3 + count / 10))
-                await self._await_check(min(time.monotonic() + pause_s, due_s))
+                pause_s = min(_READ_PAUSE_S_MAX, self._settings.interval_s * (3 + count / 10))
+                await self._await_check(min(time.monotonic() + _LIST_PAUSE_S_MAX, read_s + pause_s, due_s))
+                reads = self._status.is_broken or time.monotonic() >= read_s + pause_s
                 try:
-                    is_intact, count = await self._check_and_prune()
+                    is_intact, count = await self._check_and_prune(reads=reads)
                 except (BetterComputeError, OSError) as error:
                     self.report(upkeep_problem=str(error))
                     count = 0 if self._status.problem else 2 * count + 1  # an outage's warning must not outlast it
                 else:
                     self.report(upkeep_problem="")
+                read_s = time.monotonic() if reads else read_s
 
     async def _await_check(self, due_s: float) -> None:
         """Wait until the next check is due, or `db continuous status` has found a fault."""
@@ -178,8 +202,8 @@ class SeriesWriter:
         await self._ship(receiver)
         self.report(is_broken=False)
 
-    async def _check_and_prune(self) -> tuple[bool, int]:
-        """Read back what a restore would read. Return whether it is intact, and its size in pieces of the log."""
+    async def _check_and_prune(self, *, reads: bool) -> tuple[bool, int]:
+        """List, or also read, what a restore needs. Return whether it is intact, and its size in pieces of the log."""
         base = self._base
         own = await read_catalog(self._target, server=self._server)
         series = next((series for series in own if series.name == self._series), None)
@@ -188,13 +212,14 @@ class SeriesWriter:
         else:
             plan = series.plan(base)
             faults = [gap.sentence for gap in plan.gaps()]
-            faults += [f"{one.name} is {state}" async for one, _, state in fetch(self._target, plan.pieces) if state]
+            read = plan.pieces if reads else ()
+            faults += [f"{one.name} is {state}" async for one, _, state in fetch(self._target, read) if state]
         if faults:
             _log.error("the continuous backup is damaged: making a new base backup", faults=faults[:10])
             self.report(fault=faults[0], fault_ms=_now_ms(), is_broken=True)
             return False, 0
         self.report(is_broken=False)
-        if expired := catalog.expired(own, before_ms=_now_ms() - self._settings.keep_days * DAY_MS):
+        if reads and (expired := catalog.expired(own, before_ms=_now_ms() - self._settings.keep_days * DAY_MS)):
             for name in expired:
                 await self._target.delete(name)
             own = await read_catalog(self._target, server=self._server)
@@ -208,13 +233,10 @@ class SeriesWriter:
             waiting_bytes = SEGMENT_BYTES * (len(list(self._spool.iterdir())) - 1)
             is_tight = shutil.disk_usage(self._spool).free < RESERVE_BYTES
             if waiting_bytes > (4 * SEGMENT_BYTES if is_tight else SPOOL_BYTES_MAX):
+                self.has_dropped_log = True
                 raise Unavailable(f"{waiting_bytes >> 20} MiB of the log waited for the target, and were dropped")
 
     async def _put(self, kind: Kind, data: bytes, *, start: int = 0, end: int = 0, number: int, at_ms: int) -> Piece:
-        # Large pieces come when the server is busy, and get the fastest compression.
-        stored = gzip.compress(data, compresslevel=1 if len(data) > 1 << 20 else 6)
-        if key := self._settings.recovery_key:
-            stored = pyrage.encrypt(stored, [pyrage.x25519.Recipient.from_str(key)])
         piece = Piece(
             series=self._series,
             kind=kind,
@@ -222,11 +244,23 @@ class SeriesWriter:
             end=end,
             number=number,
             at_ms=at_ms,
-            digest=catalog.digest_of(stored),
-            is_encrypted=bool(key),
+            digest="",
+            is_encrypted=bool(self._settings.recovery_key),
         )
-        await self._persist(lambda: self._target.write(piece.name, stored))
+        stored = packing.pack(piece, data, key=self._signing_key, recovery_key=self._settings.recovery_key)
+        piece = replace(piece, digest=catalog.digest_of(stored))
+        await self._persist(lambda: self._upload(piece.name, stored))
         return piece
+
+    async def _upload(self, name: str, stored: bytes) -> None:
+        await self._target.write(name, stored)
+        try:
+            found = await self._target.read(name, bytes_max=len(stored) + 1)
+        except (BetterComputeError, OSError) as error:  # an unchecked backup is better than none
+            self.report(upkeep_problem=str(error))
+        else:
+            if found != stored:
+                raise Unavailable(f"the target does not return {name} as it was written")
 
     async def _persist(self, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request to the target until it succeeds."""

@@ -1,0 +1,56 @@
+"""The content of a piece: gzip, then an Ed25519 signature of that and of its name, and age around both.
+
+Anybody can encrypt for the recovery key, so only the signature shows who wrote a piece. Format 1 has none.
+"""
+
+from __future__ import annotations
+
+import gzip
+import zlib
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+import pyrage
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+
+from bettercompute.protocol.statuses import Reason, refuse
+from bettercompute.server.continuous.catalog import Piece
+
+__all__: list[str] = []
+
+_SIGNATURE_BYTES: Final = 64
+
+
+def pack(piece: Piece, data: bytes, *, key: Ed25519PrivateKey, recovery_key: str) -> bytes:
+    """Return the bytes to store."""
+    # Large pieces come when the server is busy, and get the fastest compression.
+    packed = gzip.compress(data, compresslevel=1 if len(data) > 1 << 20 else 6)
+    packed += key.sign(_signed(piece, packed))
+    if recovery_key:
+        packed = pyrage.encrypt(packed, [pyrage.x25519.Recipient.from_str(recovery_key)])
+    return packed
+
+
+def unpack(piece: Piece, stored: bytes, *, identities: Sequence[Any], signer: bytes | None) -> bytes:
+    """Return a piece's data. Without `signer`, its signature is not checked."""
+    if identities and not piece.is_encrypted:  # anybody who can write to the target could have made it
+        raise refuse(Reason.CONFLICT, f"{piece.name} is not encrypted: if you expect that, leave --recovery-key out")
+    try:
+        packed = pyrage.decrypt(stored, list(identities)) if piece.is_encrypted else stored
+        if signer is not None:
+            packed, signature = packed[:-_SIGNATURE_BYTES], packed[-_SIGNATURE_BYTES:]
+            Ed25519PublicKey.from_public_bytes(signer).verify(signature, _signed(piece, packed))
+    except pyrage.DecryptError:
+        problem = "the backup is encrypted for another key" if identities else "the backup is encrypted"
+        fix = "give --recovery-key FILE, with the secret half of the key that `db continuous enable` had"
+        raise refuse(Reason.BAD_REQUEST, f"{problem}: {fix}") from None
+    except InvalidSignature:
+        fix = "give the signer that `db continuous enable` printed last; if you did, the file is forged, so remove it"
+        raise refuse(Reason.CONFLICT, f"{piece.name} is not from this signer, so nothing was restored: {fix}") from None
+    return zlib.decompress(packed, wbits=31)  # unlike `gzip`, it ignores what follows the data
+
+
+def _signed(piece: Piece, compressed: bytes) -> bytes:
+    return f"{replace(piece, digest='').name}\n".encode() + compressed
