@@ -189,7 +189,7 @@ async def prepare(
     context: Context,
     caller: callers.Admin,
 ) -> RotatedShape:
-    """Trust a new key in addition to the current one."""
+    """Trust a new key in addition to the current one. It must be in the API's key folder."""
     rotated = await context.trust.prepare(
         purpose=purpose,
         public_der=bytes.fromhex(request.public_der),

@@ -80,9 +80,12 @@ class RotationService:
     ) -> RotationResult:
         """Trust a new key in addition to the current one.
 
+        The key must be in the key folder, or a stolen admin token would make nodes trust the thief's key.
         `companion_der` is the join encryption key that comes with a new join signing key.
         """
         new = _parse_new_key(purpose, public_der, companion_der, now_ms=self._world.clock.now_ms())
+        if not any(new in keys for keys in self._keys().by_purpose()):
+            raise _not_in_folder(purpose, new.key_sha256)
 
         async def next_keys(_: Transaction, keys: Sequence[TrustedKey]) -> tuple[TrustedKey, ...]:
             return rotation.prepare(keys, new)
@@ -182,11 +185,15 @@ class RotationService:
             Purpose.SERVING_CA: [certificates.spki_sha256(ca) for ca in keys.serving_cas],
         }
         if key_sha256 not in in_folder[purpose]:
-            raise refuse(
-                Reason.CONFLICT,
-                f"the api's key folder does not hold the {purpose} {key_sha256[:16]}: copy the files {purpose}-next.* "
-                "there first",
-            )
+            raise _not_in_folder(purpose, key_sha256)
+
+
+def _not_in_folder(purpose: Purpose, key_sha256: str) -> Refused:
+    files = {Purpose.JOIN_SIGNING: "join-*-next.*", Purpose.NODE_CA: "node-ca-next.*"}.get(
+        purpose, f"{purpose}-next.pem"
+    )
+    problem = f"the api's key folder does not hold the {purpose} {key_sha256[:16]}"
+    return refuse(Reason.CONFLICT, f"{problem}: copy {files} there, and repeat this stage")
 
 
 async def _switch_blockers(

@@ -338,11 +338,24 @@ async def test_a_leaf_is_no_ca_and_what_is_not_held_here_is_not_put_in_use(site:
     keys = await stored_trust.keys(site.database)
     assert not any(rotation.in_stage(keys, purpose, KeyStage.NEXT) for purpose in Purpose)
     foreign = certificates.make_node_ca(serial=bytes(16), now_ms=now_ms).certificate
-    await site.rotating.prepare(purpose=Purpose.NODE_CA, public_der=foreign.public_bytes(Encoding.DER), asked_by="ops")
     with pytest.raises(Refused, match="does not hold the node-ca"):
         await site.rotating.switch(
             purpose=Purpose.NODE_CA, key_sha256=certificates.spki_sha256(foreign), asked_by="ops"
         )
+
+
+@pytest.mark.parametrize("purpose", list(Purpose), ids=str)
+async def test_a_token_alone_makes_no_key_trusted(site: Site, tmp_path: Path, purpose: Purpose) -> None:
+    other = KeyFolder(tmp_path / "other")
+    initialise(other, world=WORLD)
+    new = rotation_files.prepare(other, purpose, world=WORLD)
+    if purpose is Purpose.JOIN_SIGNING:  # only the encryption key is foreign
+        new = dataclasses.replace(new, public_der=rotation_files.prepare(site.folder, purpose, world=WORLD).public_der)
+    with pytest.raises(Refused, match=f"does not hold the {purpose}"):
+        await site.rotating.prepare(
+            purpose=purpose, public_der=new.public_der, companion_der=new.companion_der, asked_by="ops"
+        )
+    assert not rotation.in_stage(await stored_trust.keys(site.database), purpose, KeyStage.NEXT)
 
 
 async def test_a_bundle_over_its_bound_is_not_published(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
