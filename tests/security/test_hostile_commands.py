@@ -281,6 +281,21 @@ def test_a_withheld_command_may_come_late_and_out_of_order_but_only_once_and_in_
     assert site.refused("command") == {"repeated": 1, "expired": 1}
 
 
+@pytest.mark.parametrize(
+    ("kind", "late_ms", "runs"),
+    [("gpu.reset", HOUR_MS, False), ("gpu.reset", HOUR_MS - 1, True), ("inventory.refresh", HOUR_MS, True)],
+)
+def test_the_hosts_clock_stops_a_harmful_command_that_expired_while_bcd_was_down(kind, late_ms, runs):
+    site = Site()
+    frame = site.command_of(site.enqueue(kind, not_after_ms=HOUR_MS))
+    site.now_ms += HOUR_MS + late_ms
+    site.restart_daemon()
+    site.hostile_stream(server_time_ms=START_MS)
+    answers = site.relay(command=frame)
+    assert site.started == ([frame.body] if runs else [])
+    assert any("host's clock" in answer.update.message for answer in answers) != runs
+
+
 def test_a_cancel_is_a_withholding():
     """It stops what runs and keeps away what has not come; it starts nothing, and an honest gateway hears of it."""
     site = Site()

@@ -18,7 +18,7 @@ from bettercompute.errors import Refused
 from bettercompute.pki.quorum import Approval
 from bettercompute.protocol import messages
 from bettercompute.protocol.frames import decode_message
-from bettercompute.protocol.kinds import KINDS, CommandKind, unpack_payload
+from bettercompute.protocol.kinds import KINDS, RAMDISK, CommandKind, unpack_payload
 from bettercompute.protocol.limits import MAX_COMMAND_BODY_BYTES
 from bettercompute.protocol.versions import DOWNGRADE_KIND, RELEASE_KINDS, UPGRADE_KIND
 from bettercompute.session import busy, resume
@@ -60,7 +60,7 @@ class _Delivery:
 # Delivery
 
 
-def on_delivery(state: DaemonSession, frame: messages.Command, *, now_ms: int) -> Outcome:
+def on_delivery(state: DaemonSession, frame: messages.Command, *, now_ms: int, wall_ms: int = 0) -> Outcome:
     """Count a command frame; then answer from the journal, reject the command, or accept and start it."""
     try:
         body = decode_message(messages.CommandBody, frame.body, limit=MAX_COMMAND_BODY_BYTES)
@@ -98,7 +98,7 @@ def on_delivery(state: DaemonSession, frame: messages.Command, *, now_ms: int) -
     if entry is not None and not _has_same_body(entry, delivery):
         message = f"this node holds another command under the id {command_id!r}: ids must not be reused"
         return _reject(state, delivery, messages.COMMAND_REJECT_REASON_INVALID, message, now_ms=now_ms)
-    fault = _find_fault(state, delivery, now_ms=now_ms)
+    fault = _find_fault(state, delivery, now_ms=now_ms, wall_ms=wall_ms)
     if fault is not None:
         if entry is not None:
             return _finish_leftover(state, entry, frame.attempt, fault, now_ms=now_ms)
@@ -259,7 +259,7 @@ def on_journal_refusal(state: DaemonSession, command_id: str, *, now_ms: int) ->
     return state, updates.answer(state, update)
 
 
-def _find_fault(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> CommandRefusal | None:
+def _find_fault(state: DaemonSession, delivery: _Delivery, *, now_ms: int, wall_ms: int) -> CommandRefusal | None:
     """Return the fault of a command's body, kind, lane or deadline; None when it may run here."""
     body, kind = delivery.body, delivery.kind
     if not body.command_id:
@@ -290,6 +290,13 @@ def _find_fault(state: DaemonSession, delivery: _Delivery, *, now_ms: int) -> Co
     if now >= body.not_after_ms:
         message = f"not_after was {body.not_after_ms} ms, but the session time is {now} ms"
         return CommandRefusal(messages.COMMAND_REJECT_REASON_EXPIRED, message)
+    # A gateway can hide the time for which bcd was down, so the host's clock must agree before anything is harmed.
+    # Nobody has set a ramdisk's clock, and it has not been down.
+    needs_host_clock = (kind.destructive or kind.disturbs) and state.facts.role != RAMDISK
+    if needs_host_clock and wall_ms >= body.not_after_ms + clock.AGREEMENT_MS:
+        message = "by this host's clock it expired over an hour ago: set that clock, or give a longer --not-after"
+        # Not EXPIRED, which a rollout would repeat without showing the cause.
+        return CommandRefusal(messages.COMMAND_REJECT_REASON_INVALID, message)
     try:
         unpack_payload(kind, body)
     except Refused as error:

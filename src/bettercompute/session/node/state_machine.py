@@ -267,7 +267,7 @@ def _on_frame(state: DaemonSession, event: inputs.ServerFrameReceived, *, now_ms
         return state, ()
     match case:
         case "command":
-            return commands.on_delivery(state, frame.command, now_ms=now_ms)
+            return commands.on_delivery(state, frame.command, now_ms=now_ms, wall_ms=event.wall_ms)
         case "cancel":
             return commands.on_cancel(state, frame.cancel, now_ms=now_ms)
         case "ack":
