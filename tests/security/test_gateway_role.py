@@ -9,9 +9,11 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
+from bettercompute import telemetry
 from bettercompute.errors import Refused
 from bettercompute.store import migrations, roles, statements
 from bettercompute.store.database import DedicatedConnection
@@ -226,6 +228,19 @@ async def test_a_gateway_cannot_replace_a_result_during_or_after_its_verificatio
     finally:
         await owner.script("DELETE FROM commands WHERE id = 'c'; DELETE FROM nodes WHERE node_id = 'n'")
         await owner.close()
+
+
+async def test_a_gateway_publishes_only_the_events_that_its_code_names(restricted):
+    source = Path(telemetry.__file__).parent
+    code = "".join(path.read_text() for one in ("gateway", "session/gateway") for path in (source / one).rglob("*.py"))
+    own = {getattr(telemetry, name) for name in re.findall(r"telemetry\.(EVENT_\w+)", code)}
+    insert = "INSERT INTO outbox (id, type, payload) VALUES ($1, $1, '{}')"
+    for name in ("instance.changed", "customer.changed", "ledger.credited", "node.fenced", "of.a.later.release"):
+        with pytest.raises(StatementFailed, match="not a gateway's"):
+            await restricted.query(insert, name)
+    assert telemetry.EVENT_NODE_CONNECTED in own
+    for name in own:
+        await restricted.query(insert, name)
 
 
 async def test_tables_of_a_later_release_are_closed(dsn: str, granted: str, restricted: DedicatedConnection):
