@@ -25,7 +25,7 @@ PUBLISHED = {
     "daemon.downgrade": ("bulk", True, True, False, True, "node site storage"),
     "instance.snapshot": ("bulk", True, False, True, False, "node"),
     "instance.password": ("control", False, False, False, False, "node"),
-    "instance.probe": ("control", True, False, False, False, "node"),
+    "instance.probe": ("control", True, False, True, False, "node"),
     "instance.verify": ("bulk", True, False, True, False, "node"),
     "capacity.check": ("control", True, False, True, False, "node"),
     "spec.allow": ("control", True, False, False, True, "node site storage"),
