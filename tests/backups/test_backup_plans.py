@@ -96,6 +96,7 @@ async def test_a_year_with_summer_time_outages_and_a_restored_database_keeps_wha
         if number == restored_on:
             await put_back()
             await site.scan()
+            await site.database.query("DELETE FROM restore_doubts")  # as if an admin had confirmed them
             for gone in [one for one in await site.listed() if one.damage]:
                 await image_services.remove(site.context, gone.image, removed_by="test")
             await site.work()
@@ -110,6 +111,17 @@ async def test_a_year_with_summer_time_outages_and_a_restored_database_keeps_wha
     assert not any(one.damage for one in listed)
     assert site.now_ms - (await member(site)).verified_at_ms <= 10 * 24 * HOUR_MS
     assert sum(one.manifest.incremental for one in listed) > len(listed) / 2
+
+
+async def test_a_plan_removes_no_backup_until_the_changes_that_a_restore_has_lost_are_confirmed(site):
+    await site.follow(Plan(name="nightly", store=STORE.name, keep_daily=1, verify_every_ms=0))
+    await nights(site, 1)
+    await (await site.copy_database())()
+    await nights(site, 1)
+    assert len(await site.names()) == 2
+    await site.database.query("DELETE FROM restore_doubts")
+    await nights(site, 1)
+    assert len(await site.names()) == 1
 
 
 async def test_an_outage_is_announced_once_removes_nothing_and_is_caught_up_with_one_backup(site):

@@ -440,6 +440,8 @@ async def test_deleting_what_a_restored_database_has_of_a_vm_that_has_failed_ove
     await storage.kill("h1")
     moved = await leaves(storage, web)
     await put_back(finish=True)
+    assert "h1 has not reported" in await storage.refused("DELETE", "instances/web")
+    await storage.database.query("UPDATE capacity SET unreported_after_ms = NULL")  # as if nobody had marked it
     await storage.ask("DELETE", f"instances/{web['instance_id']}")
     await scan(storage)
     await storage.bring_back("h1")

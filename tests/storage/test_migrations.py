@@ -4,6 +4,7 @@ import pytest
 
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.protocol import messages
+from bettercompute.services.migration import moves
 from bettercompute.services.secrets import pool_keys
 from bettercompute.services.secrets.errors import NoSecret
 from bettercompute.services.secrets.sealing import SecretKeyFile
@@ -362,6 +363,37 @@ async def test_a_restored_database_makes_no_second_instance_on_the_disk(storage,
     await until(knows_only_the_new_allocation)
     assert storage.write(there, b"two\n") == "acknowledged"
     assert not await storage.database.query("SELECT FROM pool_disks WHERE deleted")
+
+
+@pytest.mark.long
+async def test_a_restored_database_keeps_a_vm_whose_new_host_never_heard_of_its_migration(storage, web, monkeypatch):
+    switch = moves.Move.switch
+
+    async def unheard(*arguments, **options):
+        await storage.site.nodes["h2"].stop()
+        await switch(*arguments, **options)
+
+    async def has_its_spec():
+        return await storage.database.query(
+            "SELECT FROM nodes n JOIN capacity c ON c.node_id = 'h1'"
+            " WHERE n.node_id = 'h1' AND NOT marked AND applied_generation = spec_generation"
+        )
+
+    async def is_scanned():
+        return (await storage.ask("POST", "pools/fast/scan"))["scanned"]
+
+    restore = await storage.copy_database()
+    monkeypatch.setattr(moves.Move, "switch", unheard)
+    await storage.move(web, live=False)
+    await storage.in_phase(web, "starting")
+    await until(has_its_spec)
+    await restore(finish=True)
+    await until(is_scanned)
+    await storage.bring_back("h2")
+    await storage.becomes(web, "stopped")
+    await is_held_by(storage, "h1")
+    await storage.do(web, "start", "running")
+    assert storage.content(web).endswith(b"one\n" + BOOT)
 
 
 @pytest.mark.long

@@ -43,6 +43,7 @@ from bettercompute.vms.network.firewalls import copy_in
 __all__ = ["LISTED_MAX", "Choice", "Decision", "check_addresses", "check_gpus", "confirm", "decisions", "resume"]
 
 LISTED_MAX: Final = 1_000
+ROLLBACK: Final = "rollback"
 _HOSTS_NAMED_MAX: Final = 5
 _SEE_LIST: Final = "`better-compute recovery list` shows what is left to decide"
 _CANCEL: Final = {
@@ -66,6 +67,7 @@ _DOUBTS: Final = {
     "can sell GPUs until then.",
     Topic.LEDGER: "The ledger lacks what was created and deleted in that time, all but the last change of each "
     "instance, new private networks, new floating addresses without an instance, credits, and changes of prices. "
+    "The outage of an instance that was lost and not recovered, or migrated afterwards, is billed. "
     "Traffic of that time counts when its host reports it, and may be missing for an adopted instance. Repeat changes "
     "of prices with `better-compute prices set --since TIME`. Compare the ledger with your shop's records, and book "
     "each difference with `better-compute ledger credit`.",
@@ -103,6 +105,8 @@ async def decisions(queries: Queries, *, at_most: int = LISTED_MAX) -> list[Deci
     held, tail = await lost_tail.holds(queries), await lost_tail.span(queries)
     unscanned = [pool.name for pool in await pools.every(queries) if pool.unscanned]
     found = [_about_pool(name, is_automatic=name in held.pools) for name in unscanned]
+    if ahead := await recovery.hosts_ahead(queries, at_most=_HOSTS_NAMED_MAX + 1):
+        found.insert(0, _about_rollback(ahead))
     found += await _about_hosts(queries) if topics or tail else []
     if awaited := await lost_tail.awaited_hosts(queries, held, at_most=_HOSTS_NAMED_MAX + 1):
         found.append(_about_awaited(awaited))
@@ -159,6 +163,7 @@ async def confirm(context: ServiceContext, transaction: Transaction, topic: Topi
         was_in_doubt = await recovery.confirm(transaction, topic)
     if topic is Topic.CHANGES:
         was_in_doubt |= await lost_tail.confirm(transaction)
+        was_in_doubt |= await recovery.clear_ahead(transaction)
     if was_in_doubt:
         await context.record(transaction, actor=asked_by, action="recovery.confirm", target=f"recovery/{topic}")
     return was_in_doubt
@@ -247,6 +252,19 @@ def _about_tail(tail: LostTime) -> Decision:
     return Decision(
         kind="topic", id=Topic.CHANGES, text=text, choices=_choices({"when done": "recovery confirm changes"})
     )
+
+
+def _about_rollback(hosts: list[str]) -> Decision:
+    """Root on one host could forge the evidence, so it sets no hold by itself."""
+    text = (
+        f"The database lacked changes of instances on {_named(hosts)}, and knows of no restore since. If it was rolled "
+        "back, nothing is held: addresses may be sold twice, and open work is repeated."
+    )
+    commands = {
+        "it was rolled back: stop the control plane, and run": "db mark-restored",
+        "it was not: find out who controls these hosts": "recovery confirm changes",
+    }
+    return Decision(kind="topic", id=ROLLBACK, text=text, choices=_choices(commands))
 
 
 def _about_awaited(hosts: list[str]) -> Decision:

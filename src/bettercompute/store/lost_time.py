@@ -67,6 +67,11 @@ async def backdate_change(transaction: Transaction, resource_ids: Collection[str
     return {row["resource_id"] for row in rows}
 
 
+async def cut_out(transaction: Transaction, resource_id: str, *, since_ms: int, until_ms: int) -> None:
+    """Take a time off an instance's bill, because it was free before the restore."""
+    await transaction.execute("lost_time.cut_out", resource_id=resource_id, since_ms=since_ms, until_ms=until_ms)
+
+
 async def backdate_backup(transaction: Transaction, image: str) -> None:
     """Bill a backup that a restore has forgotten from its creation."""
     await transaction.execute("lost_time.backdate_backup", image=image)

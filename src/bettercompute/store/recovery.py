@@ -9,6 +9,7 @@ from typing import Final
 
 from bettercompute.delivery.interruptions import RESTORED, RESTORED_SENTENCE
 from bettercompute.protocol.kinds import BMC_STATUS_KIND, OUTPUT_KIND, PREPARE_KIND
+from bettercompute.protocol.messages import HostRoom
 from bettercompute.store import channels, machines, stores, volumes, webhooks
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.notifications import notify_after_commit
@@ -65,6 +66,7 @@ async def mark(queries: Queries) -> None:
     """Make all open work wait, and record what is in doubt. No process may be serving from the database."""
     await queries.execute("lost_tail.clear")
     await hold_for_hosts(queries, automatic=False)
+    await clear_ahead(queries)
     await hold_for_person(queries, [Topic.BOOKINGS, Topic.LEDGER])
     # The copy may be a drill's, or have a webhook that was removed since. Neither may post unasked.
     await webhooks.pause_all(queries, paused_reason=WEBHOOKS_PAUSED)
@@ -118,6 +120,33 @@ async def unaccounted_hosts(queries: Queries, *, at_most: int, topic: Topic = To
 async def has_unreported_host(queries: Queries) -> bool:
     """Return whether a host has neither reported all its instances since the restore, nor been declared lost."""
     return await queries.fetch_one("recovery.unreported_host") is not None
+
+
+async def silent_host(queries: Queries, *, besides: Sequence[str] = ()) -> str:
+    """Return a host of VMs that has sent no report at all since the restore, and is not lost. Empty: there is none."""
+    rows = [row for row in await queries.fetch("recovery.silent_hosts") if row["node_id"] not in besides]
+    return next((row["node_id"] for row in rows if HostRoom.FromString(row["room"]).runtimes), "")
+
+
+async def arrival_key(queries: Queries) -> bytes:
+    """Return the key of `vms.arrivals`."""
+    [row] = await queries.fetch("recovery.arrival_key")
+    return bytes(row["secret"])
+
+
+async def note_ahead(transaction: Transaction, node_id: str, *, changed_at_ms: int) -> None:
+    """Record that a locked host has reported a change which the rows lacked, unless a known restore explains that."""
+    await transaction.execute("recovery.note_ahead", node_id=node_id, changed_at_ms=changed_at_ms)
+
+
+async def hosts_ahead(queries: Queries, *, at_most: int) -> list[str]:
+    """Return the hosts whose reports suggest a restore that nobody has marked."""
+    return [row["node_id"] for row in await queries.fetch("recovery.hosts_ahead", at_most=at_most)]
+
+
+async def clear_ahead(queries: Queries) -> bool:
+    """Forget which hosts were ahead. False: none was."""
+    return bool(await queries.fetch("recovery.clear_ahead"))
 
 
 async def waiting_work(

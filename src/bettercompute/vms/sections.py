@@ -16,7 +16,7 @@ from bettercompute.protocol import messages
 from bettercompute.protocol.limits import KIB, MAX_COMMAND_BODY_BYTES, MAX_SPEC_BODY_BYTES
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.text.quoting import printable, shown
-from bettercompute.vms import attachments, entries, imports
+from bettercompute.vms import arrivals, attachments, entries, imports
 from bettercompute.vms.backups import snapshots
 from bettercompute.vms.guest import hardware
 from bettercompute.vms.handover import suffixed
@@ -100,11 +100,13 @@ def read_report(
     now_ms: int,
     secret_prefix: str,
     is_restored: bool = False,
+    arrival_key: bytes = b"",
 ) -> Reading:
     """Compare a host's statuses with the rows, which `held` has by instance id.
 
     `secret_prefix` is how the references of an instance begin, with `{}` for its id. Only a database that
-    `is_restored` takes a host's word for a transfer to another owner, or for a change of address.
+    `is_restored` takes a host's word for a transfer to another owner, or for a change of address. `arrival_key` is
+    needed if a row awaits its host.
     """
     statuses = list({status.allocation_id: status for status in statuses}.values())
     own = {row.entry.allocation_id: row for row in held.values() if row.node_id == node_id and not row.awaits_host}
@@ -128,6 +130,7 @@ def read_report(
             entry = _winner(status, row, now_ms=now_ms, secret_prefix=own_secrets, is_restored=is_restored)
             if entry is not None and entry is not live.get(key):
                 _check_arrival(entry, known.get(entry.instance_id), is_restored=is_restored)
+                _check_proof(status.spec, held.get(entry.instance_id), arrival_key, node_id=node_id)
                 before = live[key].ByteSize() if key in live else -_STATUS_BYTES
                 if used + entry.ByteSize() - before > HOST_BYTES_MAX + _SLACK_BYTES:
                     raise _refuse("the host has more instances than its spec can hold")
@@ -173,6 +176,15 @@ def _check_arrival(entry: messages.InstanceSpec, row: Held | None, *, is_restore
         _check_identity(entry, row.entry, has_passed=True, is_restored=is_restored)
         if entry.name != row.entry.name and entry.state != messages.INSTANCE_STATE_DELETED:
             raise _refuse("its spec has another name")
+
+
+def _check_proof(theirs: messages.InstanceSpec, row: Held | None, key: bytes, *, node_id: str) -> None:
+    """Refuse the claim to an instance without a host, unless the control plane gave it to this one."""
+    if row is None or not row.awaits_host or row.node_id == node_id:
+        return
+    if not (key and arrivals.is_proven(theirs, key, node_id=node_id, after=row.entry)):
+        fix = f"if it was, run `better-compute instances repair {row.entry.instance_id} --node {node_id}`"
+        raise _refuse(f"nothing proves that {row.entry.name} was migrated or recovered to this host; {fix}")
 
 
 def _winner(

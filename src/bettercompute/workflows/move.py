@@ -116,6 +116,8 @@ class Facts:
     has_keys: bool = False
     """The new host's keys to those disks exist."""
     preparing_ms: int = 0
+    silent_host: str = ""
+    """A host that has not reported since a restore. The instance may have migrated on to it, unknown to these two."""
 
     @property
     def is_target_off(self) -> bool:
@@ -167,6 +169,11 @@ class AskIfOff:
 
 
 @dataclass(frozen=True, slots=True)
+class AwaitHost:
+    """Call a person: going on or turning back could boot a stale disk, until `Facts.silent_host` has reported."""
+
+
+@dataclass(frozen=True, slots=True)
 class Resume:
     """Start the guest where it was, and end the move. `keep`: the new host's disks become an instance of their own."""
 
@@ -182,7 +189,9 @@ class Abandon:
     keep: bool
 
 
-Step: TypeAlias = Proceed | CopyDisks | Switch | Clean | Finish | TurnBack | AskIfOff | Resume | Abandon | None
+Step: TypeAlias = (
+    Proceed | CopyDisks | Switch | Clean | Finish | TurnBack | AskIfOff | AwaitHost | Resume | Abandon | None
+)
 """None: wait."""
 
 
@@ -208,6 +217,8 @@ def next_step(facts: Facts) -> Step:
     if facts.target.is_outdated and not facts.is_target_off and phase is not Phase.RETURNING:
         is_silent = facts.target.is_lost or facts.target.away_ms > 0
         return AskIfOff() if is_silent and isinstance(step, TurnBack | Abandon) else None
+    if facts.silent_host:
+        return AwaitHost()
     return None if facts.source.is_outdated and not isinstance(step, Clean) else step
 
 

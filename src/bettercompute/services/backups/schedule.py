@@ -19,7 +19,16 @@ from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services.backups import backups, chains, last_verified, plans, restorable, verification
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import workflows
-from bettercompute.store import backup_plans, controller_runs, customers, images, instance_workflows, instances, outbox
+from bettercompute.store import (
+    backup_plans,
+    controller_runs,
+    customers,
+    images,
+    instance_workflows,
+    instances,
+    outbox,
+    recovery,
+)
 from bettercompute.store import backups as streamed
 from bettercompute.store.database import Transaction
 from bettercompute.store.instance_workflows import Workflow
@@ -151,6 +160,8 @@ async def _keep_and_verify(
     ]
     instance = await instances.get(transaction, workflow.instance_id)
     surplus = [] if instance is None or await _is_paused(transaction, instance) else rules.surplus(plan, made)
+    if surplus and recovery.Topic.CHANGES in await recovery.doubts(transaction):
+        surplus = []  # since the database's backup, one may have become a template, or the plan may keep more
     verify = image if plan.verify_every_ms else None
     spared = await last_verified.spare(transaction, workflow.instance_id, surplus, verify=verify)
     surplus = [name for name in surplus if name not in spared]

@@ -137,6 +137,9 @@ async def check_recovery(context: DoctorContext) -> Finding:
     """Whether somebody has decided about everything that a restore has left open."""
     if not (first := await recovery.decisions(context.database, at_most=1)):
         return ok("nothing waits after a restore")
+    if (first[0].kind, first[0].id) == ("topic", recovery.ROLLBACK):
+        problem = "hosts know changes that the database lacks, as after the rollback of a snapshot"
+        return failed(problem, cure="see `better-compute recovery list` now")
     if first[0].kind == "pool":
         problem = f"the database was restored, and the pool {first[0].id} has no failover and no new disks"
         return warning(problem, cure=f"run `{first[0].choices[0].command}`, and see `better-compute recovery list`")

@@ -9,7 +9,7 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.images import image_urls
-from bettercompute.services.instances import editing
+from bettercompute.services.instances import editing, unreported
 from bettercompute.store import instances
 from bettercompute.store.database import Transaction
 from bettercompute.store.instances import Instance
@@ -28,6 +28,7 @@ async def retry_failed(context: ServiceContext, sha256: bytes, *, asked_by: str)
 
 async def _renew(asker: editing.Asker, instance: Instance, transaction: Transaction) -> None:
     async def edit(transaction: Transaction, entry: messages.InstanceSpec, held: Instance) -> None:
+        await unreported.check(transaction, held)
         await image_urls.renew(transaction, entry, held)
 
     await editing.change(asker, transaction, instance, edit, verb="image-url")

@@ -16,7 +16,7 @@ from bettercompute.protocol.messages import INSTANCE_STATE_DELETED, INSTANCE_STA
 from bettercompute.protocol.statuses import ASK_PROVIDER, Code, Reason, conflict, refuse
 from bettercompute.services import owners
 from bettercompute.services.backups import backup_rights, planned_backups
-from bettercompute.services.instances import rights, shop_orders, workflows
+from bettercompute.services.instances import rights, shop_orders, unreported, workflows
 from bettercompute.services.instances.rights import Actor, Asker
 from bettercompute.services.network import block_announcers, firewall_sources
 from bettercompute.services.storage import disks
@@ -70,6 +70,22 @@ async def suspension(transaction: Transaction, change: Change) -> None:
     """Refuse any request for a suspended instance, or for its left-over."""
     rights.check_not_suspended(change.before)
     await backup_rights.check_left_over(transaction, change.before)
+
+
+async def unreported_host(transaction: Transaction, change: Change) -> None:
+    """Refuse any request until a restored database has learnt what became of the instance."""
+    if change.held is not None:
+        await unreported.check(transaction, change.held)
+
+
+async def stale_copy(transaction: Transaction, change: Change) -> None:
+    """Refuse to boot or delete what a forgotten migration may have left behind, while the instance runs elsewhere."""
+    before, after = change.before, change.after
+    boots = after.state == INSTANCE_STATE_RUNNING and (after.state, after.boots) != (before.state, before.boots)
+    # The provider deletes stale local disks in order to adopt the other host's.
+    may_delete = change.asker.actor is Actor.PROVIDER and not pool_disks.is_pooled(before)
+    if change.held and (boots or (after.state == INSTANCE_STATE_DELETED != before.state and not may_delete)):
+        await unreported.check_not_elsewhere(transaction, change.held)
 
 
 async def suspended_backup(transaction: Transaction, change: Change) -> None:
@@ -196,6 +212,8 @@ Guard = Callable[[Transaction, Change], Awaitable[None]]
 # Each guard, and whom it binds. The order decides which of several refusals is reported.
 GUARDS: Final[Mapping[Guard, Actor]] = {
     suspension: Actor.CUSTOMER,
+    unreported_host: Actor.CUSTOMER | Actor.SHOP | Actor.PROVIDER,
+    stale_copy: Actor.CUSTOMER | Actor.SHOP | Actor.PROVIDER,
     suspended_backup: Actor.CUSTOMER,
     unfinished_import: Actor.ANYBODY,
     unfinished_cluster: Actor.CUSTOMER,

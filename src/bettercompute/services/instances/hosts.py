@@ -88,8 +88,9 @@ async def reconcile(context: ServiceContext, transaction: Transaction, node_id: 
     if booked.granted is not None and taken.complete:
         live = await booked_instances.follow(context, transaction, node_id, live, booked.granted, now_ms=host.now_ms)
     memberships = await pools.hosts(transaction, node_id=node_id)
-    if any(one.fence for one in memberships):
-        withheld = await left_behind.still_needed(transaction, node_id)
+    is_fenced = any(one.fence for one in memberships)
+    if is_fenced or any(entry.left_over and pool_disks.is_pooled(entry) for entry in live):
+        withheld = await left_behind.still_needed(transaction, node_id, is_fenced=is_fenced)
         live = [entry for entry in live if entry.instance_id not in withheld]
     section = sections.compose(await _fill_in_disks(context, transaction, node_id, live))
     report = host.statement if lost is None else None
@@ -171,7 +172,9 @@ async def _take_report(
 
     needs_restore = any(status.spec.transferred_at_ms or status.spec.addresses_changed_at_ms for status in statuses)
     is_restored = needs_restore and recovery.Topic.CHANGES in await recovery.doubts(transaction)
-    reading = _read(body, before, now_ms=host.now_ms, is_restored=is_restored)
+    reading = await _read(transaction, body, before, now_ms=host.now_ms, is_restored=is_restored)
+    if forgotten_at_ms := [item.entry.changed_at_ms for item in reading.learned if _was_forgotten(item, before)]:
+        await recovery.note_ahead(transaction, node_id, changed_at_ms=min(forgotten_at_ms))
     refused += reading.refused
     for item in reading.learned:
         if old := before.get(item.entry.instance_id):
@@ -181,7 +184,7 @@ async def _take_report(
     for item in reading.learned:
         if (item.adopted or item.shrunk) and not await room.adopt(transaction, node_id, item.entry):
             raise Bug(f"allocation {item.entry.allocation_id} is another node's, although no instance has it")
-    before = await departures.follow(context, transaction, reading, before)
+    before = await departures.follow(context, transaction, reading, before, node_id=node_id)
     live = [item.entry for item in reading.learned if not _has_ended(item)]
     # A migration's copy shares the attachments of its instance, so it must not claim them.
     parts = {key for key, one in before.items() if one.part_of is not None}
@@ -221,15 +224,29 @@ async def _fill_in_disks(
     return [newer.get(entry.instance_id, entry) for entry in live]
 
 
-def _read(body: messages.AttestedReportBody, before: dict[str, Instance], *, now_ms: int, is_restored: bool) -> Reading:
+async def _read(
+    queries: Queries, body: messages.AttestedReportBody, before: dict[str, Instance], *, now_ms: int, is_restored: bool
+) -> Reading:
     held = {
         key: Held(entry=one.entry, node_id=one.node_id, ended=one.state is State.DELETED, awaits_host=one.awaits_host)
         for key, one in before.items()
     }
     secret_prefix = STORED_SCHEME + instance_prefix("{}")
+    arrival_key = await recovery.arrival_key(queries) if any(row.awaits_host for row in held.values()) else b""
     return sections.read_report(
-        body.instances, held, node_id=body.node_id, now_ms=now_ms, secret_prefix=secret_prefix, is_restored=is_restored
+        body.instances,
+        held,
+        node_id=body.node_id,
+        now_ms=now_ms,
+        secret_prefix=secret_prefix,
+        is_restored=is_restored,
+        arrival_key=arrival_key,
     )
+
+
+def _was_forgotten(item: Learned, before: dict[str, Instance]) -> bool:
+    old = before.get(item.entry.instance_id)
+    return item.adopted and (old is None or old.entry.changed_at_ms < item.entry.changed_at_ms)
 
 
 def _is_first_since_restore(host: Host) -> bool:

@@ -6,7 +6,7 @@ from typing import Final
 
 from bettercompute.services import owners
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import editing, guards, lifecycle
+from bettercompute.services.instances import editing, guards, lifecycle, unreported
 from bettercompute.store import capacity, customers, instances
 from bettercompute.store.customers import CustomerState
 from bettercompute.store.database import Transaction
@@ -25,6 +25,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, *, name: 
     suspended = customer.state is CustomerState.SUSPENDED
     due = await customers.out_of_step(transaction, name, suspended=suspended, page_size=_INSTANCES_MAX)
     found = await instances.get_many(transaction, [key for key, is_moving in due.items() if suspended or not is_moving])
+    found = [one for one in found if not await unreported.awaited_host(transaction, one)]
     await capacity.lock(transaction, node_ids=sorted({one.node_id for one in found}))
     asker = editing.system(context, customer.state_by, why=customer.why, overrules=[guards.spec_size])
     for instance in found:

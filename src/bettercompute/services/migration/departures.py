@@ -15,10 +15,10 @@ from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import metering
 from bettercompute.services.instances.attachment_records import RECORDS
-from bettercompute.store import instances, intervals, networks
+from bettercompute.store import instances, intervals, lost_time, networks, recovery
 from bettercompute.store.database import Transaction
 from bettercompute.store.instances import OUT_OF_STEP, Instance
-from bettercompute.vms import handover
+from bettercompute.vms import arrivals, handover
 from bettercompute.vms.network import floating
 from bettercompute.vms.sections import Learned, Reading
 from bettercompute.vms.states import HOST_UNKNOWN
@@ -29,7 +29,7 @@ _MESSAGE: Final = "the database was restored: it has left this host, and no othe
 
 
 async def follow(
-    context: ServiceContext, transaction: Transaction, reading: Reading, before: Mapping[str, Instance]
+    context: ServiceContext, transaction: Transaction, reading: Reading, before: Mapping[str, Instance], *, node_id: str
 ) -> dict[str, Instance]:
     """Prepare the rows of instances that have left a reporting host or reached it. Return `before` as it is then."""
     found = dict(before)
@@ -45,7 +45,8 @@ async def follow(
     waiting = {key for key, one in found.items() if one.awaits_host}
     arrived = [item.entry for item in reading.learned if item.entry.instance_id in waiting]
     for entry in arrived:
-        await _arrive(transaction, found[entry.instance_id], entry)
+        await arrive(transaction, found[entry.instance_id], entry)
+        await waive_outage(transaction, found[entry.instance_id], entry, node_id=node_id)
     if departed or arrived:  # other hosts' claims to these instances, or to their former addresses, were refused
         await instances.mark_out_of_step(transaction, condition=OUT_OF_STEP)
     return found
@@ -63,12 +64,22 @@ async def _detach(context: ServiceContext, transaction: Transaction, instance: I
     await instances.put(transaction, [item], created_by=instance.created_by)
 
 
-async def _arrive(transaction: Transaction, instance: Instance, entry: messages.InstanceSpec) -> None:
+async def arrive(transaction: Transaction, instance: Instance, entry: messages.InstanceSpec) -> None:
+    """Prepare the rows of an instance that awaits its host for the spec with which a host has it."""
     await instances.set_given_up(transaction, [instance.entry.allocation_id], given_up=False)
     await room.set_state(transaction, entry.allocation_id, "active")
     await intervals.withdraw_doubt(transaction, instance.instance_id)
     if entry.networks != instance.entry.networks:  # a recovery leaves the old addresses to NAME-old
         await networks.release_others(transaction, instance_id=entry.instance_id, kept=floating.first_leases(entry))
+
+
+async def waive_outage(
+    transaction: Transaction, instance: Instance, entry: messages.InstanceSpec, *, node_id: str
+) -> None:
+    """Make the time free again for which an instance was lost before the forgotten recovery that a host reports."""
+    arrival, key = entry.arrival, await recovery.arrival_key(transaction)
+    if arrival.lost_at_ms and arrivals.is_proven(entry, key, node_id=node_id, after=instance.entry):
+        await lost_time.cut_out(transaction, entry.instance_id, since_ms=arrival.lost_at_ms, until_ms=arrival.at_ms)
 
 
 async def remove(transaction: Transaction, instance_id: str) -> None:

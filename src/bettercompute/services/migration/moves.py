@@ -15,11 +15,11 @@ from bettercompute.services.backups import chains, copies
 from bettercompute.services.capacity import room
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.images import image_urls
-from bettercompute.services.instances import editing, guards, workflows
+from bettercompute.services.instances import editing, guards, unreported, workflows
 from bettercompute.services.migration import pool_moves, relocation
 from bettercompute.services.migration.relocation import Destination
 from bettercompute.services.network import contests
-from bettercompute.store import capacity, controller_runs, instance_workflows, instances
+from bettercompute.store import capacity, controller_runs, instance_workflows, instances, recovery
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instance_workflows import Workflow
 from bettercompute.store.instances import Instance
@@ -42,6 +42,7 @@ TYPE: Final = "move"
 UNDECIDED: Final = "move-undecided"
 """The reason of a move that waits for a person to say that one of its hosts is off."""
 
+_HOST_UNREPORTED: Final = "host-unreported"
 _RUNNING: Final = messages.INSTANCE_STATE_RUNNING
 _STOPPED: Final = messages.INSTANCE_STATE_STOPPED
 _BEFORE_ARRIVAL: Final = (Phase.PREPARING, Phase.STOPPING, Phase.COPYING)
@@ -155,6 +156,7 @@ async def check_movable(
     if instance.host_away_since_ms is not None:
         problem = f"the disks of {name} are on {instance.node_id}, which is offline"
         raise conflict(Code.HOST_OFFLINE, problem, f"wait for it, or see {repair}")
+    await unreported.check(queries, instance)
     if instance.entry.made and changes.could_not_rebuild(instance.entry, instance.state, reason=instance.reason):
         problem = f"the last rebuild of {name} has failed ({instance.reason}), and would fail its migration too"
         raise conflict(Code.WRONG_STATE, problem, f"first run `better-compute instances rebuild {name} --cancel`")
@@ -221,6 +223,8 @@ def _check_reported(facts: Facts, name: str, *, host_is_off: bool) -> None:
             can_vouch = side is target and not facts.shares_disks
             fix = "add --host-is-off" if can_vouch else f"run `better-compute capacity lost {side.node_id}`"
             raise conflict(Code.DATABASE_RESTORED, problem, f"wait until it has, or, if the machine is off, {fix}")
+    if facts.silent_host:
+        raise unreported.refusal(name, node_id=facts.silent_host)
 
 
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
@@ -236,7 +240,12 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     )
     under_way = await Move.read(context, transaction, workflow)
     facts = await under_way.facts(transaction, verdict)
+    if workflow.reason == _HOST_UNREPORTED and not facts.silent_host:
+        await instance_workflows.update(transaction, replace(workflow, reason="", message=""))
+        return True
     match move.next_step(facts):
+        case move.AwaitHost():
+            await under_way.await_host(transaction, facts.silent_host)
         case move.Proceed():
             await under_way.stop(transaction)
         case move.CopyDisks(may_deliver):
@@ -307,7 +316,11 @@ class Move:
         )
         allocation_id = data.target_allocation_id if has_moved else data.source_allocation_id
         may_claim = phase in move.BEFORE_SWITCH and not data.live
+        may_have_left = may_claim and await instance_workflows.predates_restore(transaction, workflow)
+        # Read before the claims, so that a report that comes in between is not missed.
+        silent_host = await recovery.silent_host(transaction, besides=workflow.node_ids) if may_have_left else ""
         return Facts(
+            silent_host=silent_host,
             phase=phase,
             source=await self._side(transaction, source, is_target=False),
             target=await self._side(transaction, target, is_target=True),
@@ -316,7 +329,7 @@ class Move:
                 instance is None
                 or is_room_taken
                 or (phase is Phase.ARRIVING and target is None)  # the new host knows what became of its copy
-                or (may_claim and await self._is_on_third_host(transaction))
+                or (may_have_left and await self._is_on_third_host(transaction))
                 or instance.entry.allocation_id != allocation_id
                 or (not (data.live or has_moved or phase is Phase.PREPARING) and self._was_changed(instance.entry))
             ),
@@ -339,8 +352,6 @@ class Move:
 
     async def _is_on_third_host(self, queries: Queries) -> bool:
         """After a second forgotten migration, neither of this one's hosts may know that the instance runs elsewhere."""
-        if not await instance_workflows.predates_restore(queries, self.workflow):
-            return False
         entry = self._instance.entry
         return any(
             status.instance_id == entry.instance_id and status.changed_at_ms > entry.changed_at_ms
@@ -435,6 +446,14 @@ class Move:
             command = f"better-compute capacity lost {new}"
         message = f"the VM stays off on {old}, because {new} may still run it: if that machine is off, run `{command}`"
         await workflows.call_person(self.context, transaction, self.workflow, UNDECIDED, message)
+
+    async def await_host(self, transaction: Transaction, node_id: str) -> None:
+        """Carry out `move.AwaitHost`. Its event is sent once, and its message follows the hosts' reports."""
+        message = unreported.refusal(self._instance.entry.name, node_id=node_id).message
+        if self.workflow.reason != _HOST_UNREPORTED:
+            await workflows.call_person(self.context, transaction, self.workflow, _HOST_UNREPORTED, message)
+        elif self.workflow.message != message:
+            await instance_workflows.update(transaction, replace(self.workflow, message=message))
 
     async def resume(self, transaction: Transaction, *, keep: bool) -> None:
         """Carry out `move.Resume`."""

@@ -20,10 +20,10 @@ from bettercompute.services.instances import editing, guards, rows
 from bettercompute.services.instances.attachment_records import RECORDS
 from bettercompute.services.network import networks
 from bettercompute.services.storage import fences
-from bettercompute.store import capacity, catalog, instances
+from bettercompute.store import capacity, catalog, instances, recovery
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.store.instances import Instance
-from bettercompute.vms import handover, sections
+from bettercompute.vms import arrivals, handover, sections
 from bettercompute.vms.attachments import KeptBy
 
 __all__ = [
@@ -147,8 +147,11 @@ async def take_room(
     return handover.housed(entry, like=there)
 
 
-async def arrive(transaction: Transaction, entry: messages.InstanceSpec, machine_uuid: str, *, node_id: str) -> None:
-    """Adapt a spec to the locked host that takes its instance over."""
+async def arrive(
+    transaction: Transaction, entry: messages.InstanceSpec, machine_uuid: str, *, node_id: str, lost_at_ms: int = 0
+) -> None:
+    """Adapt a spec to the locked host that takes its instance over. Since `lost_at_ms` it was not billed."""
+    arrivals.sign(entry, await recovery.arrival_key(transaction), node_id=node_id, lost_at_ms=lost_at_ms)
     await keep_uuid(transaction, entry, machine_uuid, node_id=node_id)
     for kind in RECORDS:
         if kind.arrive:

@@ -21,7 +21,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.images import guest_systems, image_urls, images
 from bettercompute.services.instances import drafts, editing, guards, reinstalls, workflows
 from bettercompute.services.instances.drafts import System
-from bettercompute.services.migration import losses, pool_moves, relocation
+from bettercompute.services.migration import departures, losses, pool_moves, relocation
 from bettercompute.services.migration.relocation import Destination
 from bettercompute.services.network import contests, networks
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
@@ -92,7 +92,7 @@ async def plan(
             demand=None,
             keeps_address=found.networks == entry.networks,
             loses=[warning],
-            old_name="" if instance.state is State.DELETED or is_pooled else old_name,
+            old_name="" if instance.state is State.DELETED or is_pooled or instance.awaits_host else old_name,
         )
     if instance.state in (State.DELETING, State.DELETED):
         problem = f"instance {name} was deleted"
@@ -166,10 +166,16 @@ async def carry_out(
         entry = await relocation.take_room(
             transaction, entry, planned.demand, node_id=node_id, allocation_id=allocation_id
         )
-        await relocation.arrive(transaction, entry, hardware.machine_uuid(held.entry), node_id=node_id)
+        lost_at_ms = held.state_since_ms if held.state is State.LOST else 0
+        await relocation.arrive(
+            transaction, entry, hardware.machine_uuid(held.entry), node_id=node_id, lost_at_ms=lost_at_ms
+        )
         await chains.admit(transaction, entry.image, node_id=node_id)
     elif await room.adopt(transaction, node_id, entry):
         await room.set_state(transaction, entry.allocation_id, "active")
+        if held.awaits_host:
+            await departures.arrive(transaction, held, entry)
+        await departures.waive_outage(transaction, held, entry, node_id=node_id)
     else:
         problem = f"{node_id} reports {entry.name} with another host's allocation"
         raise conflict(Code.HOST_UNSUITABLE, problem, "leave out --node")
@@ -198,7 +204,7 @@ async def carry_out(
             now_ms=await controller_runs.now_ms(transaction),
             created_by=asked_by,
         )
-    elif held.state is not State.DELETED:
+    elif held.state is not State.DELETED and not held.awaits_host:
         now_ms = await controller_runs.now_ms(transaction)
         await relocation.discard(context, transaction, held, now_ms=now_ms, created_by=asked_by)
     await context.record(

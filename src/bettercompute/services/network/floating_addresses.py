@@ -20,7 +20,7 @@ from bettercompute.protocol.statuses import Code, Reason, conflict, refuse
 from bettercompute.rollouts.workflows import WorkflowState
 from bettercompute.services import owners, recovery
 from bettercompute.services.context import ServiceContext
-from bettercompute.services.instances import editing, engine, labelling, rights, workflows
+from bettercompute.services.instances import editing, engine, guards, labelling, rights, workflows
 from bettercompute.services.instances.editing import Asker
 from bettercompute.services.instances.rows import OUT_OF_STEP
 from bettercompute.services.migration import relocation
@@ -325,7 +325,10 @@ class _Address:
 
         if keeps:
             await _check_target(self.asker, transaction, address, instance)
-        await editing.change(self.asker, transaction, instance, edit, verb="set")
+        asker = self.asker
+        if address.forced and not keeps:  # the address must be able to leave a host that has died with the database
+            asker = replace(asker, overrules=[guards.unreported_host])
+        await editing.change(asker, transaction, instance, edit, verb="set")
 
 
 async def _request(asker: Asker, transaction: Transaction, wanted: Floating) -> None:

@@ -1,7 +1,7 @@
-"""The allocations that a failover leaves behind on a fenced host.
+"""The allocations that a failover or a cold migration within a pool leaves behind.
 
-Once that host has deleted one, a restored database shows the VM as lost until its new host reports it. So the old
-host hears of the deletion only when the new one has the spec.
+Once a host has given one up, a restored database shows the VM as lost until its new host reports it. So the old
+host hears of that only when the new one has the spec.
 """
 
 from __future__ import annotations
@@ -15,10 +15,12 @@ from bettercompute.vms.storage import pool_disks
 __all__: list[str] = []
 
 
-async def still_needed(queries: Queries, node_id: str) -> set[str]:
-    """Return the ids of a fenced host's hidden copies whose VMs no other host knows yet."""
+async def still_needed(queries: Queries, node_id: str, *, is_fenced: bool = True) -> set[str]:
+    """Return the ids of a host's hidden copies whose VMs no other host knows yet."""
     found = await instances.of_host(queries, node_id, statuses=())
-    copies = [one for one in found if one.part_of and pool_disks.is_pooled(one.entry) and _is_deleted(one)]
+    copies = [one for one in found if one.part_of and pool_disks.is_pooled(one.entry)]
+    # A failover deletes its copy at once. A migration does that at its end, and the copy's keys must then go.
+    copies = [one for one in copies if _is_deleted(one) == is_fenced]
     moved = await instances.get_many(queries, sorted({one.part_of or "" for one in copies}))
     unknown = set()
     for new_host in sorted({one.node_id for one in moved} - {node_id}):

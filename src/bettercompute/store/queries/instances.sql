@@ -194,7 +194,7 @@ SELECT c.enabled, c.cpu_model, c.disk_factor, t.attested_body, to_ms(compute_now
 SELECT node_id FROM capacity WHERE position(:public_key::bytea IN room) > 0;
 
 -- name: instances.refused_reports
--- other: read for a migration that was running at a restore
+-- other: read after a restore
 SELECT t.attested_body FROM node_conditions d JOIN node_status t ON t.node_id = d.node_id COLLATE "default"
  WHERE d.type = :condition AND d.status = 'true' AND position(:text::bytea IN t.attested_body) > 0;
 

@@ -7,6 +7,7 @@ UPDATE ledger_state
        lost_since = least(
          compute_now(),
          CASE WHEN EXISTS (SELECT FROM restore_doubts WHERE topic = 'ledger') THEN lost_since END,
+         (SELECT min(ahead_since) FROM capacity WHERE ahead_since IS NOT NULL),  -- it is marked late
          greatest(began_at, (SELECT max(at) FROM audit_log), (SELECT max(ran_at) FROM controller_runs))),
        last_restored_interval_id = (SELECT coalesce(max(interval_id), 0) FROM intervals);
 
@@ -54,6 +55,20 @@ WITH doubt AS MATERIALIZED (
 UPDATE ledger_doubts o SET since = at_ms(:at_ms) FROM doubt d
  WHERE (o.resource_id, o.noted_at) = (d.resource_id, d.noted_at)
 RETURNING o.resource_id;
+
+-- name: lost_time.cut_out
+-- other: under the instance's lock; an interval that spans the time becomes two, and no closed day changes
+WITH spanning AS MATERIALIZED (
+  SELECT i.*, greatest(i.since, at_ms(:since_ms), l.open_day::timestamp AT TIME ZONE 'UTC') AS cut_at
+    FROM intervals i, ledger_state l
+   WHERE i.resource_id = :resource_id AND i.kind <> 'backup' AND coalesce(i.until, 'infinity') >= at_ms(:until_ms)
+), later AS (
+  UPDATE intervals i SET since = at_ms(:until_ms) FROM spanning s
+   WHERE i.interval_id = s.interval_id AND s.cut_at < at_ms(:until_ms) RETURNING s.*)
+INSERT INTO intervals (resource_id, owner, name, reference, kind, item, size, plan_version, vcpus, memory_bytes,
+                       disk_bytes, part, since, until)
+SELECT resource_id, owner, name, reference, kind, item, size, plan_version, vcpus, memory_bytes, disk_bytes, part, since, cut_at
+  FROM later;
 
 -- name: lost_time.backdate_backup
 -- other: in the transaction that lists a backup again; no closed day changes

@@ -70,6 +70,30 @@ UPDATE capacity c SET unreported_after_ms = attested_ms
 -- other: read
 SELECT node_id FROM capacity WHERE unreported_after_ms IS NOT NULL ORDER BY node_id LIMIT 1;
 
+-- name: recovery.silent_hosts
+-- other: read; unlike above, a report counts even if some of its entries were refused
+SELECT node_id, room FROM capacity
+ WHERE unreported_after_ms IS NOT NULL AND coalesce(to_ms(reported_at), 0) <= unreported_after_ms ORDER BY node_id;
+
+-- name: recovery.arrival_key
+-- other: read
+SELECT secret FROM arrival_key;
+
+-- name: recovery.note_ahead
+-- other: under the host's lock; a known restore explains every change before it
+UPDATE capacity SET ahead_since = least(ahead_since, at_ms(:changed_at_ms))
+ WHERE node_id = :node_id AND NOT EXISTS (SELECT FROM ledger_state WHERE lost_until >= at_ms(:changed_at_ms));
+
+-- name: recovery.hosts_ahead
+-- other: read
+SELECT node_id FROM capacity WHERE ahead_since IS NOT NULL ORDER BY node_id LIMIT :at_most;
+
+-- name: recovery.clear_ahead
+-- other: at a restore, or an admin's decision
+WITH locked AS MATERIALIZED (
+  SELECT node_id FROM capacity WHERE ahead_since IS NOT NULL ORDER BY node_id FOR NO KEY UPDATE)
+UPDATE capacity c SET ahead_since = NULL FROM locked WHERE c.node_id = locked.node_id RETURNING c.node_id;
+
 -- name: recovery.doubts
 -- other: read
 SELECT topic FROM restore_doubts;

@@ -157,6 +157,7 @@ class SimulatedServer:
     def _watch_tables(self) -> None:
         call = self._connection.call
         call(lambda connection: connection.script(_CLOCK))
+        call(lambda connection: connection.script("UPDATE arrival_key SET secret = 'the same for each run of a seed'"))
         tables = [row["relname"] for row in call(lambda connection: connection.query(query_cache.TABLES))]
         volatile = [row["name"] for row in call(lambda connection: connection.query(query_cache.VOLATILE))]
         call(lambda connection: connection.script(query_cache.triggers(tables)))

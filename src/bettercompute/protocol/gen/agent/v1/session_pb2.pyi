@@ -2303,6 +2303,7 @@ class InstanceSpec(_message.Message):
     SHOP_FIELD_NUMBER: _builtins.int
     GENERATION_ID_FIELD_NUMBER: _builtins.int
     NESTED_FIELD_NUMBER: _builtins.int
+    ARRIVAL_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Names the instance."""
     allocation_id: _builtins.str
@@ -2565,6 +2566,10 @@ class InstanceSpec(_message.Message):
     def shop(self) -> Global___InstanceShopTerms:
         """What a shop has sold with it. The host only keeps this field."""
 
+    @_builtins.property
+    def arrival(self) -> Global___InstanceArrival:
+        """Its last change of host; absent: there was none. The host only keeps it, for a restored database."""
+
     def __init__(
         self,
         *,
@@ -2660,14 +2665,45 @@ class InstanceSpec(_message.Message):
         shop: Global___InstanceShopTerms | None = ...,
         generation_id: _builtins.str = ...,
         nested: _builtins.str = ...,
+        arrival: Global___InstanceArrival | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "imported", b"imported", "kept_devices", b"kept_devices", "limits", b"limits", "move", b"move", "network_policy", b"network_policy", "overrides", b"overrides", "placement", b"placement", "pool", b"pool", "rescue_image", b"rescue_image", "shop", b"shop", "spread_group", b"spread_group"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["arrival", b"arrival", "image", b"image", "imported", b"imported", "kept_devices", b"kept_devices", "limits", b"limits", "move", b"move", "network_policy", b"network_policy", "overrides", b"overrides", "placement", b"placement", "pool", b"pool", "rescue_image", b"rescue_image", "shop", b"shop", "spread_group", b"spread_group"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses_changed_at_ms", b"addresses_changed_at_ms", "allocation_id", b"allocation_id", "backups", b"backups", "blocks", b"blocks", "booking_id", b"booking_id", "boots", b"boots", "boots_iso", b"boots_iso", "cd_drives", b"cd_drives", "changed_at_ms", b"changed_at_ms", "contested_prefixes", b"contested_prefixes", "delete_protection", b"delete_protection", "device_ids", b"device_ids", "dhcp", b"dhcp", "disk_beyond_plan_bytes", b"disk_beyond_plan_bytes", "erases_for", b"erases_for", "firewalls", b"firewalls", "first_password_ref", b"first_password_ref", "floating_addresses", b"floating_addresses", "forced_at_ms", b"forced_at_ms", "from_iso", b"from_iso", "generation_id", b"generation_id", "hostname", b"hostname", "image", b"image", "imported", b"imported", "instance_id", b"instance_id", "kept_devices", b"kept_devices", "kept_seed_ref", b"kept_seed_ref", "labels", b"labels", "left_by", b"left_by", "left_over", b"left_over", "licences", b"licences", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "move", b"move", "name", b"name", "nested", b"nested", "network_policy", b"network_policy", "networks", b"networks", "new_tpm_at_ms", b"new_tpm_at_ms", "new_variables_at_ms", b"new_variables_at_ms", "original_addresses", b"original_addresses", "os", b"os", "overrides", b"overrides", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "pool", b"pool", "ports", b"ports", "private_cards", b"private_cards", "private_only", b"private_only", "protected", b"protected", "rebuild_cancelled", b"rebuild_cancelled", "rebuilding", b"rebuilding", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "rescue_ssh_keys", b"rescue_ssh_keys", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "secure_boot", b"secure_boot", "selector", b"selector", "shop", b"shop", "shutdown_timeout_ms", b"shutdown_timeout_ms", "site", b"site", "snapshots", b"snapshots", "spread_group", b"spread_group", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_key_names", b"ssh_key_names", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "throttle_bits_per_second", b"throttle_bits_per_second", "timezone", b"timezone", "title", b"title", "took_over", b"took_over", "tpm", b"tpm", "transferred_at_ms", b"transferred_at_ms", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "vendor_data_ref", b"vendor_data_ref", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses_changed_at_ms", b"addresses_changed_at_ms", "allocation_id", b"allocation_id", "arrival", b"arrival", "backups", b"backups", "blocks", b"blocks", "booking_id", b"booking_id", "boots", b"boots", "boots_iso", b"boots_iso", "cd_drives", b"cd_drives", "changed_at_ms", b"changed_at_ms", "contested_prefixes", b"contested_prefixes", "delete_protection", b"delete_protection", "device_ids", b"device_ids", "dhcp", b"dhcp", "disk_beyond_plan_bytes", b"disk_beyond_plan_bytes", "erases_for", b"erases_for", "firewalls", b"firewalls", "first_password_ref", b"first_password_ref", "floating_addresses", b"floating_addresses", "forced_at_ms", b"forced_at_ms", "from_iso", b"from_iso", "generation_id", b"generation_id", "hostname", b"hostname", "image", b"image", "imported", b"imported", "instance_id", b"instance_id", "kept_devices", b"kept_devices", "kept_seed_ref", b"kept_seed_ref", "labels", b"labels", "left_by", b"left_by", "left_over", b"left_over", "licences", b"licences", "limits", b"limits", "machine_type", b"machine_type", "machine_uuid", b"machine_uuid", "made", b"made", "memory_bytes", b"memory_bytes", "move", b"move", "name", b"name", "nested", b"nested", "network_policy", b"network_policy", "networks", b"networks", "new_tpm_at_ms", b"new_tpm_at_ms", "new_variables_at_ms", b"new_variables_at_ms", "original_addresses", b"original_addresses", "os", b"os", "overrides", b"overrides", "owner", b"owner", "password_ref", b"password_ref", "placement", b"placement", "plan", b"plan", "plan_version", b"plan_version", "pool", b"pool", "ports", b"ports", "private_cards", b"private_cards", "private_only", b"private_only", "protected", b"protected", "rebuild_cancelled", b"rebuild_cancelled", "rebuilding", b"rebuilding", "rebuilds", b"rebuilds", "reference", b"reference", "rescue_image", b"rescue_image", "rescue_ssh_keys", b"rescue_ssh_keys", "resizing", b"resizing", "revert_to_ms", b"revert_to_ms", "reverted_at_ms", b"reverted_at_ms", "root_disk_bytes", b"root_disk_bytes", "runtime", b"runtime", "secure_boot", b"secure_boot", "selector", b"selector", "shop", b"shop", "shutdown_timeout_ms", b"shutdown_timeout_ms", "site", b"site", "snapshots", b"snapshots", "spread_group", b"spread_group", "ssh_authorized_keys", b"ssh_authorized_keys", "ssh_host_only", b"ssh_host_only", "ssh_key_names", b"ssh_key_names", "ssh_password", b"ssh_password", "starts_at_resume", b"starts_at_resume", "state", b"state", "suspended", b"suspended", "suspended_with_owner", b"suspended_with_owner", "throttle_bits_per_second", b"throttle_bits_per_second", "timezone", b"timezone", "title", b"title", "took_over", b"took_over", "tpm", b"tpm", "transferred_at_ms", b"transferred_at_ms", "user_data_ref", b"user_data_ref", "vcpus", b"vcpus", "vendor_data_ref", b"vendor_data_ref", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InstanceSpec: _TypeAlias = InstanceSpec  # noqa: Y015
+
+@_typing.final
+class InstanceArrival(_message.Message):
+    """A host's proof that a migration, recovery or failover has given it an instance."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AT_MS_FIELD_NUMBER: _builtins.int
+    LOST_AT_MS_FIELD_NUMBER: _builtins.int
+    HMAC_SHA256_FIELD_NUMBER: _builtins.int
+    at_ms: _builtins.int
+    """When that happened."""
+    lost_at_ms: _builtins.int
+    """Since when the instance had been lost, and so was not billed; 0: it was not lost."""
+    hmac_sha256: _builtins.bytes
+    """Covers these times, and the ids of the host, the instance and its allocation. Only the control plane has the key."""
+    def __init__(
+        self,
+        *,
+        at_ms: _builtins.int = ...,
+        lost_at_ms: _builtins.int = ...,
+        hmac_sha256: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "hmac_sha256", b"hmac_sha256", "lost_at_ms", b"lost_at_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InstanceArrival: _TypeAlias = InstanceArrival  # noqa: Y015
 
 @_typing.final
 class InstanceSpreadGroup(_message.Message):

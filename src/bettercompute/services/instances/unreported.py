@@ -1,0 +1,59 @@
+"""Whether a restored database knows enough about an instance to change it.
+
+The newer spec wins, so a change of a stale row would undo all that only its host knows. See docs/operate/recovery.md.
+"""
+
+from __future__ import annotations
+
+from bettercompute.errors import Refused
+from bettercompute.protocol.messages import INSTANCE_STATE_DELETED
+from bettercompute.protocol.statuses import Code, conflict
+from bettercompute.store import instances, recovery
+from bettercompute.store.database import Queries
+from bettercompute.store.instances import OUT_OF_STEP, Instance
+
+__all__: list[str] = []
+
+
+async def awaited_host(queries: Queries, instance: Instance) -> str:
+    """Return a host that has yet to report what became of an instance. Empty: there is none."""
+    if not instance.outdated:
+        return ""
+    if instance.awaits_host:
+        return await recovery.silent_host(queries)
+    host, entry = await instances.host(queries, instance.node_id, condition=OUT_OF_STEP), instance.entry
+    if host is None or host.unreported_after_ms is None:
+        return ""
+    # A spec that was refused is not waited for, because its fix is a request.
+    is_ahead = host.statement is not None and any(
+        status.changed_at_ms > entry.changed_at_ms and not (status.HasField("spec") and host.problem)
+        for status in host.statement.instances
+        if status.allocation_id == entry.allocation_id
+    )
+    return instance.node_id if is_ahead or host.reported_at_ms <= host.unreported_after_ms else ""
+
+
+async def check(queries: Queries, instance: Instance) -> None:
+    """Refuse while a host has yet to report what became of an instance."""
+    if node_id := await awaited_host(queries, instance):
+        raise refusal(instance.entry.name, node_id=node_id)
+
+
+def refusal(name: str, *, node_id: str) -> Refused:
+    """Return the refusal of a request that waits for a host's report."""
+    problem = f"the database was restored, and {node_id} has not reported what it knows of instance {name}"
+    fix = f"wait until it has, or, if the machine is off, run `better-compute capacity lost {node_id}`"
+    return conflict(Code.DATABASE_RESTORED, problem, fix)
+
+
+async def check_not_elsewhere(queries: Queries, instance: Instance) -> None:
+    """Refuse while another host reports an instance on an allocation that a restored database has forgotten."""
+    if not await recovery.has_unreported_host(queries):
+        return
+    for report in await instances.refused_reports(queries, naming=instance.instance_id):
+        for status in report.instances:
+            is_claim = status.instance_id == instance.instance_id and status.state != INSTANCE_STATE_DELETED
+            if is_claim and not await instances.has_allocation(queries, status.allocation_id):
+                problem = f"the database was restored, and {report.node_id} has instance {instance.entry.name} too"
+                fix = f"`better-compute nodes show {report.node_id}` says how to settle that"
+                raise conflict(Code.DATABASE_RESTORED, problem, fix)

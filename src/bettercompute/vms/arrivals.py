@@ -1,0 +1,30 @@
+"""A host's proof that the control plane has given it an instance, by a migration, a recovery or a failover.
+
+Root on any host can report any instance. So a database that has forgotten the change of host believes only a spec with
+this HMAC. The key is in the database, and so in each of its backups.
+"""
+
+from __future__ import annotations
+
+import hmac
+
+from bettercompute.protocol.messages import InstanceSpec
+
+__all__: list[str] = []
+
+
+def sign(entry: InstanceSpec, key: bytes, *, node_id: str, lost_at_ms: int = 0) -> None:
+    """Record in a spec that this change gives its instance to a host."""
+    entry.arrival.at_ms, entry.arrival.lost_at_ms = entry.changed_at_ms, lost_at_ms
+    entry.arrival.hmac_sha256 = _hmac(entry, key, node_id)
+
+
+def is_proven(entry: InstanceSpec, key: bytes, *, node_id: str, after: InstanceSpec) -> bool:
+    """Return whether a host got an instance later than the stored spec says. A former host's proof is too old."""
+    is_signed = hmac.compare_digest(entry.arrival.hmac_sha256, _hmac(entry, key, node_id))
+    return is_signed and entry.arrival.at_ms > after.arrival.at_ms
+
+
+def _hmac(entry: InstanceSpec, key: bytes, node_id: str) -> bytes:
+    text = f"{node_id} {entry.instance_id} {entry.allocation_id} {entry.arrival.at_ms} {entry.arrival.lost_at_ms}"
+    return hmac.digest(key, text.encode(), "sha256")
