@@ -225,3 +225,16 @@ async def test_the_last_report_of_a_fenced_host_does_not_make_a_waiting_vm_runni
         await hosts.reconcile(context, transaction, "h1")
         vm = await instances.get(transaction, web["instance_id"])
     assert (vm.shown_state, vm.reason) == ("starting", "host-fenced")
+
+
+@pytest.mark.long
+async def test_a_host_that_has_just_connected_is_not_said_to_have_lost_ceph(storage, monkeypatch):
+    await running_vm(storage)
+    troubled_hosts = fences.troubled_hosts
+
+    async def was_offline(queries):
+        monkeypatch.setattr(fences, "troubled_hosts", troubled_hosts)
+        return ["h1"]
+
+    monkeypatch.setattr(fences, "troubled_hosts", was_offline)
+    assert await brakes.holding(storage.database) == []

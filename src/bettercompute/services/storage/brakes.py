@@ -52,7 +52,9 @@ async def holding(queries: Queries) -> list[Held]:
             if found is not None:
                 is_fault = stage is Stage.FENCED or found not in _PATIENT
                 held[vm.instance_id] = Held(node_id, vm.instance_id, found, message, is_fault)
-    return list(held.values())
+    # A host that has connected between the reads above looks as if it had lost Ceph.
+    troubled = await fences.troubled_hosts(queries) if held else []
+    return [one for one in held.values() if one.brake is not Brake.POOL_UNREACHABLE or one.node_id in troubled]
 
 
 def _brake_on(vm: Instance, pool: Pool, fencing: Workflow | None, stage: Stage | None) -> tuple[Brake | None, str]:
