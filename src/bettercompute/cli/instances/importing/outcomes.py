@@ -174,6 +174,8 @@ def _print_way_back(outcome: Outcome) -> None:
     if outcome.way_back:
         by_hand = " # and then start the original VM" if outcome.way_back[-1].startswith("better-compute") else ""
         outcome.note(f"the way back: {' && '.join(outcome.way_back)}{by_hand}")
+        if outcome.way_back[-1].startswith("virsh"):
+            outcome.note("undefine its old domain before this host takes instances, or a migration to it will fail")
 
 
 def _seconds(duration_ms: int | None) -> str:
