@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import uuid
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from bettercompute.models.problems import Problem
 from bettercompute.openstack import refusals
 from bettercompute.openstack.refusals import Refusal
 from bettercompute.protocol.statuses import Reason
+from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 
@@ -29,7 +29,6 @@ _Shape = TypeVar("_Shape", bound=BaseModel)
 GIB: Final = 1 << 30
 """What OpenStack calls a GB."""
 _PAGE_ROWS: Final = 500
-_UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 # Clients store the ids that are derived from it, so it must never change.
 _NAMESPACE: Final = uuid.UUID("5f0c1c0e-7a57-4c0b-9d53-0b6f3f1e8a42")
 
@@ -37,11 +36,6 @@ _NAMESPACE: Final = uuid.UUID("5f0c1c0e-7a57-4c0b-9d53-0b6f3f1e8a42")
 def derived_id(*parts: str) -> str:
     """Return the UUID of something that has none of its own."""
     return str(uuid.uuid5(_NAMESPACE, "/".join(parts)))
-
-
-def is_uuid(text: str) -> bool:
-    """Return whether a text is a whole id. Our own API would also take a name or the beginning of an id."""
-    return _UUID.fullmatch(text) is not None
 
 
 class Api:
@@ -76,6 +70,7 @@ class Api:
     ) -> _Shape | None:
         """Return the thing with this id. None: there is none, or `key` is no id."""
         try:
+            # Our own API would also take a name or the beginning of an id.
             return await self.call(shape, "GET", f"{collection}/{key}") if is_id(key) else None
         except Refusal as refusal:
             if refusal.code == Reason.NOT_FOUND:

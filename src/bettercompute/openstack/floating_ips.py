@@ -13,9 +13,10 @@ from fastapi import APIRouter, Response
 from bettercompute.models.addresses import AddressShape
 from bettercompute.openstack import associations, external_network, networks, pins, ports, refusals, routers, tags
 from bettercompute.openstack.bodies import Sent
-from bettercompute.openstack.cloud import Caller, Cloud, Json, is_uuid
+from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.openstack.listing import Listing
 from bettercompute.openstack.refusals import Refusal
+from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 

@@ -17,11 +17,12 @@ from bettercompute.models.instances import InstanceShape, WorkflowShape
 from bettercompute.models.labels import RESCANNED_KEY
 from bettercompute.openstack import image_views, pins, refusals, tags
 from bettercompute.openstack.bodies import Sent
-from bettercompute.openstack.cloud import GIB, Caller, Cloud, Json, is_uuid
+from bettercompute.openstack.cloud import GIB, Caller, Cloud, Json
 from bettercompute.openstack.image_views import image_id
 from bettercompute.openstack.listing import Listing
 from bettercompute.protocol.limits import MIB
 from bettercompute.text.quoting import shown
+from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 

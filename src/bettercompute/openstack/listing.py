@@ -9,8 +9,9 @@ from fastapi import Depends, Request
 from starlette.responses import JSONResponse
 
 from bettercompute.openstack import refusals
-from bettercompute.openstack.cloud import Json, is_uuid, url_of
+from bettercompute.openstack.cloud import Json, url_of
 from bettercompute.text.quoting import shown
+from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 

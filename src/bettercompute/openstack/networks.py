@@ -11,8 +11,9 @@ from fastapi import APIRouter, Request, Response
 from bettercompute.models.networks import PrivateNetworkShape, SubnetShape
 from bettercompute.openstack import external_network, pins, refusals, security_groups, tags
 from bettercompute.openstack.bodies import Sent
-from bettercompute.openstack.cloud import Caller, Cloud, Json, derived_id, is_uuid
+from bettercompute.openstack.cloud import Caller, Cloud, Json, derived_id
 from bettercompute.openstack.listing import Listing
+from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 

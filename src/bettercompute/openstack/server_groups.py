@@ -10,9 +10,10 @@ from pydantic import Field
 from bettercompute.models.spread_groups import SpreadGroupShape
 from bettercompute.openstack import refusals
 from bettercompute.openstack.bodies import Sent
-from bettercompute.openstack.cloud import Caller, Cloud, Json, is_uuid
+from bettercompute.openstack.cloud import Caller, Cloud, Json
 from bettercompute.openstack.listing import Listing
 from bettercompute.text.quoting import shown
+from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 

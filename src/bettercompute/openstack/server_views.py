@@ -9,7 +9,8 @@ from fastapi import Depends
 
 from bettercompute.models.instances import InstanceShape
 from bettercompute.openstack import flavors, image_views, images, pins, port_views, refusals, security_groups
-from bettercompute.openstack.cloud import Caller, Cloud, Json, is_uuid
+from bettercompute.openstack.cloud import Caller, Cloud, Json
+from bettercompute.text.uuids import is_uuid
 
 __all__: list[str] = []
 
