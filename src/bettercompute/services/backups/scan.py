@@ -211,7 +211,7 @@ class _Page:
         if not identity:
             self.findings.sealed_keys[chain_id] = stored.sealed_key
             raise _KeyLacking
-        # The sealed key is not signed. With one of its own, the store could read the chain's next increments.
+        # The sealed key is not signed. With one of its own, the store could read the chain's next incremental backups.
         try:
             is_right = str(pyrage.x25519.Identity.from_str(identity).to_public()) == manifest.recipient
         except pyrage.IdentityError:

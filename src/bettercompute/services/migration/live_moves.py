@@ -149,7 +149,7 @@ async def begin_either(
     asked_by: str,
     drop_snapshots: bool = False,
 ) -> Workflow:
-    """Begin a live move if it can be one, and else one with a restart. That also follows if the live one fails."""
+    """Begin a live migration if it can be one, and else a cold one. That also follows if the live one fails."""
     if not (why := await obstacle(transaction, instance)):
         try:
             await _choose(transaction, instance, destination)
@@ -163,7 +163,7 @@ async def begin_either(
 
 
 async def take_step(context: ServiceContext, transaction: Transaction, workflow: Workflow) -> bool:
-    """Take a step of a running live move. See `workflows.TakeStep`."""
+    """Take a step of a running live migration. See `workflows.TakeStep`."""
     workflow, verdict = await workflows.ask(transaction, workflow, node_ids=workflow.node_ids, uploads=False)
     under_way = await moves.Move.read(context, transaction, workflow)
     words = await _words(transaction, under_way)

@@ -61,7 +61,7 @@ async def begin(
 ) -> Workflow:
     """Take room on another host, and stop the guest, or first request that host's keys to a pool.
 
-    The transaction must hold no host's lock yet, or those of `instead_of`, a live move that has failed.
+    The transaction must hold no host's lock yet, or those of `instead_of`, a live migration that has failed.
     """
     imports.check_finished(instance.entry)
     if not (shares_disks := pool_moves.stays_in_pool(instance.entry, destination)):

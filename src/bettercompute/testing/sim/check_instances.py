@@ -133,7 +133,7 @@ class InstanceRules:
             # It has forgotten the files from which a move or a repair was making a copy. The original is still there.
             is_copy = allocation_id in self._moved or row["instance_id"] in self.repaired
             stays_empty = is_copy and row["reason"] == "secret-not-bound" and found == (False, False, True)
-            # It has forgotten a live move. The guest runs on the other host, and a person must delete these disks.
+            # It has forgotten a live migration. The guest runs on the other host, and a person must delete these disks.
             stays_left = row["reason"] == "moved-away" and row["instance_id"] in called_for and not found[1]
             # It has forgotten a move, and the instance was deleted since, or its new host never heard of the switch.
             stays_left |= row["reason"] == "host-unknown" and not self._is_on_a_host(row["instance_id"])

@@ -43,7 +43,7 @@ async def change_for_ever(context: SimulationContext) -> None:
 async def _ask(context: SimulationContext) -> None:
     rng, asker = context.rng, lifecycle.Asker(context=context.services, name=OPERATOR)
     for number in itertools.count(1):
-        # Live moves need running guests that fit elsewhere.
+        # Live migrations need running guests that fit elsewhere.
         is_early = context.scenario.work.live_moves and len(context.ledger.rows["instances"]) < _FIRST_GUESTS
         await asyncio.sleep(0.3 if is_early else rng.expovariate(1 / context.scenario.work.instance_every_s))
         rows = sorted(context.ledger.rows["instances"].items())

@@ -1,4 +1,4 @@
-"""Faults around live moves: a broken link, a gateway that lies, and any other fault in the midst of a handover."""
+"""Faults around live migrations: a broken link, a gateway that lies, and any other fault in the midst of a handover."""
 
 from __future__ import annotations
 

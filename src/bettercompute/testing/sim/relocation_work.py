@@ -45,7 +45,7 @@ async def cancel_stuck_moves(context: SimulationContext) -> None:
     if any("entry-refused" in host.about for host in apart):
         for instance_id in _moving(context):
             await _ask(context, "cancel", instance_id)
-    # A live move is so quick that a restored database may have forgotten all of it. The refusal names the cure.
+    # A live migration is so quick that a restored database may have forgotten all of it. The refusal names the fix.
     for node_id in sorted(context.instances.hosts) if apart and context.scenario.work.live_moves else ():
         said = " ".join(one.message for one in await conditions.of_node(context.operator, node_id=node_id))
         for instance_id in re.findall(r"instances repair (\S+) --node", said):

@@ -110,7 +110,7 @@ Global___LeaveMethod: _TypeAlias = LeaveMethod  # noqa: Y015
 
 @_typing.final
 class InventoryRefreshPayload(_message.Message):
-    """Payload of `inventory.refresh`: collect the inventory anew and send what changed."""
+    """Payload of `inventory.refresh`: collect the inventory again and send what changed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -527,7 +527,7 @@ class GpuDiagnosis(_message.Message):
     remap_pending: _builtins.bool
     """True when a row waits for a reset to be remapped."""
     remap_failed: _builtins.bool
-    """True when a row could not be remapped. NVIDIA replaces such a card."""
+    """True when a row could not be remapped. NVIDIA replaces such a GPU."""
     @_builtins.property
     def throttle_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why clocks are held down, in NVML's words."""
@@ -781,7 +781,7 @@ Global___InstanceSnapshotPayload: _TypeAlias = InstanceSnapshotPayload  # noqa: 
 
 @_typing.final
 class BackupOrder(_message.Message):
-    """A backup that a host is to make. It signs all of this in its manifest, so the store can tell a restored database."""
+    """A backup that a host is to make. It signs all of this in its manifest, so a restored database can learn it again."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -809,7 +809,7 @@ class BackupOrder(_message.Message):
     parent_id: _builtins.str
     """Store only what has changed since this backup, if the host still knows that; empty: store everything."""
     chain_id: _builtins.str
-    """The whole copy from which the parent descends."""
+    """The full backup from which the parent descends."""
     why_whole: _builtins.str
     """Why there is no parent, as a sentence."""
     recovery_key: _builtins.str
@@ -821,7 +821,7 @@ class BackupOrder(_message.Message):
     asked_at_ms: _builtins.int
     """When it was asked for."""
     image: _builtins.str
-    """The name that it gets as an image; empty: it is for a move."""
+    """The name that it gets as an image; empty: it is for a migration."""
     instance_id: _builtins.str
     """The instance."""
     instance_name: _builtins.str
@@ -1013,9 +1013,9 @@ class BackupManifest(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     RECIPIENT_FIELD_NUMBER: _builtins.int
     incremental: _builtins.bool
-    """It holds what has changed since the order's parent. False: it is a whole copy, and begins a chain."""
+    """It holds what has changed since the order's parent. False: it is a full backup, and begins a chain."""
     why_whole: _builtins.str
-    """Why it is a whole copy, as a sentence."""
+    """Why it is a full backup, as a sentence."""
     quiesced: _builtins.bool
     """The guest was off, or its agent had frozen its file systems. False: the disks are as after a power cut."""
     compressed: _builtins.bool
@@ -1029,7 +1029,7 @@ class BackupManifest(_message.Message):
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupFile]:
         """The root disk, the volumes, and then the kept cloud-init files, the UEFI variables and the TPM's state if there
-        are any. A file's position is its number in the store.
+        are any. A file's position is its number in the backup storage.
         """
 
     def __init__(
@@ -1053,7 +1053,7 @@ Global___BackupManifest: _TypeAlias = BackupManifest  # noqa: Y015
 
 @_typing.final
 class BackupFile(_message.Message):
-    """One file of a backup. The store has it in parts of 32 MiB."""
+    """One file of a backup. The backup storage has it in parts of 32 MiB."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1125,7 +1125,7 @@ class BackupAccess(_message.Message):
     conditional: _builtins.bool
     """A PUT must have the header `If-None-Match: *`."""
     authorization: _builtins.bytes
-    """The value of the header `Authorization`; empty: the addresses are signed, or the store needs none."""
+    """The value of the header `Authorization`; empty: the addresses are signed, or the backup storage needs none."""
     signs_checksums: _builtins.bool
     """The header `Content-MD5` of a PUT must be signed, so `put_urls` are only for uploads without it. The host asks for
     `ID/FILE/PART/MD5`, with the part's MD5 in hexadecimal, and gets that part's address as the only one of `put_urls`.
@@ -1136,7 +1136,7 @@ class BackupAccess(_message.Message):
     """The backup is a template. The host takes only the boot entries of its UEFI variables, and no TPM."""
     @_builtins.property
     def chain(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupManifest]:
-        """The backup ID and those that it needs, the whole copy first."""
+        """The backup ID and those that it needs, the full backup first."""
 
     @_builtins.property
     def get_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1258,7 +1258,7 @@ class InstanceVerifyResult(_message.Message):
     message: _builtins.str
     """What is wrong with it."""
     restored: _builtins.bool
-    """Its disks were made and checked. False: the host had no room, and has only read, decrypted and unpacked it."""
+    """Its disks were made and checked. False: the host had no free space, and has only read, decrypted and unpacked it."""
     def __init__(
         self,
         *,
@@ -1440,7 +1440,7 @@ class HostCheck(_message.Message):
     reason: _builtins.str
     """Short and stable, for example `no-kvm`; empty if the outcome is `ok`."""
     message: _builtins.str
-    """What was seen, with the cure."""
+    """What was seen, with the fix."""
     def __init__(
         self,
         *,
@@ -1855,7 +1855,7 @@ class MachineGuard(_message.Message):
     """Product serial number (DMI); empty: not known."""
     @_builtins.property
     def mac_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Hardware addresses, of which the machine must have one."""
+        """MAC addresses, of which the machine must have one."""
 
     def __init__(
         self,
@@ -2194,7 +2194,7 @@ class DiagDcgmResult(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     TESTS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
-    """DCGM's version; empty: not told."""
+    """DCGM's version; empty: unknown."""
     @_builtins.property
     def tests(self) -> _containers.RepeatedCompositeFieldContainer[Global___DcgmTest]:
         """One entry for each test and GPU, in DCGM's order."""

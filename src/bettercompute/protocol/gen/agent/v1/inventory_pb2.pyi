@@ -44,7 +44,7 @@ class NodeInventory(_message.Message):
 
     @_builtins.property
     def cpu(self) -> Global___CpuInventory:
-        """Processors."""
+        """CPUs."""
 
     @_builtins.property
     def memory(self) -> Global___MemoryInventory:
@@ -237,7 +237,7 @@ Global___SystemInventory: _TypeAlias = SystemInventory  # noqa: Y015
 
 @_typing.final
 class CpuInventory(_message.Message):
-    """Processors."""
+    """CPUs."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -256,17 +256,17 @@ class CpuInventory(_message.Message):
     architecture: _builtins.str
     """The architecture as the kernel names it, for example `x86_64`."""
     online: _builtins.int
-    """Logical processors online."""
+    """Logical CPUs online."""
     possible: _builtins.int
-    """Logical processors that could be online."""
+    """Logical CPUs that could be online."""
     cores: _builtins.int
     """Physical cores in all sockets."""
     threads_per_core: _builtins.int
     """Threads of one core."""
     isolated: _builtins.str
-    """Logical processors kept from the scheduler, in the kernel's list form, for example `2-7`."""
+    """Logical CPUs kept from the scheduler, in the kernel's list form, for example `2-7`."""
     virtualization: _builtins.str
-    """Virtualization instructions the processor offers: `vmx`, `svm` or empty."""
+    """Virtualization instructions the CPU offers: `vmx`, `svm` or empty."""
     @_builtins.property
     def sockets(self) -> _containers.RepeatedCompositeFieldContainer[Global___CpuSocket]:
         """One entry for each socket, by number."""
@@ -277,11 +277,11 @@ class CpuInventory(_message.Message):
 
     @_builtins.property
     def vulnerabilities(self) -> _containers.RepeatedCompositeFieldContainer[Global___CpuVulnerability]:
-        """One entry for each weakness the kernel knows of, by name."""
+        """One entry for each vulnerability the kernel knows of, by name."""
 
     @_builtins.property
     def caches(self) -> _containers.RepeatedCompositeFieldContainer[Global___CpuCache]:
-        """Caches of the first logical processor, by level and type."""
+        """Caches of the first logical CPU, by level and type."""
 
     @_builtins.property
     def unreadable(self) -> _containers.RepeatedCompositeFieldContainer[Global___Unreadable]:
@@ -344,9 +344,9 @@ class CpuSocket(_message.Message):
     cores: _builtins.int
     """Cores of this socket."""
     threads: _builtins.int
-    """Logical processors of this socket."""
+    """Logical CPUs of this socket."""
     frequency_max_khz: _builtins.int
-    """Highest clock in kilohertz; 0: not told."""
+    """Highest clock in kilohertz; 0: unknown."""
     def __init__(
         self,
         *,
@@ -386,7 +386,7 @@ class CpuCache(_message.Message):
     size_bytes: _builtins.int
     """Its size."""
     shared_cpus: _builtins.str
-    """Logical processors that share it, in the kernel's list form."""
+    """Logical CPUs that share it, in the kernel's list form."""
     def __init__(
         self,
         *,
@@ -405,7 +405,7 @@ Global___CpuCache: _TypeAlias = CpuCache  # noqa: Y015
 
 @_typing.final
 class CpuVulnerability(_message.Message):
-    """The kernel's word on one weakness of the processor."""
+    """The kernel's report on one vulnerability of the CPU."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -452,7 +452,7 @@ class MemoryInventory(_message.Message):
     page_size_bytes: _builtins.int
     """The page size."""
     transparent_huge_pages: _builtins.str
-    """The mode of transparent huge pages, for example `madvise`; empty: not told."""
+    """The mode of transparent huge pages, for example `madvise`; empty: unknown."""
     cgroup_limit_bytes: _builtins.int
     """The limit that a control group sets on the daemon's own view of the machine; 0: none."""
     @_builtins.property
@@ -513,7 +513,7 @@ class NumaNode(_message.Message):
     memory_bytes: _builtins.int
     """Its memory."""
     cpus: _builtins.str
-    """Its logical processors, in the kernel's list form."""
+    """Its logical CPUs, in the kernel's list form."""
     @_builtins.property
     def distances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Distances to all nodes, by their numbers."""
@@ -694,7 +694,7 @@ class Disk(_message.Message):
     read_only: _builtins.bool
     """True when it cannot be written."""
     transport: _builtins.str
-    """`nvme`, `sata`, `sas`, `virtio`, `usb`, ...; empty: not told."""
+    """`nvme`, `sata`, `sas`, `virtio`, `usb`, ...; empty: unknown."""
     logical_block_bytes: _builtins.int
     """Logical block size."""
     physical_block_bytes: _builtins.int
@@ -702,7 +702,7 @@ class Disk(_message.Message):
     pci_address: _builtins.str
     """PCI address of its controller; empty: none."""
     numa_node: _builtins.int
-    """The NUMA node of its controller; absent: none or not told."""
+    """The NUMA node of its controller; absent: none or unknown."""
     passive: _builtins.bool
     """True for a path to a disk that takes no I/O, such as a standby path."""
     @_builtins.property
@@ -762,7 +762,7 @@ class Partition(_message.Message):
     size_bytes: _builtins.int
     """Size."""
     uuid: _builtins.str
-    """Partition UUID; empty: not told."""
+    """Partition UUID; empty: unknown."""
     label: _builtins.str
     """Partition label; empty: none."""
     def __init__(
@@ -888,23 +888,23 @@ class NetworkInterface(_message.Message):
     name: _builtins.str
     """The kernel's name."""
     mac_address: _builtins.str
-    """Hardware address, lower case with colons."""
+    """MAC address, lower case with colons."""
     permanent_mac_address: _builtins.str
-    """Hardware address that is burnt in; empty: not told or the same."""
+    """MAC address that is burnt in; empty: unknown or the same."""
     kind: _builtins.str
     """`ethernet`, `bond`, `bridge`, `vlan`, `veth`, `infiniband`, ..."""
     driver: _builtins.str
     """The driver's name."""
     firmware: _builtins.str
-    """Firmware version; empty: not told."""
+    """Firmware version; empty: unknown."""
     pci_address: _builtins.str
     """PCI address; empty: not a PCI device."""
     numa_node: _builtins.int
-    """NUMA node; absent: none or not told."""
+    """NUMA node; absent: none or unknown."""
     mtu_bytes: _builtins.int
     """Largest frame."""
     speed_mbps: _builtins.int
-    """Link speed in megabits a second; absent: no link or not told."""
+    """Link speed in megabits a second; absent: no link or unknown."""
     up: _builtins.bool
     """True when set up by the administrator."""
     carrier: _builtins.bool
@@ -1057,17 +1057,17 @@ class PciFunction(_message.Message):
     driver: _builtins.str
     """The driver bound to it; empty: none."""
     numa_node: _builtins.int
-    """NUMA node; absent: none or not told."""
+    """NUMA node; absent: none or unknown."""
     iommu_group: _builtins.int
     """IOMMU group; absent: none."""
     link_speed: _builtins.str
     """Present link speed as the kernel prints it; bcd leaves it empty, because power management changes it with the load."""
     link_speed_max: _builtins.str
-    """Highest link speed as the kernel prints it; empty: not told."""
+    """Highest link speed as the kernel prints it; empty: unknown."""
     link_width: _builtins.int
-    """Present link width in lanes; 0: not told."""
+    """Present link width in lanes; 0: unknown."""
     link_width_max: _builtins.int
-    """Highest link width in lanes; 0: not told."""
+    """Highest link width in lanes; 0: unknown."""
     vendor_name: _builtins.str
     """Name of the vendor, where the host has a list of names."""
     device_name: _builtins.str
@@ -1196,15 +1196,15 @@ class Gpu(_message.Message):
     compute_capability: _builtins.str
     """CUDA compute capability, for example `9.0`."""
     numa_node: _builtins.int
-    """NUMA node; absent: none or not told."""
+    """NUMA node; absent: none or unknown."""
     ecc: _builtins.bool
-    """Whether ECC is on; absent: not told."""
+    """Whether ECC is on; absent: unknown."""
     mig: _builtins.bool
-    """Whether MIG is on; absent: not told."""
+    """Whether MIG is on; absent: unknown."""
     persistence: _builtins.bool
-    """Whether persistence mode is on; absent: not told."""
+    """Whether persistence mode is on; absent: unknown."""
     power_limit_milliwatts: _builtins.int
-    """The default power limit in milliwatts; absent: not told."""
+    """The default power limit in milliwatts; absent: unknown."""
     nvlinks: _builtins.int
     """NVLinks that are up."""
     index: _builtins.int
@@ -1343,7 +1343,7 @@ class SoftwareInventory(_message.Message):
     time_zone: _builtins.str
     """The time zone, for example `Etc/UTC`."""
     clock_synchronized: _builtins.bool
-    """Whether the host's clock says that it is synchronized; absent: not told."""
+    """Whether the host's clock says that it is synchronized; absent: unknown."""
     cgroup_version: _builtins.int
     """Control group version, 1 or 2; 0: none."""
     daemon_commit: _builtins.str

@@ -64,7 +64,7 @@ class _InstanceState:
 class _InstanceStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_InstanceState.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     INSTANCE_STATE_UNSPECIFIED: _InstanceState.ValueType  # 0
-    """Not told: as it is."""
+    """Unspecified: as it is."""
     INSTANCE_STATE_STOPPED: _InstanceState.ValueType  # 1
     """Defined and off."""
     INSTANCE_STATE_RUNNING: _InstanceState.ValueType  # 2
@@ -80,7 +80,7 @@ class InstanceState(_InstanceState, metaclass=_InstanceStateEnumTypeWrapper):
     """What an instance shall do."""
 
 INSTANCE_STATE_UNSPECIFIED: InstanceState.ValueType  # 0
-"""Not told: as it is."""
+"""Unspecified: as it is."""
 INSTANCE_STATE_STOPPED: InstanceState.ValueType  # 1
 """Defined and off."""
 INSTANCE_STATE_RUNNING: InstanceState.ValueType  # 2
@@ -117,7 +117,7 @@ class _LiveMoveStageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LiveMov
     """The new host never runs it. This is final."""
 
 class LiveMoveStage(_LiveMoveStage, metaclass=_LiveMoveStageEnumTypeWrapper):
-    """How far one host has got with a live move. It is on that host's disk before anybody learns of it."""
+    """How far one host has got with a live migration. It is on that host's disk before anybody learns of it."""
 
 LIVE_MOVE_STAGE_UNSPECIFIED: LiveMoveStage.ValueType  # 0
 """It has no part in one."""
@@ -144,7 +144,7 @@ class _SectionConvergence:
 class _SectionConvergenceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SectionConvergence.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     SECTION_CONVERGENCE_UNSPECIFIED: _SectionConvergence.ValueType  # 0
-    """Not told."""
+    """Unspecified."""
     SECTION_CONVERGENCE_CONVERGED: _SectionConvergence.ValueType  # 1
     """As desired."""
     SECTION_CONVERGENCE_CONVERGING: _SectionConvergence.ValueType  # 2
@@ -158,7 +158,7 @@ class SectionConvergence(_SectionConvergence, metaclass=_SectionConvergenceEnumT
     """How a section of the spec stands."""
 
 SECTION_CONVERGENCE_UNSPECIFIED: SectionConvergence.ValueType  # 0
-"""Not told."""
+"""Unspecified."""
 SECTION_CONVERGENCE_CONVERGED: SectionConvergence.ValueType  # 1
 """As desired."""
 SECTION_CONVERGENCE_CONVERGING: SectionConvergence.ValueType  # 2
@@ -176,7 +176,7 @@ class _ConditionStatus:
 class _ConditionStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ConditionStatus.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CONDITION_STATUS_UNSPECIFIED: _ConditionStatus.ValueType  # 0
-    """Not told: unknown."""
+    """Unknown."""
     CONDITION_STATUS_TRUE: _ConditionStatus.ValueType  # 1
     """It holds."""
     CONDITION_STATUS_FALSE: _ConditionStatus.ValueType  # 2
@@ -188,7 +188,7 @@ class ConditionStatus(_ConditionStatus, metaclass=_ConditionStatusEnumTypeWrappe
     """Whether a condition holds."""
 
 CONDITION_STATUS_UNSPECIFIED: ConditionStatus.ValueType  # 0
-"""Not told: unknown."""
+"""Unknown."""
 CONDITION_STATUS_TRUE: ConditionStatus.ValueType  # 1
 """It holds."""
 CONDITION_STATUS_FALSE: ConditionStatus.ValueType  # 2
@@ -239,15 +239,15 @@ class AgentFrame(_message.Message):
 
     @_builtins.property
     def spec_request(self) -> Global___SpecRequest:
-        """Asks for a full DesiredState."""
+        """Requests a full DesiredState."""
 
     @_builtins.property
     def secret_request(self) -> Global___SecretRequest:
-        """Asks for one secret, sealed to a one-time key."""
+        """Requests one secret, sealed to a one-time key."""
 
     @_builtins.property
     def workload_token_request(self) -> Global___WorkloadTokenRequest:
-        """Asks for a hosted instance's identity token, sealed to a one-time key."""
+        """Requests a hosted instance's identity token, sealed to a one-time key."""
 
     @_builtins.property
     def updates(self) -> Global___CommandUpdateBatch:
@@ -425,7 +425,7 @@ class Hello(_message.Message):
     journal_id: _builtins.str
     """Names the daemon's journal; a new one means that the old one is lost."""
     last_epoch: _builtins.int
-    """The highest epoch that any Welcome told; 0: none."""
+    """The highest epoch that any Welcome has carried; 0: none."""
     proto_min: _builtins.int
     """The lowest protocol version the daemon speaks."""
     proto_max: _builtins.int
@@ -449,7 +449,7 @@ class Hello(_message.Message):
     first_unacked_event_seq: _builtins.int
     """The lowest event seq not yet acked; 0: none."""
     hello_nonce: _builtins.bytes
-    """16 random bytes, drawn anew at the first dial after each applied Welcome; empty: no continuity check."""
+    """16 random bytes, generated again at the first dial after each applied Welcome; empty: no continuity check."""
     previous_hello_nonce: _builtins.bytes
     """The nonce before it; empty: none yet."""
     process_id: _builtins.str
@@ -578,7 +578,7 @@ class Welcome(_message.Message):
     gateway_id: _builtins.str
     """Names the gateway process."""
     new_journal: _builtins.bool
-    """The journal is not the one the control plane knows the end of: take a new journal_id and say Hello anew."""
+    """The journal is not the one the control plane knows the end of: take a new journal_id and say Hello again."""
     @_builtins.property
     def lane_credits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LaneCredits]:
         """Credits of each lane; a lane not named has none."""
@@ -1775,7 +1775,7 @@ class HostDevice(_message.Message):
     """Why the host's CDI specification gives no container this device; empty: it does, or the host has none."""
     @_builtins.property
     def fault(self) -> Global___DeviceFault:
-        """Why it is off sale; absent: it is sound. A MIG part has the fault of its GPU."""
+        """Why it is out of service; absent: it is sound. A MIG part has the fault of its GPU."""
 
     def __init__(
         self,
@@ -1816,7 +1816,7 @@ class DeviceFault(_message.Message):
     reason: _builtins.str
     """Short and stable, for example `remap-failed`."""
     message: _builtins.str
-    """What was seen, with the cure."""
+    """What was seen, with the fix."""
     since_ms: _builtins.int
     """When it was found."""
     usable: _builtins.bool
@@ -1847,7 +1847,7 @@ class ResourceLimits(_message.Message):
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     TASKS_MAX_FIELD_NUMBER: _builtins.int
     cpu_millis: _builtins.int
-    """Thousandths of a processor; 0: no limit."""
+    """Thousandths of a CPU; 0: no limit."""
     memory_bytes: _builtins.int
     """Memory; 0: no limit."""
     tasks_max: _builtins.int
@@ -1882,7 +1882,7 @@ class InstancesSection(_message.Message):
     THIN_DISKS_FIELD_NUMBER: _builtins.int
     FIREWALL_SOURCES_FIELD_NUMBER: _builtins.int
     cpu_model: _builtins.str
-    """The processor that guests get when they boot, as libvirt names it; empty: the host's own."""
+    """The CPU that guests get when they boot, as libvirt names it; empty: the host's own."""
     thin_disks: _builtins.bool
     """Its local disks may together be larger than their file system."""
     @_builtins.property
@@ -1978,10 +1978,10 @@ class PrivateSegment(_message.Message):
     network_id: _builtins.str
     """The network."""
     number: _builtins.int
-    """What tells its packets from those of others: a VXLAN network identifier."""
+    """What distinguishes its packets from those of others: a VXLAN network identifier."""
     @_builtins.property
     def allocation_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The guests of this host that are admitted. A card in an entry is not enough, because a host can make entries up."""
+        """The guests of this host that are admitted. A NIC in a spec is not enough, because a host can make specs up."""
 
     @_builtins.property
     def peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -2141,7 +2141,7 @@ Global___PublishedPort: _TypeAlias = PublishedPort  # noqa: Y015
 
 @_typing.final
 class PrivateCard(_message.Message):
-    """A further network card of a guest, in a private network."""
+    """A further NIC of a guest, in a private network."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2313,7 +2313,7 @@ class InstanceSpec(_message.Message):
     state: Global___InstanceState.ValueType
     """RUNNING, STOPPED or DELETED."""
     vcpus: _builtins.int
-    """Virtual processors."""
+    """The number of vCPUs."""
     memory_bytes: _builtins.int
     """Memory."""
     root_disk_bytes: _builtins.int
@@ -2323,7 +2323,7 @@ class InstanceSpec(_message.Message):
     ssh_host_only: _builtins.bool
     """Needs `instance.ssh-host-only`: its port 22 is reachable from the host alone."""
     changed_at_ms: _builtins.int
-    """When this entry last changed. Each change is later than the one before. Of two entries, the later one counts."""
+    """When this spec last changed. Each change is later than the one before. Of two specs, the later one counts."""
     boots: _builtins.int
     """When it rises, the host starts the guest once more, and stops it first if it runs."""
     rebuilds: _builtins.int
@@ -2355,11 +2355,11 @@ class InstanceSpec(_message.Message):
     revert_to_ms: _builtins.int
     """`taken_at_ms` of the snapshot to which the disks return before the next boot; 0: none."""
     reverted_at_ms: _builtins.int
-    """`changed_at_ms` of the entry that asked for that. A host that has carried that entry out does not revert again.
+    """`changed_at_ms` of the spec that asked for that. A host that has carried that spec out does not revert again.
     Without `revert_to_ms`, that revert was given up, and the host undoes what it has done of it.
     """
     erases_for: _builtins.int
-    """The `rebuilds` for which a host without room may erase the old disks, once it has read the whole backup; 0: none."""
+    """The `rebuilds` for which a host without free space may erase the old disks, once it has read the backup; 0: none."""
     hostname: _builtins.str
     """The guest's full host name; empty: `name`. Needs `instance.seed-options`."""
     ssh_password: _builtins.bool
@@ -2371,15 +2371,15 @@ class InstanceSpec(_message.Message):
     reference: _builtins.str
     """What a shop calls its order."""
     left_over: _builtins.bool
-    """A move or a repair has left it behind. It is not billed until somebody starts it."""
+    """A migration or a recovery has left it behind. It is not billed until somebody starts it."""
     suspended_with_owner: _builtins.bool
     """It is suspended because its owner is."""
     starts_at_resume: _builtins.bool
     """That suspension has stopped it, so its end starts it."""
     resizing: _builtins.bool
-    """The guest may still run with its former size, whose room is kept until this entry has been carried out."""
+    """The guest may still run with its former size, whose capacity is kept until this spec has been carried out."""
     took_over: _builtins.str
-    """The id of a live move whose old host has released the guest to this allocation, or was declared lost."""
+    """The id of a live migration whose old host has released the guest to this allocation, or was declared lost."""
     dhcp: _builtins.bool
     """Its host offers it its first IPv4 address by DHCP. Needs `instance.dhcp`."""
     rebuilding: _builtins.bool
@@ -2490,15 +2490,15 @@ class InstanceSpec(_message.Message):
 
     @_builtins.property
     def move(self) -> Global___LiveMove:
-        """The live move that this allocation is an end of; absent: none. Needs `instance.live-move`."""
+        """The live migration that this allocation is an end of; absent: none. Needs `instance.live-move`."""
 
     @_builtins.property
     def private_cards(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrivateCard]:
-        """Its cards in private networks. They change only with a boot."""
+        """Its NICs in private networks. They change only with a boot."""
 
     @_builtins.property
     def floating_addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___FloatingAddress]:
-        """Further addresses that are routed to its first card. Needs `instance.addresses`."""
+        """Further addresses that are routed to its first NIC. Needs `instance.addresses`."""
 
     @_builtins.property
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishedPort]:
@@ -3249,7 +3249,7 @@ class InstanceOverrides(_message.Message):
     bandwidth_bits_per_second: _builtins.int
     """Bits a second, in each direction."""
     cpu_percent: _builtins.int
-    """Processor time of all vCPUs together, in percent of one processor."""
+    """CPU time of all vCPUs together, in percent of one CPU."""
     connections: _builtins.int
     """Tracked connections."""
     backup_plan: _builtins.str
@@ -3337,7 +3337,7 @@ Global___HostLink: _TypeAlias = HostLink  # noqa: Y015
 
 @_typing.final
 class LiveMove(_message.Message):
-    """A move of a running guest, as one of its two hosts is told of it."""
+    """A live migration, as one of its two hosts sees it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3349,7 +3349,7 @@ class LiveMove(_message.Message):
     move_id: _builtins.str
     """A UUID, the same on both hosts."""
     incoming: _builtins.bool
-    """This is the new host. Its entry is STOPPED, so that only the handover lets a guest run."""
+    """This is the new host. Its spec is STOPPED, so that only the handover lets a guest run."""
     bandwidth_bits_per_second: _builtins.int
     """0: no limit."""
     cancelled: _builtins.bool
@@ -3377,7 +3377,7 @@ Global___LiveMove: _TypeAlias = LiveMove  # noqa: Y015
 
 @_typing.final
 class LiveMoveStatus(_message.Message):
-    """An allocation's part in its last live move."""
+    """An allocation's part in its last live migration."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3402,7 +3402,7 @@ class LiveMoveStatus(_message.Message):
     """It has carried out a final stage."""
     @_builtins.property
     def move(self) -> Global___LiveMove:
-        """As its entry had it."""
+        """As its spec had it."""
 
     def __init__(
         self,
@@ -3425,7 +3425,7 @@ Global___LiveMoveStatus: _TypeAlias = LiveMoveStatus  # noqa: Y015
 
 @_typing.final
 class LiveMoveWord(_message.Message):
-    """What one host of a live move tells the other over their link. A field that is left out stays as it was said before."""
+    """What one host of a live migration reports to the other over their link. An omitted field keeps its value."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3487,7 +3487,7 @@ Global___LiveMoveWord: _TypeAlias = LiveMoveWord  # noqa: Y015
 
 @_typing.final
 class GuestHardware(_message.Message):
-    """What a running guest has, besides what its entry says. The new host checks each value."""
+    """What a running guest has, besides what its spec says. The new host checks each value."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3528,11 +3528,11 @@ class GuestHardware(_message.Message):
     machine_type: _builtins.str
     """QEMU's, with its version."""
     emulated: _builtins.bool
-    """Its processor is emulated."""
+    """Its CPU is emulated."""
     cpu_model: _builtins.str
-    """QEMU's name of the processor; empty: all that the emulator has."""
+    """QEMU's name of the CPU; empty: all that the emulator has."""
     queues: _builtins.int
-    """Of its network card."""
+    """Of its NIC."""
     firmware_bytes: _builtins.int
     """The size of its UEFI firmware; 0: it has a BIOS."""
     variables_bytes: _builtins.int
@@ -3684,9 +3684,9 @@ class InstanceSnapshot(_message.Message):
     name: _builtins.str
     """For people."""
     taken_at_ms: _builtins.int
-    """`changed_at_ms` of the entry that asked for it. It names the snapshot on the host."""
+    """`changed_at_ms` of the spec that asked for it. It names the snapshot on the host."""
     size_bytes: _builtins.int
-    """The room that it reserves: the sizes that its disks had."""
+    """The space that it reserves: the sizes that its disks had."""
     taken: _builtins.bool
     """The host has signed that it has it."""
     deleted: _builtins.bool
@@ -3737,7 +3737,7 @@ class InstanceLimits(_message.Message):
     bandwidth_bits_per_second: _builtins.int
     """Bits a second, in each direction."""
     cpu_percent: _builtins.int
-    """Processor time of all vCPUs together, in percent of one processor. Needs `instance.cpu-limit`."""
+    """CPU time of all vCPUs together, in percent of one CPU. Needs `instance.cpu-limit`."""
     connections: _builtins.int
     """Tracked connections; 0: the host's default. Needs `instance.connection-limit`."""
     def __init__(
@@ -3790,13 +3790,13 @@ class InstanceImage(_message.Message):
     name: _builtins.str
     """Its name in the control plane, for people."""
     origin_sha256: _builtins.bytes
-    """Of a backup or a move's copy: the SHA-256 of the ordinary image from which its disk descends; empty: not known.
+    """Of a backup or a migration's copy: the SHA-256 of the ordinary image from which its disk descends; empty: unknown.
     The host only keeps it.
     """
     x86_level: _builtins.int
     """The x86-64 level that its system needs, from 2 to 4; 0: any. The host only keeps it."""
     origin_name: _builtins.str
-    """Of a backup: the name of the image from which its disk descends; empty: not known. The host only keeps it."""
+    """Of a backup: the name of the image from which its disk descends; empty: unknown. The host only keeps it."""
     @_builtins.property
     def licences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The licences that an instance pays for once it has had this image. The host only keeps them."""
@@ -3840,7 +3840,7 @@ class InstanceNetwork(_message.Message):
     name: _builtins.str
     """The host's bridge or network."""
     mac_address: _builtins.str
-    """Hardware address; empty: the runtime's choice."""
+    """MAC address; empty: the runtime's choice."""
     nat: _builtins.bool
     """The addresses are private: the guest leaves by the host's address."""
     public_ipv6: _builtins.bool
@@ -4040,7 +4040,7 @@ class InstancePlacement(_message.Message):
     NUMA_NODE_FIELD_NUMBER: _builtins.int
     HUGE_PAGE_BYTES_FIELD_NUMBER: _builtins.int
     cpus: _builtins.str
-    """Logical processors to pin to, in the kernel's list form; empty: not pinned."""
+    """Logical CPUs to pin to, in the kernel's list form; empty: not pinned."""
     numa_node: _builtins.int
     """NUMA node; absent: any."""
     huge_page_bytes: _builtins.int
@@ -4083,7 +4083,7 @@ class InstanceVolume(_message.Message):
     """True to remove it. A volume that is only left out stays."""
     @_builtins.property
     def image(self) -> Global___InstanceImage:
-        """What it is made from, at first and whenever the root disk is made anew; absent: it starts empty and is kept."""
+        """What it is made from, at first and whenever the root disk is made again; absent: it starts empty and is kept."""
 
     def __init__(
         self,
@@ -4397,7 +4397,7 @@ class InstanceStatus(_message.Message):
     allocation_id: _builtins.str
     """The allocation it lives in."""
     changed_at_ms: _builtins.int
-    """`changed_at_ms` of the entry that this is about."""
+    """`changed_at_ms` of the spec that this is about."""
     made: _builtins.bool
     """The host has made its root disk."""
     machine_type: _builtins.str
@@ -4407,7 +4407,7 @@ class InstanceStatus(_message.Message):
     rebuilds: _builtins.int
     """With FAILED: the `rebuilds` that its root disk was made for; absent: not known."""
     import_closed: _builtins.bool
-    """The host has recorded that the allocation's import is finished. No entry opens its disks to the tunnel again."""
+    """The host has recorded that the allocation's import is finished. No spec opens its disks to the tunnel again."""
     disk_used_bytes: _builtins.int
     """What its local disks took when `HostRoom.disk_free_bytes` was measured; absent: not known. Only in the signed
     statement.
@@ -4424,7 +4424,9 @@ class InstanceStatus(_message.Message):
 
     @_builtins.property
     def spec(self) -> Global___InstanceSpec:
-        """The host's entry, where the node's spec has none or an older one. Only in the signed statement."""
+        """The host's copy of the instance's spec, where the node's spec has none or an older one.
+        Only in the signed statement.
+        """
 
     @_builtins.property
     def move(self) -> Global___LiveMoveStatus:
@@ -4530,15 +4532,15 @@ class InstanceUsage(_message.Message):
     running_ms: _builtins.int
     """How long the guest ran."""
     cpu_ms: _builtins.int
-    """Processor time."""
+    """CPU time."""
     received_bytes: _builtins.int
     """Bytes that the guest received."""
     sent_bytes: _builtins.int
     """Bytes that the guest sent."""
     read_bytes: _builtins.int
-    """Bytes that the guest read from its disks, where the runtime tells."""
+    """Bytes that the guest read from its disks, where the runtime reports them."""
     written_bytes: _builtins.int
-    """Bytes that the guest wrote to its disks, where the runtime tells."""
+    """Bytes that the guest wrote to its disks, where the runtime reports them."""
     def __init__(
         self,
         *,
@@ -4590,7 +4592,7 @@ class HostRoom(_message.Message):
     cluster_owner: _builtins.str
     """The only customer whose bookings with the binding `kubernetes` it takes, as its cluster has their pods; absent: any."""
     x86_level: _builtins.int
-    """The x86-64 level of its processors, from 1 to 4; 0: not known."""
+    """The x86-64 level of its CPUs, from 1 to 4; 0: not known."""
     iso_bytes: _builtins.int
     """What the ISO files in its guests' CD drives take of `disk_bytes`. They cannot give way, so it is not sold."""
     disk_free_bytes: _builtins.int
@@ -4603,7 +4605,7 @@ class HostRoom(_message.Message):
 
     @_builtins.property
     def processors(self) -> _containers.RepeatedCompositeFieldContainer[Global___NumaProcessors]:
-        """Its logical processors by NUMA node. A host without NUMA has the node 0."""
+        """Its logical CPUs by NUMA node. A host without NUMA has the node 0."""
 
     @_builtins.property
     def huge_pages(self) -> _containers.RepeatedCompositeFieldContainer[Global___HugePageReservation]:
@@ -4615,11 +4617,11 @@ class HostRoom(_message.Message):
 
     @_builtins.property
     def lacks(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostLack]:
-        """What it lacks for some or all guests. An older daemon states nothing here."""
+        """Its missing requirements for some or all guests. An older daemon states nothing here."""
 
     @_builtins.property
     def link(self) -> Global___HostLink:
-        """Absent: it takes no part in live moves."""
+        """Absent: it takes no part in live migrations."""
 
     @_builtins.property
     def nameservers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -4709,7 +4711,7 @@ class HostLack(_message.Message):
     reason: _builtins.str
     """Short and stable, for example `no-kvm`."""
     message: _builtins.str
-    """A sentence with the cure."""
+    """A sentence with the fix."""
     runtime: _builtins.str
     """The runtime whose guests it concerns; empty: all."""
     closes: _builtins.str
@@ -4732,7 +4734,7 @@ Global___HostLack: _TypeAlias = HostLack  # noqa: Y015
 
 @_typing.final
 class NumaProcessors(_message.Message):
-    """The processors of one NUMA node."""
+    """The CPUs of one NUMA node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -4741,7 +4743,7 @@ class NumaProcessors(_message.Message):
     numa_node: _builtins.int
     """The node."""
     cpus: _builtins.str
-    """Its logical processors, in the kernel's list form."""
+    """Its logical CPUs, in the kernel's list form."""
     def __init__(
         self,
         *,
@@ -4767,11 +4769,11 @@ class HostPressure(_message.Message):
     IO_SOME_AVG10_FIELD_NUMBER: _builtins.int
     CPU_STEAL_FIELD_NUMBER: _builtins.int
     cpu_some_avg10: _builtins.float
-    """CPU pressure, `some` over 10 seconds; absent: the kernel does not tell."""
+    """CPU pressure, `some` over 10 seconds; absent: the kernel does not report it."""
     memory_some_avg10: _builtins.float
-    """Memory pressure, `some` over 10 seconds; absent: the kernel does not tell."""
+    """Memory pressure, `some` over 10 seconds; absent: the kernel does not report it."""
     io_some_avg10: _builtins.float
-    """I/O pressure, `some` over 10 seconds; absent: the kernel does not tell."""
+    """I/O pressure, `some` over 10 seconds; absent: the kernel does not report it."""
     cpu_steal: _builtins.float
     """CPU time that the hypervisor gave to others since the report before, in percent; absent: not known."""
     def __init__(
@@ -4818,13 +4820,13 @@ class DiscoveredMachine(_message.Message):
     FIRST_SEEN_MS_FIELD_NUMBER: _builtins.int
     LAST_SEEN_MS_FIELD_NUMBER: _builtins.int
     mac_address: _builtins.str
-    """Hardware address, lower case with colons."""
+    """MAC address, lower case with colons."""
     uuid: _builtins.str
-    """The machine's UUID as its firmware tells it; empty: not told."""
+    """The machine's UUID as its firmware reports it; empty: unknown."""
     architecture: _builtins.int
     """Client architecture as DHCP numbers it."""
     vendor_class: _builtins.str
-    """Vendor class as DHCP tells it."""
+    """Vendor class as DHCP reports it."""
     first_seen_ms: _builtins.int
     """When it was first seen."""
     last_seen_ms: _builtins.int
@@ -4941,7 +4943,7 @@ class AttestedReportBody(_message.Message):
     session_id: _builtins.str
     """The session in which it was signed."""
     knows_assignments: _builtins.bool
-    """The daemon knows the section `devices`. So if it states no room, it refuses bookings, and gets no plain hold either."""
+    """The daemon knows the section `devices`. If it reports no capacity, it refuses bookings and gets no plain hold."""
     @_builtins.property
     def inventory(self) -> _containers.RepeatedCompositeFieldContainer[Global___SectionHash]:
         """SHA-256 of each inventory section, by name."""
@@ -4962,7 +4964,7 @@ class AttestedReportBody(_message.Message):
 
     @_builtins.property
     def cpu_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The processors that it can give to guests, as libvirt names them."""
+        """The CPUs that it can give to guests, as libvirt names them."""
 
     @_builtins.property
     def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___PoolStatus]:
@@ -5189,7 +5191,7 @@ Global___InventorySection: _TypeAlias = InventorySection  # noqa: Y015
 
 @_typing.final
 class SpecRequest(_message.Message):
-    """Asks for a full DesiredState."""
+    """Requests a full DesiredState."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -5215,7 +5217,7 @@ Global___SpecRequest: _TypeAlias = SpecRequest  # noqa: Y015
 
 @_typing.final
 class SecretRequest(_message.Message):
-    """Asks for one secret. The gateway sees only ciphertext of the answer. Commands and specs carry references, never values;
+    """Requests one secret. The gateway sees only the sealed answer. Commands and specs carry references, never values;
     a reference is answered only if a signed command or spec of the node names it.
     """
 
@@ -5295,7 +5297,7 @@ Global___SecretResponse: _TypeAlias = SecretResponse  # noqa: Y015
 
 @_typing.final
 class WorkloadTokenRequest(_message.Message):
-    """Asks for a hosted instance's identity token."""
+    """Requests a hosted instance's identity token."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -5718,7 +5720,7 @@ class HardwareClaims(_message.Message):
     """Product name (DMI)."""
     @_builtins.property
     def mac_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Hardware addresses of physical interfaces, sorted."""
+        """MAC addresses of physical interfaces, sorted."""
 
     def __init__(
         self,
@@ -5744,7 +5746,7 @@ Global___HardwareClaims: _TypeAlias = HardwareClaims  # noqa: Y015
 
 @_typing.final
 class JoinRequest(_message.Message):
-    """Asks for an identity."""
+    """Requests an identity."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -6098,7 +6100,7 @@ Global___SealedChallengeAnswer: _TypeAlias = SealedChallengeAnswer  # noqa: Y015
 
 @_typing.final
 class ReleaseRequest(_message.Message):
-    """Asks for the file of a release."""
+    """Requests the file of a release."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -6142,7 +6144,7 @@ Global___ReleasePiece: _TypeAlias = ReleasePiece  # noqa: Y015
 
 @_typing.final
 class RenewRequest(_message.Message):
-    """Asks for a newer certificate of the same identity."""
+    """Requests a newer certificate of the same identity."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

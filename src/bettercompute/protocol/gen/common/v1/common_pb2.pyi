@@ -29,7 +29,7 @@ class _AgentRole:
 class _AgentRoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AgentRole.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     AGENT_ROLE_UNSPECIFIED: _AgentRole.ValueType  # 0
-    """Not told: refused in Hello and Join."""
+    """Unspecified: refused in Hello and Join."""
     AGENT_ROLE_NODE: _AgentRole.ValueType  # 1
     """A machine of the fleet."""
     AGENT_ROLE_SITE: _AgentRole.ValueType  # 2
@@ -43,7 +43,7 @@ class AgentRole(_AgentRole, metaclass=_AgentRoleEnumTypeWrapper):
     """What a daemon is for. A certificate may fix it; then Hello.role must be the same."""
 
 AGENT_ROLE_UNSPECIFIED: AgentRole.ValueType  # 0
-"""Not told: refused in Hello and Join."""
+"""Unspecified: refused in Hello and Join."""
 AGENT_ROLE_NODE: AgentRole.ValueType  # 1
 """A machine of the fleet."""
 AGENT_ROLE_SITE: AgentRole.ValueType  # 2
@@ -61,7 +61,7 @@ class _Lane:
 class _LaneEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Lane.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     LANE_UNSPECIFIED: _Lane.ValueType  # 0
-    """Not told: the command is INVALID."""
+    """Unspecified: the command is INVALID."""
     LANE_CONTROL: _Lane.ValueType  # 1
     """Short, local work."""
     LANE_BULK: _Lane.ValueType  # 2
@@ -73,7 +73,7 @@ class Lane(_Lane, metaclass=_LaneEnumTypeWrapper):
     """A queue of commands of one node. Within a lane commands are delivered in the order of CommandBody.seq."""
 
 LANE_UNSPECIFIED: Lane.ValueType  # 0
-"""Not told: the command is INVALID."""
+"""Unspecified: the command is INVALID."""
 LANE_CONTROL: Lane.ValueType  # 1
 """Short, local work."""
 LANE_BULK: Lane.ValueType  # 2

@@ -119,7 +119,7 @@ Global___Method: _TypeAlias = Method  # noqa: Y015
 
 @_typing.final
 class ValidateRequest(_message.Message):
-    """Asks for a check."""
+    """Requests a check."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

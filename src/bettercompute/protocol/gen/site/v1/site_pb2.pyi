@@ -65,7 +65,7 @@ class SiteSpec(_message.Message):
     BOOT_ENTRIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def boot_entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___BootEntry]:
-        """Machines that may boot, by hardware address."""
+        """Machines that may boot, by MAC address."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class BootEntry(_message.Message):
     IMAGE_SHA256_FIELD_NUMBER: _builtins.int
     GRUB_SCRIPT_FIELD_NUMBER: _builtins.int
     mac_address: _builtins.str
-    """Hardware address, lower case with colons."""
+    """MAC address, lower case with colons."""
     workflow_id: _builtins.str
     """The workflow that the boot belongs to; secrets are bound to it."""
     ipxe_script: _builtins.str
@@ -143,7 +143,7 @@ class SiteStatus(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseStatus]:
-        """One for each boot entry, by hardware address."""
+        """One for each boot entry, by MAC address."""
 
     def __init__(
         self,
@@ -170,7 +170,7 @@ class LeaseStatus(_message.Message):
     AT_MS_FIELD_NUMBER: _builtins.int
     WORKFLOW_ID_FIELD_NUMBER: _builtins.int
     mac_address: _builtins.str
-    """Hardware address, lower case with colons."""
+    """MAC address, lower case with colons."""
     ramdisks: _builtins.int
     """How many ramdisks it has been given."""
     last_step: _builtins.str
@@ -271,7 +271,7 @@ class BootPrepareRamdiskResult(_message.Message):
     """True if the ramdisk's archive has shim and GRUB, and the agent can serve them."""
     @_builtins.property
     def image(self) -> Global___ImageFacts:
-        """What the image needs of a machine; absent: there is no image, or the agent does not tell."""
+        """What the image needs of a machine; absent: there is no image, or the agent does not report it."""
 
     def __init__(
         self,
@@ -302,7 +302,7 @@ class ImageFacts(_message.Message):
     ADAPTS_TO_LARGE_SECTORS_FIELD_NUMBER: _builtins.int
     WHY_NOT_ADAPTED_FIELD_NUMBER: _builtins.int
     flaw: _builtins.str
-    """Why no machine could boot it, with the cure; empty: its partition table is sound."""
+    """Why no machine could boot it, with the fix; empty: its partition table is sound."""
     sector_bytes: _builtins.int
     """The size of the sectors in which its partition table counts."""
     boots_by_bios: _builtins.bool
@@ -382,9 +382,9 @@ class DiscoveryAssertion(_message.Message):
     site: _builtins.str
     """The site."""
     mac_address: _builtins.str
-    """The machine's hardware address."""
+    """The machine's MAC address."""
     uuid: _builtins.str
-    """The machine's UUID as its firmware tells it; empty: not told."""
+    """The machine's UUID as its firmware reports it; empty: unknown."""
     nonce_sha256: _builtins.bytes
     """SHA-256 of the secret that the served script carries: whoever relays the assertion does not learn it."""
     issued_at_ms: _builtins.int
