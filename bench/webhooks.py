@@ -1,7 +1,7 @@
 """One webhook's backlog, from PostgreSQL to a receiver on loopback that answers at once.
 
-The events are published while the webhook is paused. The rate counts from the first request to the last. Each is
-signed, and the next one leaves only after the answer.
+The events are published first, and a new webhook is then set back to their start. The rate counts from the first
+request to the last. Each is signed, and the next one leaves only after the answer.
 """
 
 from __future__ import annotations
@@ -41,8 +41,9 @@ FULL = Sizes(events=10_000, repeats=3)
 QUICK = Sizes(events=300, repeats=1)
 
 
-async def publish(running: BenchStack, database: Database, count: int) -> None:
-    """Add events to the stream."""
+async def publish(running: BenchStack, database: Database, count: int) -> int:
+    """Add events to the stream, and return the position before them."""
+    before = (await outbox.bounds(database)).last_position
     events = [
         outbox.NewEvent(
             id=running.world.ids.uuid7(), type=telemetry.EVENT_INSTANCE_CHANGED, node_id="n", payload=PAYLOAD
@@ -53,6 +54,7 @@ async def publish(running: BenchStack, database: Database, count: int) -> None:
         await outbox.publish(transaction, events)
     while await outbox.assign_positions(database):
         pass
+    return before
 
 
 async def run(running: BenchStack, database: Database, api: httpx.AsyncClient, *, count: int) -> Figures:
@@ -72,13 +74,11 @@ async def run(running: BenchStack, database: Database, api: httpx.AsyncClient, *
 
     async with asyncio.timeout(WAIT_S), await asyncio.start_server(receive, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        (
-            await api.post("/v1/webhooks", json={"name": "bench", "url": url, "events": ["instance.*"]})
-        ).raise_for_status()
-        await api.patch("/v1/webhooks/bench", json={"paused": True})
-        await publish(running, database, count)
+        before = await publish(running, database, count)
+        webhook = {"name": "bench", "url": url, "events": ["instance.*"]}
+        (await api.post("/v1/webhooks", json=webhook)).raise_for_status()
         shares.restart()
-        await api.patch("/v1/webhooks/bench", json={"paused": False})
+        (await api.patch("/v1/webhooks/bench", json={"position": before})).raise_for_status()
         await complete.wait()
         figures = {"per_s": (count - 1) / (times_s[-1] - times_s[0]), **shares.per(count)}
         await api.delete("/v1/webhooks/bench")

@@ -193,6 +193,8 @@ async def test_a_new_url_secret_and_sealing_key_lose_no_event(admin, context, da
         async with senders():
             await until(admin, failing)
             second = (await admin.post("/v1/webhooks/panel/rotate", json={})).json()["secret"]
+            # Each change restarts the sender, and a request that is under way then is repeated.
+            await until(admin, lambda _: len(former.requests[-1].headers["webhook-signature"].split()) == 2)
             await admin.patch("/v1/webhooks/panel", json={"url": receiver.url})
             await until(admin, at(2))
     assert [receiver.requests[-1].verify(secret)["position"] for secret in (first, second)] == [2, 2]
