@@ -130,7 +130,7 @@ class SeriesWriter:
             end = await receiver.mark()
             await self._save_keys()
             await receiver.until_received(end)
-            while self._position < end:
+            while True:  # the mark is itself in the log, so there is at least one piece
                 data = receiver.read(self._position, end)
                 stop = self._position + len(data)
                 at_ms = now_ms if stop == end else self._marked_ms
@@ -139,6 +139,8 @@ class SeriesWriter:
                 )
                 self._position = stop
                 receiver.discard(before=stop)
+                if stop == end:
+                    break
             self._marked_ms = now_ms
             if base is not None:
                 head = Head(newest=[base, last], follows=self._follows, fingerprint=await receiver.fingerprint(end))
