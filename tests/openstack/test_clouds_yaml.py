@@ -6,6 +6,7 @@ import json
 import re
 
 from bettercompute.services.customers import tokens
+from bettercompute.store import customers
 from tests.e2e.conftest import WAIT_S
 from tests.instances.shop import DAY_MS, HOUR_MS, YEAR, at
 
@@ -62,6 +63,21 @@ async def test_the_file_has_a_new_token_its_expiry_and_the_address_behind_a_prox
     configure(shop, openstack_region=None)
     assert "switched off" in await shop.refused("POST", "account/clouds-yaml", who="acme")
     assert len(await shop.ask("GET", "api-tokens", who="acme")) == 3
+
+
+async def test_a_customer_keeps_its_region_when_another_is_configured(cloud, shop):
+    key = await cloud.create()
+    for region in ("main", "eu", "europe"):
+        await customers.set_region(shop.database, region)
+        configure(shop, openstack_region=region)
+        await shop.ask("POST", "customers", {"name": region})
+        await shop.add_token(region, owner=region, self_service=True)
+    for who, region in {"acme": "main", "eu": "eu", "europe": "europe"}.items():
+        assert value_of("region_name", (await shop.ask("POST", "account/clouds-yaml", who=who))["text"]) == region
+        auth = {"identity": {"token": {"id": shop.tokens[who]}}}
+        token = (await shop.http.post("/openstack/identity/v3/auth/tokens", json={"auth": auth})).json()["token"]
+        assert {service["endpoints"][0]["region"] for service in token["catalog"]} == {region}
+    assert (await cloud.ask("GET", f"compute/servers/{key}"))["server"]["OS-EXT-AZ:availability_zone"] == "main"
 
 
 async def test_a_token_outlasts_its_session_only_by_the_setting_and_never_the_sessions_token(shop):

@@ -25,6 +25,7 @@ SMALL = {
     "arrival_key": "nothing: one row",
     "database_identity": "nothing: one row",
     "lost_tail": "the same",
+    "openstack_region": "the same",
     "webhooks": "webhooks, fifty at most",
     "outbox_publisher": "nothing: one row",
     "trust_bundles": "changes of trust",
@@ -64,6 +65,7 @@ SMALL = {
 # Read whole because somebody asks for the whole, with the reason.
 WHOLE = {
     "api_tokens.unsent_commands": "once, when an administrator revokes a token",
+    "customers.set_region": "once, at the start of an API",
     "recovery.mark_commands": "once, at a restore",
     "recovery.mark_doubts": "the same",
     "recovery.mark_hosts": "the same",

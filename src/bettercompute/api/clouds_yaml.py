@@ -15,6 +15,7 @@ from bettercompute.models.api_tokens import ApiTokenRequest, ApiTokenShape, Clou
 from bettercompute.openstack.cloud import url_of
 from bettercompute.protocol.statuses import Reason, refuse
 from bettercompute.services.api_tokens import SECRET_BYTES, token_text
+from bettercompute.store import customers
 from bettercompute.store.database import Transaction
 from bettercompute.text.quoting import shown
 
@@ -66,12 +67,13 @@ async def create_clouds_yaml(
         return await create_for_customer(context, transaction, wanted, caller=caller, secret=secret)
 
     token, secret = await once.with_secret(ApiTokenShape, work, size_bytes=SECRET_BYTES)
+    customer = await customers.find(context.database, caller.owner)
     values = {
         "cloud": caller.owner,
         "name": token.name.partition(":")[0],
         "secret": token_text(secret),
         "auth_url": f"{url}/identity/v3",
-        "region": context.openstack_region,
+        "region": (customer and customer.kept_region) or context.openstack_region,
     }
     expiry = f"expires at {token.expires_at[:19]}Z" if token.expires_at else "is valid until it is revoked"
     # A string of JSON is one of YAML too. Unquoted, the customer `no` would be read as false.

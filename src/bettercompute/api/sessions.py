@@ -89,6 +89,7 @@ async def get_me(
         volumes_incomplete=caller.owner is not None and await recovery.may_lack_volumes(context.database),
         older_hosts=await capacity.has_older_host(context.database) if check_hosts else None,
         lists_region=customer is not None and customer.lists_region,
+        kept_region=customer.kept_region if customer else "",
         backups_incomplete=bool(await stores.due_for_scan(context.database)) if check_backups else None,
     )
 

@@ -202,3 +202,5 @@ class MeShape(Model):
     """OpenStack's API lists the region among the customer's zones, as release 0.4.0 did."""
     backups_incomplete: bool | None = None
     """A restored database may lack backups, until the provider has scanned for them. Null without `check_backups`."""
+    kept_region: str = ""
+    """The customer's region in OpenStack's API, if the provider has configured another since."""

@@ -157,7 +157,7 @@ async def sign_in(request: Request, token: str) -> Cloud:
         # After a list that lacks a server, or a 404, Terraform would order that server again.
         raise refusals.unavailable("the provider is checking its records after an outage: try again later")
     is_sdk = "openstacksdk" in request.headers.get("user-agent", "")
-    return Cloud(api=api, me=me, url=url_of(request), region=request.state.region, is_sdk=is_sdk)
+    return Cloud(api=api, me=me, url=url_of(request), region=me.kept_region or request.state.region, is_sdk=is_sdk)
 
 
 async def _cloud(request: Request) -> Cloud:

@@ -74,7 +74,7 @@ from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.services.secrets.vault import Vault, VaultSettings
 from bettercompute.services.store_client import StoreClient
 from bettercompute.services.workload_tokens import IdentitySettings, WorkloadTokenIssuer
-from bettercompute.store import controller_runs, lost_tail, migrations, sessions
+from bettercompute.store import controller_runs, customers, lost_tail, migrations, sessions
 from bettercompute.store.database import Database
 from bettercompute.store.limits import GATEWAY_LIMITS, SERVER_LIMITS
 from bettercompute.store.signing import Signing
@@ -212,6 +212,8 @@ async def control_plane(
         if ServerRole.API in roles:
             assert joining is not None, "the api needs the service keys"
             operator_token = await ensure_operator_token(joining.database, state_dir=config.state_path, world=world)
+            if config.api.openstack:
+                await customers.set_region(joining.database, config.api.openstack_region)
             # Imported late, because it doubles the start time and memory of a process, and gateways do not need it.
             from bettercompute.server.operators_api import start_api
 

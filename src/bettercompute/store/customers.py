@@ -66,6 +66,8 @@ class Customer:
     """A shop's name for the order, if it sells the account as a whole."""
     lists_region: bool = False
     """0.4.0 or an earlier release has added it. See `openstack.zones`."""
+    kept_region: str = ""
+    """Its region in OpenStack's API. Empty: the configured one."""
 
     @property
     def terms(self) -> Terms:
@@ -135,6 +137,11 @@ async def was_counted(queries: Queries, name: str) -> bool:
     """Return whether an owner has a history: in the ledger, or as an instance or a booking."""
     [row] = await queries.fetch("customers.was_counted", name=name)
     return bool(row["was_counted"])
+
+
+async def set_region(queries: Queries, region: str) -> None:
+    """Store the region of new customers. The others keep theirs, or Terraform would replace their servers."""
+    await queries.execute("customers.set_region", region=region)
 
 
 async def delete(transaction: Transaction, name: str) -> None:

@@ -9,19 +9,22 @@ ON CONFLICT DO NOTHING RETURNING name;
 -- name: customers.find
 -- other: read
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
-       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region
+       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region,
+       kept_region
   FROM customers WHERE lower(name) = lower(:name::text COLLATE "C");
 
 -- name: customers.lock
 -- other: one customer's requests take turns; taken before any host's lock
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
-       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region
+       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region,
+       kept_region
   FROM customers WHERE lower(name) = lower(:name::text COLLATE "C") FOR NO KEY UPDATE;
 
 -- name: customers.page
 -- other: read
 SELECT name, state, to_ms(state_since) AS state_since_ms, state_by, why, unsettled, plans, quotas::text AS quotas,
-       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region
+       booking_limits::text AS booking_limits, to_ms(created_at) AS created_at_ms, reference, title, lists_region,
+       kept_region
   FROM customers WHERE name > :after AND name >= :prefix AND starts_with(name, :prefix) AND state <> 'removed'
    AND (strpos(lower(name), lower(:search::text COLLATE "C")) > 0 OR strpos(lower(title), lower(:search::text)) > 0)
  ORDER BY name LIMIT :page_size;
@@ -178,3 +181,12 @@ SELECT t.self_service, EXISTS (SELECT FROM customers c WHERE c.name = :name AND 
 WITH locked AS MATERIALIZED (
   SELECT name FROM customers WHERE :plan::text = ANY (plans) ORDER BY name FOR NO KEY UPDATE)
 UPDATE customers c SET plans = array_remove(c.plans, :plan::text) FROM locked WHERE c.name = locked.name;
+
+-- name: customers.set_region
+-- other: at the start of an API; all parts see the former name
+WITH stored AS (
+  INSERT INTO openstack_region (name) VALUES (:region) ON CONFLICT (only_row) DO UPDATE SET name = excluded.name
+), locked AS MATERIALIZED (
+  SELECT c.name, former.name AS region FROM customers c, openstack_region former
+   WHERE former.name <> :region AND c.kept_region = '' ORDER BY c.name FOR NO KEY UPDATE OF c)
+UPDATE customers c SET kept_region = locked.region FROM locked WHERE c.name = locked.name;
