@@ -14,11 +14,12 @@ from bettercompute.errors import Refused
 from bettercompute.protocol import messages
 from bettercompute.services.images import images as image_services
 from bettercompute.services.instances import creation
-from bettercompute.store import backups
+from bettercompute.store import backups, lost_tail
 from bettercompute.vms.changes import Settings
 from bettercompute.workflows.backup_plans import Plan
 from tests.instances.reporting_plane import status
 from tests.instances.shop import YEAR
+from tests.instances.shop_restores import fail_over
 from tests.instances.streaming_site import NIGHTLY, STORE, Streaming
 from tests.unit.services.signing_site import context, folder, store  # noqa: F401 - fixtures
 
@@ -120,6 +121,18 @@ async def test_a_plan_removes_no_backup_until_the_changes_that_a_restore_has_los
     await nights(site, 1)
     assert len(await site.names()) == 2
     await site.database.query("DELETE FROM restore_doubts")
+    await nights(site, 1)
+    assert len(await site.names()) == 1
+
+
+async def test_a_plan_removes_no_backup_until_a_short_lost_span_is_confirmed(site):
+    await site.follow(Plan(name="nightly", store=STORE.name, keep_daily=1, verify_every_ms=0))
+    await nights(site, 1)
+    await fail_over(site.database)
+    await site.database.retrying(lost_tail.resume_sales)
+    await nights(site, 1)
+    assert len(await site.names()) == 2
+    await site.database.retrying(lost_tail.confirm)
     await nights(site, 1)
     assert len(await site.names()) == 1
 

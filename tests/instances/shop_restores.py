@@ -9,7 +9,7 @@ assert await decisions(shop, "adopted") == {}
 from types import SimpleNamespace
 
 from bettercompute.protocol import messages
-from bettercompute.store import instances
+from bettercompute.store import controller_runs, instances, lost_tail
 from bettercompute.testing.sim.machine import SeededIds
 from tests.instances.made_up_hosts import host_room
 
@@ -69,6 +69,16 @@ async def back_up(shop):
         object.__setattr__(world, "ids", SeededIds("restores", SimpleNamespace(now_ms=lambda: shop.now_ms)))
     await shop.database.query("DROP SCHEMA IF EXISTS saved CASCADE")
     return Backup(shop, await shop.copy_database())
+
+
+async def fail_over(database, *, span_s=30, failed_ms=None):
+    """Let the database notice a new timeline, which may lack the last `span_s` seconds."""
+    await controller_runs.record(database, name="liveness", holder="tests", grace_until_ms=0)
+    await database.query("UPDATE controller_runs SET ran_at = ran_at - $1 * interval '1 second'", span_s)
+    await database.query("UPDATE database_identity SET timeline = 'earlier'")
+    connection = await database.dedicated(application_name="tests")
+    await lost_tail.notice(connection, failed_ms=failed_ms)
+    await connection.close()
 
 
 async def decisions(shop, kind):

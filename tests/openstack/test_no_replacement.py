@@ -8,10 +8,10 @@ from bettercompute.errors import Unavailable
 from bettercompute.openstack.images import image_id
 from bettercompute.openstack.networks import SHARED_ID
 from bettercompute.protocol import capabilities
-from bettercompute.store import nodes
+from bettercompute.store import backups, nodes
 from bettercompute.store.database import Queries
 from tests.instances.shop import HOUR_MS
-from tests.instances.shop_restores import HOSTS, back_up
+from tests.instances.shop_restores import HOSTS, back_up, fail_over
 from tests.openstack.terraform import FAILS, Terraform
 from tests.unit.cli.ssh_key_samples import KEY
 
@@ -155,6 +155,26 @@ async def test_after_a_restore_no_search_misses_the_image_of_a_server(terraform,
     await cloud.ask("PUT", tag)
     assert await found(tag="stable") == {"used": before["used"]}
     await cloud.ask("DELETE", f"image/images/{before['unused']}")
+
+
+@pytest.mark.parametrize("has_shared_password", [False, True])
+async def test_searches_and_deletions_also_wait_after_a_short_lost_span(terraform, cloud, shop, has_shared_password):
+    await backup_of(shop, await cloud.create("source"), "golden")
+    await terraform.create("web", imageRef=image_id("golden"))
+    await shop.obeys()
+    await shop.ask("DELETE", "images/golden")
+    await shop.turn_to(shop.now_ms + HOUR_MS)
+    if has_shared_password:
+        await shop.database.query("UPDATE stores SET kind = 'http'")
+    await fail_over(shop.database)
+    await shop.ask("POST", "recovery/confirm", {"topic": "hosts"})
+    if not has_shared_password:
+        await confirm_all(shop)
+    assert "checking its records of images" in await cloud.refused("GET", "image/images")
+    assert not await backups.claim_unwanted(shop.database, page_size=1)
+    await (confirm_all(shop) if has_shared_password else shop.scan())
+    await cloud.ask("GET", "image/images")
+    assert await backups.claim_unwanted(shop.database, page_size=1)
 
 
 @pytest.mark.long

@@ -22,7 +22,7 @@ from bettercompute.models.times import rfc3339
 from bettercompute.services import api_sessions as services
 from bettercompute.services import recovery
 from bettercompute.services.customers import tokens as customer_tokens
-from bettercompute.store import api_sessions, capacity, customers, stores
+from bettercompute.store import api_sessions, capacity, customers
 
 router = APIRouter(prefix="/v1", tags=["sessions"])
 
@@ -90,7 +90,7 @@ async def get_me(
         older_hosts=await capacity.has_older_host(context.database) if check_hosts else None,
         lists_region=customer is not None and customer.lists_region,
         kept_region=customer.kept_region if customer else "",
-        backups_incomplete=bool(await stores.due_for_scan(context.database)) if check_backups else None,
+        backups_incomplete=await recovery.may_lack_backups(context.database) if check_backups else None,
     )
 
 

@@ -30,6 +30,7 @@ from bettercompute.store import (
     machines,
     pools,
     recovery,
+    stores,
     webhooks,
 )
 from bettercompute.store.database import Queries, Transaction
@@ -54,12 +55,17 @@ _CANCEL: Final = {
     "move": "instances move {0} --cancel",
     "drain": "capacity enable {0}",
 }
+_BACKUPS: Final = (
+    "Backup plans remove nothing until you confirm, so first publish the templates of that time again. Backups of that "
+    "time in storage with a shared password stay forgotten: warn customers who made a server from one that Terraform's "
+    "`most_recent` would rebuild it from an older image."
+)
 _DOUBTS: Final = {
     Topic.CHANGES: "Revocations, locks, pauses of dispatch, approvers, tokens, secrets, labels and specs are as they "
     "were at the backup. Repeat what was changed since, and the revocations first. Listed backups of "
     "instances may have been removed since: back the instances up again. So may customers, plans, prices, credits "
     "and suspensions have changed. The ledger closes no day until you confirm: first wait for the hosts, scan "
-    "the backup storage, and settle the entries `plan`, `adopted` and `cost` below.",
+    f"the backup storage, and settle the entries `plan`, `adopted` and `cost` below. {_BACKUPS}",
     Topic.ADDRESSES: "Instances made since the backup have public addresses that only their hosts know. Join and "
     "enable the hosts that were added since.",
     Topic.BOOKINGS: "Bookings made since the backup are gone unless they had begun. Make them again from your own "
@@ -221,6 +227,11 @@ async def may_lack_volumes(queries: Queries) -> bool:
     return any(pool.unscanned for pool in await pools.every(queries))
 
 
+async def may_lack_backups(queries: Queries) -> bool:
+    """Return whether a backup may be forgotten. Not all storage can be scanned, so an admin must also confirm."""
+    return bool(await stores.due_for_scan(queries)) or await lost_tail.is_unconfirmed(queries)
+
+
 async def check_gpus(queries: Queries, *, is_admin: bool) -> None:
     """Refuse to sell GPU time that a forgotten booking may have. An admin may, to make those bookings again."""
     if not is_admin and Topic.BOOKINGS in await recovery.doubts(queries):
@@ -247,7 +258,7 @@ def _about_tail(tail: LostTime) -> Decision:
         f"The database was recovered or has failed over, and may lack changes made {span_of(tail)}. "
         "Hosts report their instances by themselves. Repeat any other change of that time: revocations first, then "
         "cancellations, customers, credits, bookings and rentals. A synchronous standby has lost nothing. "
-        "No sale waits for this."
+        f"No sale waits for this. Run `better-compute stores scan` for each backup storage. {_BACKUPS}"
     )
     return Decision(
         kind="topic", id=Topic.CHANGES, text=text, choices=_choices({"when done": "recovery confirm changes"})

@@ -4,8 +4,8 @@ One row stores the cluster and the timeline on which the data was last served. A
 connection, so each new connection compares that row before its first use. No process can then sell ahead of the holds,
 even one that has kept running.
 
-A synchronous failover also begins a timeline, loses nothing, and has nobody watching. So these holds end by themselves
-(`controllers.lost_tail`). See docs/operate/recovery.md.
+A synchronous failover also begins a timeline, loses nothing, and has nobody watching. So the holds on sales end by
+themselves (`controllers.lost_tail`). See docs/operate/recovery.md.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 
 import structlog
 
-from bettercompute.store import bmc_passwords, recovery
+from bettercompute.store import bmc_passwords, recovery, stores
 from bettercompute.store.database import DedicatedConnection, Queries, Transaction
 from bettercompute.store.lost_time import LostTime
 from bettercompute.store.recovery import Topic
@@ -77,6 +77,7 @@ async def _hold(transaction: Transaction, lost: LostTime) -> None:
     await recovery.hold_for_hosts(transaction, automatic=True, except_hosts=offline)
     if is_short:
         await bmc_passwords.begin_searches(transaction, names=None)
+        await stores.mark_restored(transaction)  # a backup can complete within any span
     else:
         await recovery.hold_for_person(transaction, [Topic.BOOKINGS])
     await recovery.retire_leases(transaction)
@@ -86,6 +87,11 @@ async def span(queries: Queries) -> LostTime | None:
     """Return the time whose commits may be lost. None: there is none, or an admin has confirmed it."""
     row = await queries.fetch_one("lost_tail.span")
     return None if row is None else LostTime(**row)
+
+
+async def is_unconfirmed(queries: Queries) -> bool:
+    """Return whether an admin has yet to repeat the changes that a restore or a new timeline has lost."""
+    return Topic.CHANGES in await recovery.doubts(queries) or await span(queries) is not None
 
 
 async def confirm(transaction: Transaction) -> bool:

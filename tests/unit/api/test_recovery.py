@@ -15,6 +15,7 @@ from bettercompute.services.ledger.lost_time import span_of
 from bettercompute.services.network import networks
 from bettercompute.store import controller_runs, lost_tail, nodes, recovery
 from tests.instances.made_up_hosts import add_host
+from tests.instances.shop_restores import fail_over
 
 
 @pytest.mark.parametrize(("choice", "left"), [(0, 2), (-1, 0)])
@@ -82,15 +83,6 @@ async def test_the_listed_commands_end_the_cost_of_a_network_that_came_back(bett
         done = await bettercompute(*shlex.split(command)[1:])
         assert done.exit_code == 0, done.stderr
     assert "private network lan" not in (await bettercompute("recovery", "list")).stdout
-
-
-async def fail_over(database, *, span_s=30, failed_ms=None):
-    await controller_runs.record(database, name="liveness", holder="tests", grace_until_ms=0)
-    await database.query("UPDATE controller_runs SET ran_at = ran_at - $1 * interval '1 second'", span_s)
-    await database.query("UPDATE database_identity SET timeline = 'earlier'")
-    connection = await database.dedicated(application_name="tests")
-    await lost_tail.notice(connection, failed_ms=failed_ms)
-    await connection.close()
 
 
 async def sells(context):

@@ -26,8 +26,8 @@ from bettercompute.store import (
     images,
     instance_workflows,
     instances,
+    lost_tail,
     outbox,
-    recovery,
 )
 from bettercompute.store import backups as streamed
 from bettercompute.store.database import Transaction
@@ -160,7 +160,7 @@ async def _keep_and_verify(
     ]
     instance = await instances.get(transaction, workflow.instance_id)
     surplus = [] if instance is None or await _is_paused(transaction, instance) else rules.surplus(plan, made)
-    if surplus and recovery.Topic.CHANGES in await recovery.doubts(transaction):
+    if surplus and await lost_tail.is_unconfirmed(transaction):
         surplus = []  # since the database's backup, one may have become a template, or the plan may keep more
     verify = image if plan.verify_every_ms else None
     spared = await last_verified.spare(transaction, workflow.instance_id, surplus, verify=verify)

@@ -170,6 +170,10 @@ UPDATE backups SET doomed = true, tries = tries + 1, try_at = compute_now() + ms
    SELECT b.backup_id FROM backups b
     WHERE b.image IS NULL AND b.try_at <= compute_now()
       AND b.store NOT IN (SELECT name FROM stores WHERE scan_due)
+      -- Storage with a shared password cannot be scanned, so it waits for the admin's confirmation.
+      AND (b.store IN (SELECT name FROM stores WHERE kind <> 'http')
+           OR NOT EXISTS (SELECT FROM restore_doubts WHERE topic = 'changes')
+              AND NOT EXISTS (SELECT FROM lost_tail WHERE NOT confirmed))
       AND NOT EXISTS (SELECT FROM backups child WHERE child.parent_id = b.backup_id)
       AND NOT EXISTS (SELECT FROM workflows w WHERE w.workflow_id = b.workflow_id AND w.ended_at IS NULL)
       AND NOT EXISTS (SELECT FROM commands c
