@@ -17,6 +17,7 @@ import structlog
 
 from bettercompute.daemon.boot_settings import BootSettings, parse_networks
 from bettercompute.daemon.config import load
+from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.site import part
 from bettercompute.daemon.site.host import search_path
 from bettercompute.metal.boot_file import BootFile, GivenAddress
@@ -183,6 +184,28 @@ async def test_an_address_stays_taken_for_good_and_moves_with_the_file_of_addres
     async with serving(host, tmp_path / "new", LOCAL):
         assert (await rack.ask(OTHER_MAC, wish)).address != "192.0.2.150"
         assert (await rack.ask(MAC, {})).address == "192.0.2.150"
+
+
+@pytest.mark.usefixtures("rack")
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_an_agent_that_has_lost_the_address_of_a_deployed_machine_boots_no_other(host, tmp_path, is_restored):
+    with host.entered():
+        async with site_bench(tmp_path, BootSettings(interface="boot", networks=parse_networks([LOCAL]))) as site:
+            addresses = site.config.state_dir / "dnsmasq/addresses"
+            for _ in range(2):
+                with pytest.raises(HandlerFailed, match=f"deployed machine {MAC} again"):
+                    await site.prepare(deployed_mac_addresses=[MAC])
+                await site.part.close()
+                addresses.write_text(f"0 {OTHER_MAC} 192.0.2.151 * *\n")  # a copy that is too old
+                await site.start()
+            if is_restored:
+                await site.part.close()
+                addresses.write_text(f"0 {MAC} 192.0.2.150 * *\n")
+                await site.start()
+            else:
+                addresses.with_suffix(".unchecked").unlink()
+            await site.prepare(deployed_mac_addresses=[MAC])
+            await site.prepare(deployed_mac_addresses=[MAC, WITNESS])  # another agent has deployed that one since
 
 
 async def test_a_machine_is_told_an_address_from_the_range_as_its_own(host, rack, tmp_path):

@@ -117,6 +117,7 @@ WHOLE = {
     "overview.hosts": "the same",
     "overview.sold": "the same",
     "label_keys.of_machines": "only for a selector that names a column",
+    "machines.deployed_beside": "once for the machines that start together",
     "machines.claimants": "once for a plan",
     "machines.occupants": "once for a plan, and once for the machines that start together",
     "doctor.not_told": "an operator's check of all connected nodes",

@@ -256,6 +256,11 @@ async def with_addresses(queries: Queries, *, mac_addresses: Sequence[str]) -> d
     return {row["mac_address"]: row["name"] for row in rows}
 
 
+async def deployed_beside(queries: Queries, name: str) -> list[str]:
+    """Return the MAC addresses of up to 1,000 deployed machines at this machine's site."""
+    return [row["mac_address"] for row in await queries.fetch("machines.deployed_beside", name=name)]
+
+
 async def put(transaction: Transaction, machines: Sequence[NewMachine], *, created_by: str) -> None:
     """Add machines, or replace what was said about them. Their states and hardware stay."""
     rows = [{name: getattr(machine, name) for name in NewMachine.__dataclass_fields__} for machine in machines]

@@ -21,6 +21,7 @@ import structlog
 
 from bettercompute.daemon.boot_settings import BootSettings
 from bettercompute.daemon.commands.programs import Program, ProgramStarter
+from bettercompute.daemon.handlers import HandlerFailed
 from bettercompute.daemon.site.host import search_path
 from bettercompute.daemon.site.unpacking import BIOS_LOADER, SHIM, SIGNED_LOADERS, UEFI_LOADER
 from bettercompute.metal.boot_script import grub_config
@@ -37,6 +38,8 @@ _COMPLAINT: Final = re.compile(r"no address range available.*|no address availab
 _COMPLAINTS_MAX: Final = 64
 # Reserved by RFC 1112, so it is in no boot network.
 _NOWHERE: Final = IPv4Address("240.0.0.1")
+# While this file exists, `addresses` is new or a copy, and may lack IP addresses that machines have.
+_UNCHECKED: Final = "addresses.unchecked"
 
 
 class Dnsmasq:
@@ -72,6 +75,10 @@ class Dnsmasq:
     async def run(self, settings: BootSettings, *, address: str, port: int, ready: Callable[[], None]) -> None:
         """Serve until cancelled. Raises OSError with its last words if it ends. `allow` must have been called."""
         text = configuration(settings, folder=self._folder, address=address, port=port)
+        if not any(network.range for network in settings.networks):
+            (self._folder / _UNCHECKED).unlink(missing_ok=True)
+        elif not (_addresses(self._folder) and (self._folder / "dnsmasq.conf").exists()):
+            self._write(_UNCHECKED, b"")
         self._write("dnsmasq.conf", os.fsencode(text))
         self._write("tftp/grub/grub.cfg", grub_config(address=address, port=port).encode())
         program = Program(
@@ -113,6 +120,24 @@ class Dnsmasq:
         partial.write_bytes(data)
         partial.chmod(0o644)  # as root, dnsmasq sends only what everybody may read
         partial.replace(self._folder / name)
+
+
+def check_addresses(folder: Path, deployed_mac_addresses: Iterable[str]) -> None:
+    """Raise `HandlerFailed` if the next machine to boot could get the IP address of a deployed one."""
+    if not (unchecked := folder / _UNCHECKED).exists():
+        return
+    if missing := set(deployed_mac_addresses) - set(_addresses(folder).split()):
+        raise HandlerFailed(
+            "no-boot-server",
+            f"the site agent could give out the IP address of the deployed machine {min(missing)} again: stop it and "
+            f"restore {folder / 'addresses'}, or give it a range that no machine uses and delete {unchecked}",
+        )
+    unchecked.unlink(missing_ok=True)
+
+
+def _addresses(folder: Path) -> str:
+    path = folder / "addresses"
+    return path.read_text("latin-1").lower() if path.exists() else ""
 
 
 def configuration(settings: BootSettings, *, folder: Path, address: str, port: int) -> str:

@@ -27,7 +27,7 @@ from bettercompute.daemon.site import http, sockets
 from bettercompute.daemon.site.bmc.control import BmcControl
 from bettercompute.daemon.site.boot_server import BootServer
 from bettercompute.daemon.site.cache import BootCache
-from bettercompute.daemon.site.dnsmasq import Dnsmasq
+from bettercompute.daemon.site.dnsmasq import Dnsmasq, check_addresses
 from bettercompute.daemon.site.host import check_host
 from bettercompute.daemon.site.leases import Leases
 from bettercompute.daemon.site.sightings import Sightings
@@ -142,6 +142,7 @@ class SitePart:
         """Fetch and verify all that a machine will ask for. Raises `HandlerFailed`."""
         if self._problem:
             raise HandlerFailed("no-boot-server", self._problem)
+        check_addresses(self._node.config().state_dir / "dnsmasq", payload.deployed_mac_addresses)
         await progress("fetching the ramdisk")
         await self._cache.prepare_ramdisk(payload.ramdisk)
         signed = all((self._cache.ramdisk(payload.ramdisk.sha256) / name).exists() for name in SIGNED_LOADERS)

@@ -1706,6 +1706,7 @@ COMMENTS = {
     'bettercompute.site.v1.BootPrepareRamdiskPayload': 'Payload of `boot.prepareRamdisk`: fetch and verify all that a machine will ask for, before it goes down.',
     'bettercompute.site.v1.BootPrepareRamdiskPayload.ramdisk': "The ramdisk's archive.",
     'bettercompute.site.v1.BootPrepareRamdiskPayload.image': 'The image to deploy; absent: none.',
+    'bettercompute.site.v1.BootPrepareRamdiskPayload.deployed_mac_addresses': 'The MAC addresses of up to 1,000 deployed machines of the site. An agent that has lost their IP addresses refuses.',
     'bettercompute.site.v1.BootPrepareRamdiskResult': 'Result of `boot.prepareRamdisk`.',
     'bettercompute.site.v1.BootPrepareRamdiskResult.image_bytes': 'The size of the disk in the image; 0: there is no image.',
     'bettercompute.site.v1.BootPrepareRamdiskResult.image': 'What the image needs of a machine; absent: there is no image, or the agent does not report it.',

@@ -153,13 +153,13 @@ class MachineWork(Work):
             agent_id: await planned.send(
                 context,
                 transaction,
-                terms.prepare(agent_id),
+                terms.prepare(agent_id, await machines.deployed_beside(transaction, name)),
                 asked_by=rollout.created_by,
                 not_after_in_ms=KINDS[PREPARE_KIND].timeout_ms,
                 purpose=f"{terms.action} of machines",
                 is_step=True,
             )
-            for agent_id in sorted({workflow.agent_id for workflow in workflows})
+            for agent_id, name in sorted({workflow.agent_id: workflow.name for workflow in workflows}.items())
         }
         progress = Progress(step=Step.PREPARE, since_ms=rollout.now_ms)
         return [

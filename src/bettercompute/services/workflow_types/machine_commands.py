@@ -110,10 +110,12 @@ class Terms:
             port_requests={name: each["expect"] for name, each in target.port_requests.items()},
         )
 
-    def prepare(self, agent_id: str) -> PlannedCommand:
+    def prepare(self, agent_id: str, deployed_mac_addresses: Sequence[str] = ()) -> PlannedCommand:
         """Return the command that has a site agent fetch the files."""
         payload = messages.site.BootPrepareRamdiskPayload(
-            ramdisk=_source(self.ramdisk_file), image=_source(self.image_file) if self.image_file else None
+            ramdisk=_source(self.ramdisk_file),
+            image=_source(self.image_file) if self.image_file else None,
+            deployed_mac_addresses=deployed_mac_addresses,
         )
         return PlannedCommand(node_id=agent_id, kind=PREPARE_KIND, payload=payload)
 

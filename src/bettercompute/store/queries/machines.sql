@@ -67,6 +67,11 @@ SELECT m.name
                 = wanted.negated)
  ORDER BY m.name LIMIT :page_size;
 
+-- name: machines.deployed_beside
+-- other: read; the newest first, because an old copy of an agent's file lacks those
+SELECT mac_address FROM machines WHERE state = 'deployed' AND site = (SELECT site FROM machines WHERE name = :name)
+ ORDER BY created_at DESC, name LIMIT 1000;
+
 -- name: machines.with_addresses
 -- other: read
 SELECT mac_address, name FROM machines WHERE mac_address = ANY (:mac_addresses::text[]);

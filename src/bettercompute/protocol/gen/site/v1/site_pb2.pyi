@@ -234,6 +234,7 @@ class BootPrepareRamdiskPayload(_message.Message):
 
     RAMDISK_FIELD_NUMBER: _builtins.int
     IMAGE_FIELD_NUMBER: _builtins.int
+    DEPLOYED_MAC_ADDRESSES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def ramdisk(self) -> Global___ImageSource:
         """The ramdisk's archive."""
@@ -242,15 +243,20 @@ class BootPrepareRamdiskPayload(_message.Message):
     def image(self) -> Global___ImageSource:
         """The image to deploy; absent: none."""
 
+    @_builtins.property
+    def deployed_mac_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The MAC addresses of up to 1,000 deployed machines of the site. An agent that has lost their IP addresses refuses."""
+
     def __init__(
         self,
         *,
         ramdisk: Global___ImageSource | None = ...,
         image: Global___ImageSource | None = ...,
+        deployed_mac_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "ramdisk", b"ramdisk"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "ramdisk", b"ramdisk"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployed_mac_addresses", b"deployed_mac_addresses", "image", b"image", "ramdisk", b"ramdisk"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
