@@ -32,6 +32,8 @@ class Expiring:
         """How to renew it by hand. None of these needs a running server."""
         if not self.issuer:
             restart = "" if self.name.endswith(".certificate") else "; then restart"
+            if self.name == "sslrootcert":
+                restart += ". With docs/install/high-availability.md, first renew those of etcd and Patroni"
             return f"get a new certificate from its issuer, and replace the file that {self.name} names{restart}"
         if self is GATEWAY:
             command, result = "issue-gateway --san NAME --out DIR", "DIR over the gateway's key folder"

@@ -1,7 +1,9 @@
 """Years pass for a key folder: what renews itself, what `pki renew` does, and who notices the rest."""
 
 import shutil
+import subprocess
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -171,3 +173,19 @@ async def test_doctor_names_the_certificate_that_expires_first_and_its_fix(tmp_p
         [result] = await doctor.examine(["pki.authorities"])
         assert result.finding.sentence.startswith(f"{name} is valid for another")
         assert result.finding.cure.partition(" from")[0] == fix
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed")
+async def test_doctor_warns_before_the_certificates_of_etcd_and_patroni_expire(tmp_path, dsn, database):
+    def run(*command):
+        subprocess.run(command, cwd=tmp_path, check=True, capture_output=True)
+
+    script = Path(__file__).parents[3] / "docs/examples/high-availability/make-certificates"
+    run(script)
+    shutil.copytree(tmp_path / "tls", tmp_path / "old")
+    run(script)
+    for trusted, shown in (("old/db2", "tls"), ("tls/db2", "old"), ("old", "tls")):  # halfway through a renewal
+        run("openssl", "verify", "-x509_strict", "-CAfile", f"{trusted}/ca.pem", f"{shown}/db1/machine.pem")
+    config = configuration(tmp_path, database={"dsn": f"host=127.0.0.1 sslrootcert={tmp_path}/tls/server1/ca.pem"})
+    [result] = await make_doctor(config, database=database, dsn=dsn, world=on_day(650)).examine(["pki.authorities"])
+    assert "etcd and Patroni" in result.finding.cure
