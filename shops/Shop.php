@@ -65,10 +65,15 @@ final class Shop
             ?? throw new RuntimeException("this is no shop's token: create one with the role shop");
     }
 
-    /** @return array<string, string> the plans on sale, as the options of a select field */
-    public function plans(): array
+    /** @return array<string, string> the plans on sale, for a select field. `$overageNote` marks those with overage */
+    public function plans(string $overageNote = ''): array
     {
-        return array_column([...$this->rows('plans')], 'name', 'name');
+        $titles = [];
+        foreach ($this->rows('plans') as $plan) {
+            $hasOverage = $plan['traffic_bytes'] !== null && !$plan['throttle_bits_per_second'];
+            $titles[$plan['name']] = $plan['name'] . ($hasOverage ? $overageNote : '');
+        }
+        return $titles;
     }
 
     /** @return array<string, string> the titles of the public images, by name */
@@ -246,18 +251,20 @@ final class Shop
         return (rtrim(trim($portalUrl), '/') ?: $this->url) . str_replace('#', "$page#", $link['path']);
     }
 
-    /** Returns an order's sums in this month (UTC) up to now, with their `currency` and the `traffic_pool`. */
-    public function usageSoFar(string $client, string $order): array
+    /** Returns an order's sums in a month (UTC), booked or not, with the `month`, `currency` and `traffic_pool`. */
+    public function usageSoFar(string $client, string $order, ?string $month = null): array
     {
-        $costs = $this->request('GET', 'ledger/costs?' . self::query(['owner' => $this->owner($client)]));
+        $query = self::query(['owner' => $this->owner($client), 'month' => $month]);
+        $costs = $this->request('GET', "ledger/costs?$query");
         $sums = $this->sumByOrder($costs['items'], $costs['owner'])[$order] ?? self::noUsage();
-        return $sums + ['currency' => $costs['currency'], 'traffic_pool' => $costs['traffic_pool']];
+        return $sums + array_intersect_key($costs, array_flip(['month', 'currency', 'traffic_pool']));
     }
 
-    /** Returns the usage by order that was booked from a day until before another. `$order` saves reading all. */
-    public function bookedUsage(string $fromDay, string $untilDay, ?string $order = null): array
+    /** Returns the usage by order that was booked from a day until before another. The others save reading all. */
+    public function bookedUsage(string $fromDay, string $untilDay, ?string $order = null, ?string $client = null): array
     {
         $owner = match (true) {
+            $client !== null => $this->owner($client),
             $order === null => null,
             str_starts_with($order, self::ACCOUNT) => $this->owner($order),
             default => $this->instanceOf($order)['owner'] ?? null,
@@ -275,7 +282,8 @@ final class Shop
     private function sumByOrder(iterable $lines, ?string $owner): array
     {
         $sums = $sold = [];
-        foreach ($this->rows('instances', ['owner' => $owner]) as $instance) {
+        // Also deleted ones, or what their orders have paid for would count as extras.
+        foreach ($this->rows('instances', ['owner' => $owner, 'all' => 'true']) as $instance) {
             // Only these, because whole instances of a large shop would exceed PHP's memory limit.
             $sold[$instance['instance_id']] = [
                 'licence' => $instance['sold_licences'],

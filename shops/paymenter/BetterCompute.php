@@ -65,8 +65,9 @@ class BetterCompute extends Server
     {
         $select = ['type' => 'select', 'required' => true];
         $count = ['type' => 'number', 'description' => 'How many the customer may keep'];
+        $plans = $this->shop()->plans(overageNote: ' (Paymenter does not invoice its traffic overage)');
         return [
-            ['name' => 'plan', 'label' => 'Plan', 'options' => $this->shop()->plans()] + $select,
+            ['name' => 'plan', 'label' => 'Plan', 'options' => $plans] + $select,
             ['name' => 'image', 'label' => 'Image', 'options' => $this->shop()->images()] + $select,
             ['name' => 'location', 'label' => 'Location', 'type' => 'select', 'options' => $this->shop()->locations()],
             ['name' => 'snapshots', 'label' => 'Snapshots'] + $count,

@@ -129,11 +129,14 @@ function bettercompute_UnsuspendAccount(array $params): string
 
 function bettercompute_TerminateAccount(array $params): string
 {
-    return _bettercompute_run(
-        $params,
-        fn (Shop $shop, ...$service) => $shop->terminate(...$service),
-        forAccount: fn (CloudAccount $account) => $account->terminate(),
-    );
+    return _bettercompute_run($params, function (Shop $shop, string $client, string $order) use ($params) {
+        $isAccount = _bettercompute_is_account($params);
+        $isAccount ? (new CloudAccount($shop, $order))->terminate() : $shop->terminate($client, $order);
+        $hasPrice = !$isAccount && ($params['model']->recurringAmount ?? 0) > 0;
+        if ($usage = LedgerMetrics::finalUsage($shop, $client, $order, $hasPrice)) {
+            _bettercompute_ask_to_invoice("$order of client {$params['userid']}", $usage);
+        }
+    });
 }
 
 function bettercompute_ChangePackage(array $params): string
@@ -234,6 +237,18 @@ function _bettercompute_run(array $params, Closure $action, ?Closure $forAccount
     } catch (Throwable $failure) {
         return htmlspecialchars($failure->getMessage(), ENT_NOQUOTES | ENT_SUBSTITUTE);
     }
+}
+
+/** A module is told neither the metrics' prices nor what WHMCS has invoiced, so a person must add the rest. */
+function _bettercompute_ask_to_invoice(string $service, array $usage): void
+{
+    $text = "$service is terminated. Invoice what its last invoice lacks of these totals. " . implode('; ', $usage);
+    logActivity($text); // also if the e-mail fails, which must not keep a deleted VM's service active
+    localAPI('SendAdminEmail', [
+        'type' => 'account',
+        'customsubject' => "Invoice the last usage of $service",
+        'custommessage' => htmlspecialchars($text),
+    ]);
 }
 
 function _bettercompute_shop(array $params): Shop

@@ -48,6 +48,28 @@ final class LedgerMetrics implements ProviderInterface
         return $this->withUsage($this->booked((string) $tenant)[$tenant] ?? Shop::noUsage());
     }
 
+    /**
+     * Returns what a terminated order's metrics of this month come to, as lines of text. None: it owes nothing.
+     *
+     * WHMCS's last invoice has only what the ledger has booked, which lacks the last day and the month's overage.
+     */
+    public static function finalUsage(Shop $shop, string $client, string $order, bool $hasPrice): array
+    {
+        $current = $shop->usageSoFar($client, $order);
+        // The metrics begin in the month before, whose last day may not be booked yet either.
+        $from = (new DateTimeImmutable("{$current['month']}-01"))->modify(self::DELAY);
+        $previous = $shop->usageSoFar($client, $order, $from->format('Y-m'));
+        $reported = $shop->bookedUsage($from->format('Y-m-01'), $from->format('Y-m-d'), client: $client);
+        $lines = [];
+        foreach (self::METRICS as $name => [$title, $unit]) {
+            $sum = round($current[$name] + $previous[$name] - ($reported[$order][$name] ?? 0), 2);
+            if ($sum > 0 && !($name === 'cost' && $hasPrice)) {
+                $lines[] = sprintf('%s in %s: %.2F %s', $title, $current['month'], $sum, $unit);
+            }
+        }
+        return $lines;
+    }
+
     private function booked(?string $order = null): array
     {
         $day = fn (string $month) => $this->now

@@ -128,6 +128,34 @@ async def test_the_option_image_sells_a_licence_once(module, shop):
     assert "still uses the licence" in await module.error("resize", plan="large", options={"image": "demo"})
     assert [vm["plan"] for vm in await module.vms()] == ["large"]
     assert "still uses the licence" in (await module.do("page"))["Pending change"]
+    await module.do("terminate")
+    await shop.obeys()
+    assert "SendAdminEmail" not in await module.call("terminate")
+
+
+@whmcs
+@pytest.mark.parametrize("month", [1, 2])
+async def test_a_termination_reports_the_usage_that_no_metric_has_yet(module, shop, month):
+    await shop.ask("PATCH", "prices", {"traffic_tb": "10"})
+    await shop.turn_to(at(28))
+    await module.do("create")
+    [vm] = await module.vms()
+    await shop.turn_to(at(31, 13))
+    await shop.sends(vm["instance_id"], 700 * 10**9)
+    await shop.obeys()
+    await shop.close_days()
+    if month == 2:
+        await shop.turn_to(at(1, 1, month=2))
+    text = (await module.call("terminate", price="0.00"))["SendAdminEmail"]["custommessage"]
+
+    await shop.obeys()
+    await shop.turn_to(at(3, 13, month=2))
+    await shop.obeys()
+    await shop.close_days()
+    lines = [line for line in await shop.lines(owner="web-7") if month == 1 or line["day"] >= f"{YEAR}-01-30"]
+    overage = total(line for line in lines if line["kind"] == "traffic")
+    assert f"Extras in {YEAR}-0{month}: {overage:.2f} " in text
+    assert f"Total cost in {YEAR}-0{month}: {total(lines):.2f} " in text
 
 
 @whmcs

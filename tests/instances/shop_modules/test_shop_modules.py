@@ -113,7 +113,8 @@ async def test_simultaneous_creates_make_one_vm_and_doubtful_orders_are_left_alo
 async def test_a_mistake_is_named_without_a_secret(module, shop):
     await module.do("test", token=f" {shop.tokens['web']}\n")
     plans, images, sites = await module.do("choices")
-    assert (plans, images, list(sites)) == ({"large": "large", "small": "small"}, {"demo": "demo"}, ["", "default"])
+    assert ("does not invoice its traffic overage" in plans["small"]) == (module.name == "paymenter")
+    assert (list(plans), images, list(sites)) == (["large", "small"], {"demo": "demo"}, ["", "default"])
     assert "role shop" in await module.error("test", token="admin")
     assert "not known" in await module.error("test", token="bct1_hunter2")
     assert "has spaces" in await module.error("create", token="hunter2\r\nX-Header: 1")

@@ -82,6 +82,17 @@ namespace {
         $GLOBALS['outcome']['log'][] = print_r([$action, $request, $response, $processed], true);
     }
 
+    function logActivity(string $message): void
+    {
+        $GLOBALS['outcome']['log'][] = $message;
+    }
+
+    function localAPI(string $command, array $values): array
+    {
+        $GLOBALS['outcome'][$command] = $values;
+        return ['result' => 'success'];
+    }
+
     function collect(array $params, string $now, string $tenant): array
     {
         $values = fn (array $metrics) => array_merge(
@@ -118,7 +129,7 @@ namespace {
         'serverport' => (string) parse_url($call['url'], PHP_URL_PORT),
         'serversecure' => false,
         'serverpassword' => $call['token'],
-        'model' => (object) ['serviceProperties' => new class {
+        'model' => (object) ['recurringAmount' => $service['price'] ?? '5.00', 'serviceProperties' => new class {
             public function save(array $values): void
             {
                 $GLOBALS['outcome']['saved'] = $values + $GLOBALS['outcome']['saved'];
