@@ -103,6 +103,12 @@ async def test_no_machine_goes_down_before_its_files_are_there(deployed):
     assert deployed.machines["m1"].story == []
 
 
+async def test_the_site_agent_is_told_which_machines_must_have_an_address(deployed):
+    await deployed.do("inspect", "m1", interrupt=True)
+    [row] = await deployed.database.query("SELECT mac_address FROM machines WHERE name = 'm1'")
+    assert row[0] in deployed.payloads["boot.prepareRamdisk"].deployed_mac_addresses
+
+
 async def test_changed_hardware_is_not_written_until_an_inspection_accepts_it(rack):
     machine = rack.machines["m1"]
     machine.disks[1] = "replaced"
