@@ -145,7 +145,7 @@ def test_a_file_of_statements_belongs_to_a_module_of_its_name() -> None:
 SIMULATOR = ROOT / "src/bettercompute/testing/sim"
 PLAYS_THE_DATABASE = [
     SIMULATOR / f"{name}.py"
-    for name in ("address_work", "check_pools", "copies", "fleet", "ledger", "pool_work", "query_cache")
+    for name in ("address_work", "check_pools", "copies", "fleet", "ledger", "pool_work", "postgres", "query_cache")
 ]
 
 
@@ -200,7 +200,9 @@ def test_migrations_read_the_clock_by_its_name_only() -> None:
         clocks = [match[0] for match in CLOCKS.finditer(text)]
         # The definitions of the clock.
         defined = {"0001": 1, "0021": 2}.get(path.name[:4], 0)
-        assert clocks == ["statement_timestamp"] * defined, path
+        # A secret key, which the simulator replaces with a fixed one.
+        secret = {"0136": 2}.get(path.name[:4], 0)
+        assert clocks == ["statement_timestamp"] * defined + ["gen_random_uuid"] * secret, path
 
 
 @for_each_statement

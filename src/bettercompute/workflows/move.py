@@ -34,6 +34,7 @@ __all__ = [
 
 CANCELLED: Final = "cancelled"
 FENCED: Final = "host-fenced"
+HOST_UNREPORTED: Final = "host-unreported"
 OVERTAKEN: Final = "overtaken"
 # The guest is off meanwhile, so it does not wait longer for a host that it does not need.
 _TARGET_AWAY_MS_MAX: Final = 300_000

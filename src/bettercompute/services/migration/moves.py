@@ -42,7 +42,6 @@ TYPE: Final = "move"
 UNDECIDED: Final = "move-undecided"
 """The reason of a move that waits for a person to say that one of its hosts is off."""
 
-_HOST_UNREPORTED: Final = "host-unreported"
 _RUNNING: Final = messages.INSTANCE_STATE_RUNNING
 _STOPPED: Final = messages.INSTANCE_STATE_STOPPED
 _BEFORE_ARRIVAL: Final = (Phase.PREPARING, Phase.STOPPING, Phase.COPYING)
@@ -240,7 +239,7 @@ async def take_step(context: ServiceContext, transaction: Transaction, workflow:
     )
     under_way = await Move.read(context, transaction, workflow)
     facts = await under_way.facts(transaction, verdict)
-    if workflow.reason == _HOST_UNREPORTED and not facts.silent_host:
+    if workflow.reason == move.HOST_UNREPORTED and not facts.silent_host:
         await instance_workflows.update(transaction, replace(workflow, reason="", message=""))
         return True
     match move.next_step(facts):
@@ -450,8 +449,8 @@ class Move:
     async def await_host(self, transaction: Transaction, node_id: str) -> None:
         """Carry out `move.AwaitHost`. Its event is sent once, and its message follows the hosts' reports."""
         message = unreported.refusal(self._instance.entry.name, node_id=node_id).message
-        if self.workflow.reason != _HOST_UNREPORTED:
-            await workflows.call_person(self.context, transaction, self.workflow, _HOST_UNREPORTED, message)
+        if self.workflow.reason != move.HOST_UNREPORTED:
+            await workflows.call_person(self.context, transaction, self.workflow, move.HOST_UNREPORTED, message)
         elif self.workflow.message != message:
             await instance_workflows.update(transaction, replace(self.workflow, message=message))
 
