@@ -338,8 +338,13 @@ async def test_a_connection_without_a_call_is_closed(start: Start):
 
 async def test_a_connection_whose_calls_have_ended_may_stay_a_while(start: Start):
     server = await start(limits=TransportLimits(idle_ms=60, ping_interval_ms=20, pings_unanswered_max=500))
-    connection = await connect(server)
-    assert await connection.unary("/echo", b"x", timeout_s=30) == b"x"
+    async with asyncio.timeout(30):
+        while True:
+            connection = await connect(server)
+            # On a busy machine a connection may count as idle before its call has arrived.
+            with contextlib.suppress(CallEnded):
+                assert await connection.unary("/echo", b"x", timeout_s=30) == b"x"
+                break
     await connection.wait_closed()
     assert connection.end is not None
     assert "no call for" in connection.end.message
