@@ -153,6 +153,9 @@ async def control_plane(
         joining = None
         if needs_service_keys(roles, config):
             joining = await _open_join_parts(stack, config, dsn=dsn, roles=roles, world=world)
+        if ServerRole.API in roles:
+            # On a busy machine this import blocks the loop for longer than a query or a gateway's lease may take.
+            importlib.import_module("bettercompute.server.operators_api")
         if ServerRole.WORKER in roles:
             worker_database = (
                 joining.database if joining is not None else await _open_database(stack, config, dsn, world)
@@ -200,9 +203,6 @@ async def control_plane(
                 liveness_checks.append(processes.check_alive)
                 export_process_counts(registry, wanted=count, running=processes.count_running)
             else:
-                if ServerRole.API in roles:
-                    # On a busy machine this import blocks the loop for longer than a gateway's lease allows.
-                    importlib.import_module("bettercompute.server.operators_api")
                 gateway, websocket_url = await _start_gateway(
                     stack, config, dsn=dsn, joining=joining, registry=registry, world=world
                 )
