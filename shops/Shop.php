@@ -128,6 +128,9 @@ final class Shop
         $instance = $this->find($client, $order);
         // Also if the VM exists: a restored database finds it on its host again, but not the customer's account.
         $this->addCustomer($this->owner($client));
+        if ($password !== '' && ($instance['reason'] ?? '') === 'secret-not-found') {
+            $this->changePassword($client, $order, $password); // the restore has lost it before the host had it
+        }
         // Shops accept more than a guest does, and a paid order should not fail for that.
         $hostname = preg_match(self::HOSTNAME, $hostname) ? strtolower($hostname) : '';
         try {

@@ -1,5 +1,7 @@
 """A restored database learns where an instance has gone, and turns no migration back before it knows."""
 
+from base64 import b64encode
+
 import pytest
 
 from bettercompute.daemon.instances.migration.handover import RELEASED, TAKEN
@@ -191,6 +193,22 @@ async def test_the_outage_before_a_forgotten_recovery_stays_free(shop, hosts, ol
     if not old_host_returns:
         await shop.ask("POST", "instances/web/repair", {"node_id": "h2"})
     assert await shop.costs() == costs
+
+
+async def test_a_new_host_is_not_sent_for_a_secret_that_the_database_has_forgotten(shop, hosts):
+    await shop.ask("POST", "instances/web/rebuild", {"user_data": b64encode(b"#cloud-config").decode()})
+    await shop.obeys()
+    backup = await back_up(shop)
+    await shop.turn_to(at(1, 5))
+    await shop.ask("POST", "instances/web/password", {"password": "a forgotten password"})
+    await backup.restore()
+    [before] = await hosts.entries("h1")
+    assert all((before.user_data_ref, before.password_ref))
+    await hosts.begin()
+    await hosts.sign("h1", RELEASED)
+    await hosts.sign("h2", TAKEN)
+    [after] = await hosts.entries("h2")
+    assert (after.user_data_ref, after.password_ref) == (before.user_data_ref, "")
 
 
 async def test_a_host_that_is_ahead_reveals_a_rollback_that_nobody_has_marked(shop, hosts):

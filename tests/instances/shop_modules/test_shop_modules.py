@@ -6,7 +6,9 @@ from decimal import Decimal
 
 import pytest
 
+from bettercompute.protocol import messages
 from bettercompute.store import instances, recovery
+from tests.instances.reporting_plane import status
 from tests.instances.shop import YEAR, api_context, at, context, folder, shop, store  # noqa: F401 - fixtures
 from tests.instances.shop_modules.simulated import PASSWORD, SERVICE, TRIES, both_shops, module, passwords, unpacked  # noqa: F401 - fixtures
 
@@ -22,6 +24,20 @@ async def test_a_repeated_create_adds_the_account_that_a_restore_has_lost(module
     await module.do("create")
     assert "/portal/" in await module.do("sign-in")
     assert len(await module.vms()) == 1
+
+
+@pytest.mark.long
+@both_shops
+async def test_a_repeated_create_sends_the_password_that_a_restore_has_lost(module, shop, passwords):
+    await module.do("create")
+    [vm] = await module.vms()
+    entry = (await instances.get(shop.database, vm["instance_id"])).entry
+    await shop.signs(
+        vm["node_id"], status(entry, messages.INSTANCE_STATE_FAILED, reason="secret-not-found"), at_ms=shop.now_ms
+    )
+    await module.do("create")
+    assert passwords == [passwords[0]] * 2
+    assert (await instances.get(shop.database, vm["instance_id"])).entry.password_ref != entry.password_ref
 
 
 @both_shops

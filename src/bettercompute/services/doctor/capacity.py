@@ -176,7 +176,7 @@ async def check_failed(context: DoctorContext) -> Finding:
         return ok("no instance has failed")
     return warning(
         f"{count_of(hosts)} with instances that have failed",
-        cure="`instances list --state failed` has the reasons; the host tries again by itself",
+        cure="`instances list --state failed` has the reasons, and docs/reference/failures.md their fixes",
         nodes=hosts,
     )
 

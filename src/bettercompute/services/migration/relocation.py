@@ -19,6 +19,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.instances import editing, guards, rows
 from bettercompute.services.instances.attachment_records import RECORDS
 from bettercompute.services.network import networks
+from bettercompute.services.secrets import instances as instance_secrets
 from bettercompute.services.storage import fences
 from bettercompute.store import capacity, catalog, instances, recovery
 from bettercompute.store.database import Queries, Transaction
@@ -153,6 +154,7 @@ async def arrive(
     """Adapt a spec to the locked host that takes its instance over. Since `lost_at_ms` it was not billed."""
     arrivals.sign(entry, await recovery.arrival_key(transaction), node_id=node_id, lost_at_ms=lost_at_ms)
     await keep_uuid(transaction, entry, machine_uuid, node_id=node_id)
+    await instance_secrets.drop_forgotten(transaction, entry)
     for kind in RECORDS:
         if kind.arrive:
             await kind.arrive(transaction, entry, node_id)

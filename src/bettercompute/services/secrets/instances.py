@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from bettercompute.protocol.messages import InstanceSpec
 from bettercompute.services.secrets.references import STORED_SCHEME, instance_prefix
 from bettercompute.services.secrets.stored import SecretStore
 from bettercompute.store import secrets
-from bettercompute.store.database import Transaction
+from bettercompute.store.database import Queries, Transaction
 
 __all__ = ["delete", "put"]
 
@@ -30,3 +31,16 @@ async def delete(transaction: Transaction, *, instance_id: str, keep: Collection
     """Delete the secrets of an instance, except those whose references are in `keep`."""
     kept = [ref.removeprefix(STORED_SCHEME) for ref in keep]
     await secrets.delete_below(transaction, prefix=instance_prefix(instance_id), keep=kept)
+
+
+async def drop_forgotten(queries: Queries, entry: InstanceSpec) -> None:
+    """Take the secrets out of a spec that a restored database lacks, or a new host would never start its guest.
+
+    The guest has applied them to its disk, and only its former host has a copy.
+    """
+    fields = ("user_data_ref", "password_ref", "vendor_data_ref")
+    if unfound := {ref.removeprefix(STORED_SCHEME): field for field in fields if (ref := getattr(entry, field))}:
+        for stored in await secrets.get_many(queries, names=list(unfound)):
+            del unfound[stored.name]
+    for field in unfound.values():
+        setattr(entry, field, "")
