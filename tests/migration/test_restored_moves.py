@@ -204,6 +204,8 @@ async def test_a_new_host_is_not_sent_for_a_secret_that_the_database_has_forgott
     await backup.restore()
     [before] = await hosts.entries("h1")
     assert all((before.user_data_ref, before.password_ref))
+    await hosts.sign("h1")
+    await hosts.sign("h2")
     await hosts.begin()
     await hosts.sign("h1", RELEASED)
     await hosts.sign("h2", TAKEN)
