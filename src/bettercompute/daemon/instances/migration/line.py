@@ -22,6 +22,9 @@ __all__ = ["Line"]
 SILENCE_S: Final = 10
 # The other host may get its spec later, and WireGuard repeats a handshake only every 5 s.
 _FIRST_WORD_S: Final = 30
+# The old host calls only after its other steps for the guest, which may wait behind those of other guests. A blocked
+# link is still reported early, because the old host then gives up.
+_CALLER_BUSY_S: Final = 150
 _REPEAT_S: Final = 1.0
 _REDIAL_S: Final = 0.1
 # A call is lost if the other host has not set up its end yet, and TCP would repeat it only after a second.
@@ -68,7 +71,8 @@ class Line:
             raise InstanceFailed(
                 reason, f"the {'old' if self.move.incoming else 'new'} host says: {self.heard.message}"
             )
-        if self._clock() > self._silent_at:
+        awaits_call = self.move.incoming and not self.heard.stage and self._problem == _UNANSWERED
+        if self._clock() > self._silent_at + (_CALLER_BUSY_S if awaits_call else 0):
             if self.heard.stage:
                 raise InstanceFailed("link-lost", f"the other host was silent for {SILENCE_S} s: try again")
             raise InstanceFailed("no-link", f"the hosts do not reach each other: {self._problem}")

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import uuid
+from types import SimpleNamespace
 
 import pytest
 
@@ -19,6 +20,7 @@ from bettercompute.daemon.instances.migration.handover import (
     TAKEN,
 )
 from bettercompute.daemon.instances.rules import changed
+from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.instances.worker import Worker
 from bettercompute.daemon.status.conditions import Conditions
 from bettercompute.daemon.tasks import cancel_all
@@ -194,3 +196,24 @@ async def test_hosts_that_do_not_reach_each_other_give_up_without_touching_the_g
     monkeypatch.setattr(line.Line, "run", lambda _: asyncio.Event().wait())
     await pair.begin()
     assert (await pair.outcome() is pair.old, pair.old.status.move.reason) == (True, "no-link")
+
+
+async def test_a_new_host_that_listens_waits_longer_for_an_old_host_that_is_busy(monkeypatch):
+    monkeypatch.setattr(line, "_FIRST_WORD_S", -1)
+    listening = asyncio.Event()
+
+    async def listen(*_):
+        listening.set()
+        await asyncio.Event().wait()
+
+    link = SimpleNamespace(to_peer=contextlib.nullcontext, listen=listen)
+    incoming = line.Line(link, messages.LiveMove(move_id=new_id(), incoming=True), lambda: None)
+    with pytest.raises(InstanceFailed, match="to set up its end"):
+        incoming.check()
+    running = asyncio.create_task(incoming.run())
+    await listening.wait()
+    await cancel_all(running)
+    incoming.check()
+    monkeypatch.setattr(line, "_CALLER_BUSY_S", 0)
+    with pytest.raises(InstanceFailed, match="let UDP pass"):
+        incoming.check()
