@@ -154,10 +154,10 @@ async def test_nothing_is_reset_that_is_unknown_or_in_use(tmp_path: Path, smi: P
         assert (await bench.run("gpu.reset", messages.GpuResetPayload())).reason == "invalid-payload"
         unknown = messages.GpuResetPayload(gpu_uuids=["GPU-1", "GPU-9"])
         assert (await bench.run("gpu.reset", unknown)).reason == "unknown-gpu"
-        nvml.busy = (4711,)
+        nvml.busy = (4711000,)  # above the highest id that Linux gives out
         in_use = await bench.run("gpu.reset", messages.GpuResetPayload(gpu_uuids=["GPU-1"]))
         assert in_use.reason == "gpu-in-use"
-        assert "GPU-1 is used by process 4711 (name unknown)" in in_use.message
+        assert "GPU-1 is used by process 4711000 (name unknown)" in in_use.message
         assert asked(smi) == []
         forced = await bench.run("gpu.reset", messages.GpuResetPayload(gpu_uuids=["GPU-1"], force=True))
         assert forced.state is CommandState.SUCCEEDED
