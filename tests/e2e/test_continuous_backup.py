@@ -203,6 +203,7 @@ def test_changes_after_a_restart_or_a_crash_are_saved_before_the_next_base_backu
         until(lambda: not old.database.running() and embedded.is_free(old.folder / "postgres"))
     with old.running():
         old.save(4)
+        assert old.run("status").stdout.count("covers ") == 1
     assert new.restored(target, "--signer", settings.signer(old.config)) == [1, 2, 3, 4]
     assert "are lost" not in new.said.stderr
     every = series_in(target)

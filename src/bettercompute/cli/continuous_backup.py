@@ -115,7 +115,8 @@ def status(
         output.print_facts({**facts, "recovery key": chosen.recovery_key or "none", "kept for": kept})
     own = output.run(lambda: asyncio.run(read_catalog(target, server=server)))
     faults = output.run(lambda: asyncio.run(faults_of(target, own, reads_all=verify)))
-    spans = [{"from": time_text(one.bases[0].at_ms), "to": time_text(one.until_ms)} for one in own if one.bases]
+    ends_ms = {one.bases[0].at_ms: one.until_ms for one in own if one.bases}  # a series may continue the one before
+    spans = [{"from": time_text(from_ms), "to": time_text(to_ms)} for from_ms, to_ms in ends_ms.items()]
     if json:
         more = {"recovery_key": chosen.recovery_key, "keep_days": chosen.keep_days}
         output.print_json({**facts, **more, "restorable": spans, "faults": faults})
