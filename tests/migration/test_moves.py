@@ -303,6 +303,7 @@ async def test_a_restored_move_catches_up_with_a_switch_that_the_old_host_has_mi
     moving.site.nodes[old_host].start()
     again = await moving.ends(web, "succeeded", "stopped")
     assert (again["allocation_id"], moving.disks(again)[""]) == (moved["allocation_id"], b"boot\nboot\norders\n")
+    await moving.ask("POST", "recovery/confirm", {"topic": "changes"})  # until then the storage keeps every file
     await moving.is_tidy()
 
 
@@ -338,6 +339,7 @@ async def test_a_database_that_is_restored_into_a_move_destroys_nothing(moving, 
         ]
 
     await until(has_caught_up)
+    await moving.ask("POST", "recovery/confirm", {"topic": "changes"})  # until then the storage keeps every file
     await moving.is_tidy()
     assert moving.disks(moved)[""] == b"boot\nboot\norders\n"
     assert len(await moving.database.query("SELECT FROM addresses WHERE instance_id = $1", web["instance_id"])) == 1
