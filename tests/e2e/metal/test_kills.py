@@ -91,6 +91,8 @@ def test_a_disk_whose_writing_was_cut_does_not_boot_and_is_written_again(rack, d
     with rack.holding_images() as half_written:
         rollout = deployed.deploy("--interrupt", "--detach")
         until(half_written, what="the middle of the image")
+        # The ramdisk reads ahead of what it writes.
+        until(lambda: deployed.first_bytes(3 * MIB)[MIB:] == rack.image[MIB : 3 * MIB], what="those bytes on the disk")
         deployed.stay_off()
         deployed.cut_power()
     assert deployed.first_bytes(3 * MIB) == bytes(MIB) + rack.image[MIB : 3 * MIB]
