@@ -48,6 +48,7 @@ def test_a_guest_moves_without_a_boot_and_is_billed_and_backed_up_as_before(stac
     ],
 )
 def test_a_request_during_the_copy_ends_the_move(stack, request_line, state, ends):
+    on_target = stack.client.get("/v1/capacity/node-2")["instances"]
     path = "/v1/instances/" + create(stack, state, "--node", "node-1")["instance_id"]
     stack.run("instances", "move", state, "--live", "--bandwidth", "100Mbit")
     until(lambda: stack.client.get(path)["workflow"]["percent"], what="the copy")
@@ -56,7 +57,7 @@ def test_a_request_during_the_copy_ends_the_move(stack, request_line, state, end
     until(lambda: stack.client.get(path)["workflow"]["state"] != "running", what="the end")
     until(lambda: stack.client.get(path)["state"] == state, what=state)
     assert (stack.client.get(path)["node_id"], stack.client.get(path)["workflow"]["state"]) == ("node-1", ends)
-    until(lambda: stack.client.get("/v1/capacity/node-2")["instances"] == 0, what="the room")
+    until(lambda: stack.client.get("/v1/capacity/node-2")["instances"] == on_target, what="the room")
 
 
 def test_what_cannot_move_live_is_refused_with_its_cure(stack):

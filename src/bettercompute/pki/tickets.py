@@ -26,8 +26,9 @@ from bettercompute.protocol.statuses import STATUS_OF, Reason, refuse
 from bettercompute.protocol.tunnel_requests import TunnelRequest, parse_request, request_fields
 
 LIFETIME_S: Final = 60
-# How far the verifier's clock may lag behind the database's clock, which sets a ticket's issue time.
-SKEW_S: Final = 5
+# How far the verifier's clock may lag behind the database's clock, which sets a ticket's issue time. A node takes
+# its time from the Welcome, so it lags for the whole session by as long as that was under way, or waited for its disk.
+SKEW_S: Final = 60
 TICKET_CHARS_MAX: Final = 64 * KIB
 
 _HEADER_NAMES: Final = frozenset({"alg", "typ", "kid"})

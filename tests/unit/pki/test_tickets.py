@@ -58,6 +58,10 @@ def test_another_library_verifies_it_by_the_key_set():
     assert token.claims["jti"] == token.claims["sid"] == "0198-tunnel"
 
 
+def test_a_node_whose_welcome_came_half_a_minute_late_accepts_a_new_ticket():
+    assert verify_ticket(sign_ticket(TICKET, WORKER), now_ms=(NOW_S - 30) * 1000, **HERE) == TICKET
+
+
 @pytest.mark.parametrize("seconds", [-SKEW_S - 1, LIFETIME_S, LIFETIME_S + 1])
 def test_a_ticket_is_good_for_a_minute(seconds):
     with pytest.raises(Refused, match=r"valid for 60 s|request a new one"):

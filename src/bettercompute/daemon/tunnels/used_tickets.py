@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from bettercompute.daemon.journal.records import PutDocument, Write
-from bettercompute.pki.tickets import Ticket, TicketFault, TicketRefused
+from bettercompute.pki.tickets import SKEW_S, Ticket, TicketFault, TicketRefused
 from bettercompute.session.node.clock import BACKWARDS_ALLOWED_MS, STORE_EVERY_MS
 
 USED_TICKETS_DOCUMENT: Final = "used-tickets"
 
 # How long an id is kept after its ticket has expired. Session time (the gateway's time) may step back this far between
-# sessions, which can make an expired ticket valid again.
-KEPT_S: Final = (BACKWARDS_ALLOWED_MS + STORE_EVERY_MS) // 1000
+# sessions, which can make an expired ticket valid again. The ticket that prunes it may be ahead of that time.
+KEPT_S: Final = (BACKWARDS_ALLOWED_MS + STORE_EVERY_MS) // 1000 + SKEW_S
 
 # A ticket's time is rounded down to a second. The rest allows for the lead of session time over the database's clock,
 # so that a process that has just started accepts a fresh ticket.
