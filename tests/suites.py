@@ -67,8 +67,10 @@ SYSTEM = {
         # These cut the power at every write, or search through attacks, faults, races and versions.
         "fuzz",
         "security",
+        "sim/test_addresses.py",
         "sim/test_herd.py",
         "sim/test_instances.py",
+        "sim/test_live_moves.py",
         "sim/test_seeds.py",
         "unit/api/test_foreign_text.py",
         "unit/api/test_machines.py",
@@ -102,6 +104,15 @@ SYSTEM = {
         "unit/services/test_challenged.py",
         "unit/services/test_join.py",
         "unit/services/test_x509pop.py",
+        # So do these. `make test` keeps the OpenStack API's servers, networks and refusals.
+        "openstack/test_block_devices.py",
+        "openstack/test_floating_ips.py",
+        "openstack/test_images.py",
+        "openstack/test_no_replacement.py",
+        "openstack/test_provider_expectations.py",
+        "openstack/test_routers.py",
+        "openstack/test_security_groups.py",
+        "openstack/test_volumes.py",
     )
 }
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.conftest import dev_stack, until
 
 
+@pytest.mark.long
 def test_nodes_go_on_after_a_restore_into_another_folder(tmp_path: Path) -> None:
     first, second, file = tmp_path / "first", tmp_path / "second", tmp_path / "fleet.backup"
     for folder in (first, second):

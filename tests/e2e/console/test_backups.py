@@ -43,6 +43,7 @@ def test_a_plan_is_added_and_changed_and_a_backup_is_verified(stack, page):
     assert_accessible(page)
 
 
+@pytest.mark.long
 def test_a_snapshot_is_taken_reverted_to_and_removed(stack, page):
     sign_in(page, stack, view="instances")
     link(page, "shop").click()

@@ -440,6 +440,7 @@ def api_process(stack, folder, port):
             process.kill()
 
 
+@pytest.mark.long
 @with_and_without_axe
 def test_eight_tabs_outlast_an_api_that_stops_and_is_killed(stack, folder, views, page, with_axe):
     port = free_port()

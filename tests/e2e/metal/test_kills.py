@@ -86,6 +86,7 @@ def test_deployment_and_redeployment_outlive_a_kill_at_every_step(rack, victim, 
         assert machine.installation() != first
 
 
+@pytest.mark.long
 def test_a_disk_whose_writing_was_cut_does_not_boot_and_is_written_again(rack, deployed):
     assert any(deployed.first_bytes(MIB))
     with rack.holding_images() as half_written:

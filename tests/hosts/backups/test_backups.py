@@ -62,6 +62,7 @@ def without_nbdcopy(provider):
     until(streams, what="a host with the programs")
 
 
+@pytest.mark.long
 def test_a_guest_goes_on_counting_from_a_plain_copy(provider, store):
     guest = provider.json("instances", "create", "web-1", "--image", "sector", *SMALL, *WAIT)
     for boots in ("1", "12"):

@@ -158,6 +158,7 @@ def test_backups_to_two_stores_in_turns_are_incremental_in_both(provider):
     assert provider.bitmaps("shop") == {f"bc-{one['backup']['backup_id']}" for one in (made[-1], last)}
 
 
+@pytest.mark.long
 def test_the_manual_restores_a_disk_with_the_recovery_key_and_standard_programs(provider, nginx, tmp_path):
     provider.create("shop", disk="64MiB")
     for place in (MIB, 2 * MIB):

@@ -34,6 +34,7 @@ def small_host(machine):
     machine.reboot()
 
 
+@pytest.mark.long
 def test_a_full_host_names_the_cause_and_still_stops_and_deletes(small_host, images, tmp_path):
     machine = small_host
     with providing(machine, tmp_path) as host:
