@@ -94,6 +94,7 @@ WHOLE = {
     "doctor.hosts_of_switches": "the same",
     "doctor.drains_stuck": "the same",
     "doctor.instances_left_over": "the same",
+    "doctor.bookings_rolled_back": "an operator's check of all clusters",
     "volumes.delete_stale_labels": "the scan after a restore",
     "doctor.processes": "PostgreSQL's own list of databases, which is short",
     "leases.connections_max": "the same, and its list of roles",
@@ -232,6 +233,7 @@ INSERT INTO private_members SELECT 'p' || i, '10.0.0.1', 'i' || i FROM generate_
 INSERT INTO firewalls (firewall_id, owner, name, description, rules, rule_descriptions, changed_at_ms)
   SELECT 'w' || i, 'o' || i % 5000, 'wall' || i, '', '{{}}', '{{}}', 1 FROM generate_series(1, {NODES}) i;
 INSERT INTO firewall_members SELECT 'w' || i, 'i' || i, 'o' || i % 5000, 1 FROM generate_series(1, {NODES}) i;
+INSERT INTO firewall_references SELECT 'i' || i, 'o' || i % 5000, 'wall' || i FROM generate_series(1, {NODES}) i;
 INSERT INTO private_hosts SELECT 'p' || i, 'n' || i, 'x' FROM generate_series(1, {NODES}) i;
 INSERT INTO floating_addresses (prefix, address_id, owner, name, network)
   SELECT ('11.0.0.0'::inet + i)::cidr, 'f' || i, 'o' || i % 5000, 'ip' || i, 'public'
