@@ -813,6 +813,7 @@ def test_upgrade_bcd(page):
 @plays("certificates.md", commands=2)
 def test_certificates(page):
     stack = page.start_stack()
+    page.instead["pki renew"] = f"pki renew --dir {page.folder}/tmp/fleet/pki"
     page.start_node("box-1")
     page.play()
     stack.run("run", "inventory.refresh", "--node", "box-1")
