@@ -4,7 +4,10 @@ import errno
 import itertools
 import random
 import sys
+import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
@@ -72,14 +75,12 @@ def is_killed(work, *, at_line):
             raise Killed
         return trace if frame.f_code.co_filename in files else None
 
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        work()
-    except Killed:
-        return True
-    finally:
-        sys.settrace(before)
+    # Thread and lock end with the killed work, as a process's do. It may hold the lock, or be handling an exception.
+    with mock.patch.object(tpm_state, "_lock", threading.RLock()), ThreadPoolExecutor(1) as thread:
+        try:
+            thread.submit(lambda: (sys.settrace(trace), work())).result()
+        except Killed:
+            return True
     return False
 
 
