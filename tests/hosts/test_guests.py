@@ -26,7 +26,9 @@ def test_a_host_refuses_bad_images_that_the_command_line_has_not_read(provider, 
     ):
         image = images.add(content)
         sha256 = "0" * 64 if name == "changed" else image.sha256.hex()
-        provider.stack.client.post("/v1/images", {"name": name, "url": image.url, "sha256": sha256, "format": "qcow2"})
+        unchecked = {"name": name, "url": image.url, "sha256": sha256, "format": "qcow2"}
+        with provider.machine.network.entered():
+            provider.stack.client.post("/v1/images", unchecked)
         refused = provider.run("instances", "create", name, "--image", name, *SMALL, *WAIT, check=False)
         assert refused.returncode == 1
         assert "the image" in refused.stderr
