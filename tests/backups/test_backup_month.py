@@ -182,7 +182,7 @@ async def month(context, folder, store, tmp_path_factory, monkeypatch):  # noqa:
     await server.stop()
 
 
-@pytest.mark.parametrize("seed", seeds(20, in_every_run=[1]))
+@pytest.mark.parametrize("seed", seeds(20))
 async def test_some_listed_backup_restores_or_an_alert_says_that_none_does(month, seed):
     rng = random.Random(seed)
     keep = rng.randint(1, 3)

@@ -184,6 +184,7 @@ async def test_one_hosts_addresses_open_nothing_of_anothers(site, s3, monkeypatc
     assert "store" in await site.refused("POST", "commands", script)
 
 
+@pytest.mark.long
 async def test_backups_move_outlive_the_database_and_a_refusing_store_removes_nothing(site, s3):
     await set_login(site, LOGIN)
     await site.ask("POST", "stores", request(s3.url + "/folder"))
@@ -332,6 +333,7 @@ async def test_a_server_whose_name_looks_like_a_buckets_is_listed(s3, monkeypatc
     assert await client.manifests(after="") == (["ab" * 12], False)
 
 
+@pytest.mark.long
 async def test_the_trial_makes_the_requests_that_backups_make(site, s3, proxy):
     def ranges_with_200(request):
         reply = proxy.forward(request)

@@ -51,6 +51,7 @@ def gpu_folder(stack, address):
     return Path(stack.ready["state_dir"]) / "nodes/node-1/state/pretended-gpus/gpus" / address
 
 
+@pytest.mark.long
 def test_a_customer_uses_a_booking_through_an_instance_that_stops_at_its_end(stack):
     # The memory of the booking and of its instance would not fit side by side.
     sizes = ("--vcpus", "2", "--memory", "40GiB")
@@ -85,6 +86,7 @@ def test_a_customer_uses_a_booking_through_an_instance_that_stops_at_its_end(sta
     stack.run("instances", "delete", "train", *WAIT)
 
 
+@pytest.mark.long
 def test_the_instance_of_a_later_booking_starts_with_it(stack):
     booking = read(stack, "bookings", "create", "--gpus", "2", "--from", "8s", "--until", "1h")
     stack.run("instances", "create", "later", "--image", "demo", "--booking", booking["booking_id"])
@@ -93,6 +95,7 @@ def test_the_instance_of_a_later_booking_starts_with_it(stack):
     stack.run("bookings", "end", booking["booking_id"], *WAIT)
 
 
+@pytest.mark.long
 def test_a_fault_shows_everywhere_until_an_admin_clears_it(stack):
     booking = read(stack, "bookings", "create", "--gpus", "2", "--until", "1h", *WAIT)
     address, other = booking["allocations"][0]["device_ids"]

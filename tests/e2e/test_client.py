@@ -183,13 +183,8 @@ def test_the_other_areas_reach_their_routes(cloud):
     cloud.instances.start("life")
     assert cloud.instances.restart("life", wait=WAIT_S).state == "running"
 
-    assert cloud.nodes.lock(NODE, reason="test", ttl="1h").lock.reason == "test"
-    assert cloud.nodes.unlock(NODE).lock is None
-    assert cloud.nodes.get(NODE).inventory
-
 
 def test_changes_take_a_key_and_wait(cloud):
-    until(lambda: not cloud.capacity.get(NODE).reason, what="the host, which an earlier test has locked")
     cloud.instances.create("shop", image="demo", wait="1m")
     assert cloud.instances.set_password("shop", wait="1m").password
     cloud.images.add("tools", url="https://images.example/tools.qcow2", sha256=64 * "a", format="qcow2")
@@ -219,6 +214,13 @@ async def test_events_are_listed_and_followed(cloud):
     async with AsyncClient() as client, contextlib.aclosing(client.events.follow(after=0)) as events:
         async with asyncio.timeout(WAIT_S):
             assert [await anext(events) for _ in listed] == listed
+
+
+def test_a_node_is_locked_and_unlocked(cloud):
+    # Keep this after the tests that need the node: it takes a minute to connect again.
+    assert cloud.nodes.lock(NODE, reason="test", ttl="1h").lock.reason == "test"
+    assert cloud.nodes.unlock(NODE).lock is None
+    assert cloud.nodes.get(NODE).inventory
 
 
 @pytest.mark.long

@@ -190,6 +190,7 @@ def test_format_1_without_signatures_is_restored(copy, new):
     assert new.restored(copy, "--signer", "any") == [1, 2, 3]
 
 
+@pytest.mark.long
 def test_changes_after_a_restart_or_a_crash_are_saved_before_the_next_base_backup(new, tmp_path, monkeypatch):
     old, target = Server(tmp_path / "old"), tmp_path / "target"
     with old.running():

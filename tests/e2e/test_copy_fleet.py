@@ -109,6 +109,7 @@ def test_a_killed_node_gets_only_what_it_lacks(fleet, tmp_path, count, size_mib)
         path.unlink()
 
 
+@pytest.mark.long
 def test_the_summary_says_why_each_node_failed(fleet, tmp_path):
     (tmp_path / "a").write_text("a")
     failed = fleet.run("cp", f"{tmp_path}/a", f"{NODE},away:{tmp_path}/none/")

@@ -83,6 +83,7 @@ def test_nodes_that_are_pinned_or_have_no_keys_are_skipped(fleet):
     assert fleet.sessions("daemon_version") == [*versions[:2], "9.2.0"]
 
 
+@pytest.mark.long
 def test_a_daemon_that_is_too_old_is_upgraded_and_then_runs_what_waited(fleet, tmp_path):
     config = tmp_path / "config.toml"
     config.write_text(fleet.config("node-3").read_text().replace(str(fleet.config("node-3").parent), str(tmp_path)))

@@ -112,6 +112,7 @@ async def test_what_a_process_refuses_at_its_start_stops_the_server(site):
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.long
 async def test_a_process_that_hangs_is_replaced(site, monkeypatch):
     server = site.add_gateway("many", more='[websocket]\nhost = "127.0.0.1"\nport = 0\n')
     processes = gateway_processes.GatewayProcesses("many-1")

@@ -135,6 +135,7 @@ def test_a_failed_refresh_leaves_the_old_build_on_sale_and_the_others_are_refres
     assert {(image["title"], image["x86_level"]) for image in images.all().values()} == {("Own", 2)}
 
 
+@pytest.mark.long
 def test_a_rejected_build_is_skipped_until_the_publisher_has_another(images, mirror, monkeypatch):
     entries = {"debian-13": catalog()["debian-13"].on_mirror(mirror.url)}
     for module in (image_builds, image_options):

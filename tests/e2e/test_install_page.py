@@ -92,6 +92,7 @@ def python_of_services() -> str:
     pytest.skip(f"no Python 3.11 with venv is at {' or '.join(PYTHONS)}")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(BOUND_S)
 def test_a_server_and_two_nodes_are_installed_as_the_page_says(tmp_path: Path) -> None:
     python = python_of_services()

@@ -304,6 +304,7 @@ def test_kill_of_postgresql(held: Held) -> None:
     assert (ended["state"], held.node.run_count()) == ("succeeded", 1)
 
 
+@pytest.mark.long
 def test_the_result_is_kept_while_nobody_listens(held: Held) -> None:
     held.control.kill()
     held.node.let_go(held.gate)

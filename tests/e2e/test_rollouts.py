@@ -116,6 +116,7 @@ async def appoint_approvers(site, folder):
     return keys
 
 
+@pytest.mark.long
 async def test_a_reboot_goes_on_without_a_terminal_after_the_last_signature(site, tmp_path):
     first, last = await appoint_approvers(site, tmp_path)
     await run(site, "run", "node.reboot", *ONE_BY_ONE, "--detach")

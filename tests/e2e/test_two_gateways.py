@@ -146,6 +146,7 @@ def count_log(gateway: object, event: str) -> int:
     return sum(f'"event": "{event}"' in line for line in gateway.log.read_text().splitlines())  # type: ignore[attr-defined]
 
 
+@pytest.mark.long
 async def test_the_drain_command(site: Site, begun: Counter[str]) -> None:
     api_port = free_port()
     first = site.add_gateway("first", roles=("gateway", "api"), more=f"[api]\nport = {api_port}\n")

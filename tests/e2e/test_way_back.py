@@ -5,6 +5,8 @@ import io
 import json
 import tarfile
 
+import pytest
+
 from bettercompute import __version__
 from bettercompute.daemon import launcher
 from bettercompute.protocol import messages
@@ -48,6 +50,7 @@ async def test_a_release_that_an_earlier_bcd_has_unpacked_gets_a_guard_after_its
     await host.session(__version__)
 
 
+@pytest.mark.long
 async def test_a_fault_of_the_host_leaves_it_at_its_release(host):
     await upgraded(host)
     config = host.bcd.config.read_text()
@@ -60,6 +63,7 @@ async def test_a_fault_of_the_host_leaves_it_at_its_release(host):
     assert (await host.bcd.gateway.session()).hello.daemon_version == "9.0.0"
 
 
+@pytest.mark.long
 async def test_the_installed_version_needs_no_release_and_need_not_know_downgrades(host):
     forget = "from bettercompute.session import resume\nresume.at_start.__kwdefaults__['kinds'] = {k: v for k, v in resume.KINDS.items() if k != 'daemon.downgrade'}"  # noqa: E501
     session = await upgraded(host)

@@ -134,6 +134,7 @@ async def shows(operator: Operator, command_id: str, code: str) -> bool:
     return code in codes(await operator.why(command_id))
 
 
+@pytest.mark.long
 async def test_a_drain_and_what_a_resume_holds_back(operator: Operator) -> None:
     site = operator.site
     other = site.add_gateway("two")

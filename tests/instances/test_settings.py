@@ -89,6 +89,7 @@ async def test_settings_reach_only_a_host_that_knows_them_and_no_customer_lifts_
     assert guest(moving, await moving.ends(web, "succeeded")).plan.entry.machine_uuid == ""
 
 
+@pytest.mark.long
 async def test_a_deaf_guest_is_cut_off_by_force_or_after_its_time_and_that_is_said(moving):
     await moving.add_hosts("h1", "h2")
     web = await moving.create("web", node_id="h1", owner="acme", shutdown_timeout_ms=1_800_000)
@@ -118,6 +119,7 @@ async def test_a_deaf_guest_is_cut_off_by_force_or_after_its_time_and_that_is_sa
     assert "its power was cut" in (await moving.ends(web, "succeeded"))["workflow"]["message"]
 
 
+@pytest.mark.long
 async def test_commands_and_the_client_force_a_stop_and_tell_of_a_power_cut(moving):
     await moving.add_hosts("h1", "h2")
     web = await moving.create("web", node_id="h1")
@@ -173,6 +175,7 @@ async def test_a_move_keeps_what_the_guest_has_written_before_it_met_a_full_disk
     assert (await moving.ends(web, "succeeded", "failed"))["node_id"] == "h2"
 
 
+@pytest.mark.long
 async def test_a_machine_and_the_origin_of_its_disk_outlast_a_move_and_a_repair_but_a_clone_is_another(moving):
     await moving.add_hosts("h1", "h2")
     moving.hosts["h1"].machine_type, moving.hosts["h2"].machine_type = "pc-q35-7.2", "pc-q35-10.0"

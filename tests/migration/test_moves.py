@@ -197,6 +197,7 @@ async def test_a_move_that_turns_back_from_an_offline_host_contests_the_address_
     await until(has_no_marks)
 
 
+@pytest.mark.long
 async def test_a_drain_says_what_it_costs_and_moves_one_instance_after_another_until_the_host_is_enabled(moving):
     await moving.add_hosts("h1", "h2")
     sizes = {"large": 30, "medium": 20, "small": 1}
@@ -248,7 +249,8 @@ async def test_a_drain_says_what_it_costs_and_moves_one_instance_after_another_u
     assert len(await moving.database.query("SELECT FROM audit_log WHERE action = 'capacity.drain'")) == 2
 
 
-@pytest.mark.parametrize("resource", ["disk_bytes", pytest.param("memory_bytes", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("resource", ["disk_bytes", "memory_bytes"])
 async def test_a_restored_move_gives_up_a_reservation_that_was_sold_again(moving, resource):
     await moving.add_hosts("h1", "h2")
     [host] = await capacity.hosts(moving.database, node_ids=["h2"])
@@ -272,7 +274,8 @@ async def test_a_restored_move_gives_up_a_reservation_that_was_sold_again(moving
     assert moving.hosts["h2"].running() == {big["allocation_id"]}
 
 
-@pytest.mark.parametrize("phase", ["copying", pytest.param("arriving", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("phase", ["copying", "arriving"])
 async def test_a_restored_move_catches_up_with_a_switch_that_the_old_host_has_missed(moving, phase, monkeypatch):
     switch, old_host = moves.Move.switch, "h1"
 

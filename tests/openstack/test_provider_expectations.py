@@ -2,6 +2,8 @@
 
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from bettercompute.openstack.images import image_id
 from bettercompute.protocol import messages
 from bettercompute.store import instances
@@ -42,6 +44,7 @@ async def test_a_server_is_in_build_until_it_has_run_and_never_again(cloud, shop
     assert await after_changes() == ("ERROR", "SHUTOFF")
 
 
+@pytest.mark.long
 async def test_a_stopped_server_is_resized_rebuilt_and_deleted_by_force(cloud, shop):
     key = await cloud.create()
     for action, arguments, meanwhile, afterwards in (
@@ -75,6 +78,7 @@ async def test_a_rebuild_lasts_until_the_server_runs(cloud, shop):
     assert (await cloud.server(key))["status"] == "SHUTOFF"
 
 
+@pytest.mark.long
 async def test_a_cold_migration_is_a_task_of_an_active_server(cloud, shop):
     key = await cloud.create()
     await shop.ask("POST", f"instances/{key}/move", {"live": False})

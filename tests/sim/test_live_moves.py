@@ -14,6 +14,7 @@ def test_no_guest_runs_twice_loses_a_write_or_stays_off_unnoticed(simulate, seed
     assert not outcome.violations, explain(outcome)
 
 
+@pytest.mark.long
 def test_the_scenario_hits_a_handover_and_completes_a_migration(simulate):
     # Any new statement of the product shifts a seed's schedule, so no single seed does both for long.
     for seed in range(1, 9):

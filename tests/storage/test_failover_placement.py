@@ -1,11 +1,14 @@
 """Which host a failover chooses for a VM with a spread group or a selector."""
 
+import pytest
+
 from tests.instances.hosting_site import until
 from tests.storage.bench import quick_fences, storage, store  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - fixtures
 
 
+@pytest.mark.long
 async def test_a_failover_keeps_groups_and_selectors_unless_the_vm_would_stay_down(storage):
     await storage.add_pool(hosts=("h1", "h2", "h3"), failover=True)
     for node_id, labels in {"h1": {"rack": "7", "row": "1"}, "h3": {"rack": "7"}}.items():

@@ -116,6 +116,7 @@ async def test_a_boot_volume_grows_live_and_boots_its_data_on_another_host(stora
     assert await billed(storage) == [("web-boot", 11)]
 
 
+@pytest.mark.long
 async def test_an_offline_host_keeps_a_volume_and_a_deleted_disk_comes_back(storage):
     await storage.add_pool(hosts=("h1", "h2"))
     web = await storage.create("web", pool="fast", node_id="h1")

@@ -125,6 +125,7 @@ def test_a_provider_sees_a_customers_traffic_throttle_and_overrides(stack, page)
     expect(provider.get_by_role("main")).to_contain_text("Traffic: ")
 
 
+@pytest.mark.long
 def test_a_provider_suspends_credits_and_removes_a_customer(stack, page):
     sign_in(page, stack, view="customers")
     button(page, "Add a customer…").click()

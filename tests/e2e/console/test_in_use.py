@@ -23,6 +23,7 @@ def stack():
         yield started
 
 
+@pytest.mark.long
 def test_every_column_is_understood_or_refused(signed_in):
     page = signed_in
     with_box = {path.name for path in WEB.glob("*.js") if re.search(r"parse.*selector\.js", path.read_text())}
@@ -54,6 +55,7 @@ def test_every_column_is_understood_or_refused(signed_in):
     page.unroute_all(behavior="ignoreErrors")
 
 
+@pytest.mark.long
 def test_a_reboot_names_the_guest_and_can_skip_its_host(stack, signed_in):
     page, dialog = signed_in, signed_in.get_by_role("dialog")
     show(page, "nodes/node-1")

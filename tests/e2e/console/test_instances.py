@@ -331,6 +331,7 @@ def test_an_importing_instance_says_what_to_run_and_can_only_be_deleted(stack, s
     expect(headline(page)).to_contain_text("moving-in deleted")
 
 
+@pytest.mark.long
 def test_a_hosts_disk_is_overcommitted_on_its_page(stack, signed_in):
     page = signed_in
     page.goto(f"{stack.ready['api']}/console/nodes/node-2")

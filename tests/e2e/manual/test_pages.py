@@ -247,7 +247,7 @@ def test_plans(page):
     page.start_stack("--runtime", "files")
 
 
-@plays("self-service.md", commands=6, long=False)
+@plays("self-service.md", commands=6)
 def test_self_service(page):
     page.start_stack("--runtime", "files")
 

@@ -61,6 +61,7 @@ def test_opening_a_port_closes_no_other_and_opens_it_on_no_other_server(customer
     }
 
 
+@pytest.mark.long
 def test_own_rules_warn_before_ssh_closes_and_before_everything_opens(customer, page):
     customer.order("old", allow=["tcp/22"])
     customer.sign_in(page, "servers/old/networking")

@@ -15,6 +15,7 @@ def row(page, text):
     return page.get_by_role("row").filter(has_text=text)
 
 
+@pytest.mark.long
 def test_joining_a_private_network_shows_the_step_inside_the_server(customer, page):
     customer.order("web")
     customer.sign_in(page, "networks")

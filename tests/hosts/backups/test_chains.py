@@ -173,6 +173,7 @@ def test_the_manual_restores_a_disk_with_the_recovery_key_and_standard_programs(
     assert not any(b"boot 1" in path.read_bytes() for path in nginx.files())
 
 
+@pytest.mark.long
 def test_an_altered_byte_damages_what_depends_on_it_and_a_new_chain_begins(provider, minio):
     provider.create("shop", disk="16MiB")
     made = []

@@ -70,6 +70,7 @@ async def test_an_address_changes_hosts_while_both_guests_run(bench, second, add
     passes(bench.router, second.guest, FLOATING, "tcp/80")
 
 
+@pytest.mark.long
 async def test_a_host_that_returns_leaves_an_address_that_was_forced_away(bench, second):
     web = await serving(bench)
     passes(bench.router, web, FLOATING)

@@ -82,6 +82,7 @@ async def test_nothing_passes_from_or_to_a_blocked_address_but_the_hosts_own_con
     assert passes(web, bench.router, FAR, source=C) == C
 
 
+@pytest.mark.long
 async def test_a_block_holds_without_a_guest_and_across_restarts(bench):
     further = [{"name": "more", "network": "public", "prefix": f"{C}/32"}]
     spec = blocked(entry(A, A6, floating_addresses=further), f"{A}/32", PREFIX6)
