@@ -120,7 +120,11 @@ def test_tempest_passes_but_for_what_we_lack(real, settings, part):  # noqa: F81
     report = settings / f"{part}.json"
     left_out = [pattern for lack in LACKS.values() if not lack.get("run", True) for pattern in lack["tests"]]
     runner = (need(PYTHON), "-I", HERE / "tempest_runner.py")
-    real.run(*runner, PARTS[part], report, *left_out, env={"TEMPEST_CONFIG_DIR": str(settings)})
+    environment = {"TEMPEST_CONFIG_DIR": str(settings)}
+    if part == "security-groups":
+        # One switch covers IPv6 subnets, which we lack, and IPv6 rules, which we have.
+        environment["OS_NETWORK-FEATURE-ENABLED__IPV6"] = "true"
+    real.run(*runner, PARTS[part], report, *left_out, env=environment)
     everything = json.loads(report.read_text())
     assert all(sum(bool(re.match(one, name)) for one in PARTS.values()) == 1 for name in everything)
     outcomes = {name: found for name, found in everything.items() if re.match(PARTS[part], name)}
