@@ -97,6 +97,8 @@ def test_windows_is_ordered_at_its_price_and_its_media_change_on_the_screen(stac
 @pytest.mark.long
 def test_a_vm_gets_drives_and_the_screen_shows_a_download_and_its_failure(stack, page):
     running(stack, "web", owner="initech")
+    # The page looks up the owner's account, and would get a 404 without one.
+    stack.client.post("/v1/customers", {"name": "initech"})
     token = stack.client.post("/v1/api-tokens", {"name": "support", "role": "operator"})["token"]
     refused = []
     page.on("response", lambda answer: answer.status >= 400 and "/v1/" in answer.url and refused.append(answer.url))
