@@ -152,6 +152,7 @@ function usePanel(booking) {
   const { booking_id, binding } = booking, parts = partsOf(booking);
   const servers = readAll("/v1/instances", SLOWLY_MS).value?.filter((one) => one.booking_id === booking_id);
   const cluster = parts.length > 1 && read(`/v1/bookings/${booking_id}/cluster`).value;
+  const hasFailed = cluster?.state === "failed";
   // A server needs whole GPUs, which have PCI addresses where MIG parts have UUIDs.
   const takesServer = binding !== "kubernetes" &&
     parts.flatMap((one) => one.device_ids).every((id) => id.includes(":"));
@@ -165,8 +166,8 @@ function usePanel(booking) {
     "How to use them",
     {},
     instructions(booking, takesServer).map((words) => h("p", null, words)),
-    cluster && h("p", null, "The cluster ", h("b", null, cluster.name), ` is ${cluster.state}.`),
-    cluster?.state === "failed" && isLive(booking) && h("p", null, "The GPUs are billed until the booking ends."),
+    cluster && h("p", null, "The cluster ", h("b", null, cluster.name), hasFailed ? " has failed." : ` is ${cluster.state}.`),
+    hasFailed && isLive(booking) && h("p", null, "The GPUs are billed until the booking ends."),
     servers && servers.length > 0 && table(servers, "instance_id", {
       Server: ({ instance_id, title, name }) =>
         h("a", { class: "link", href: `${base}servers/${instance_id}` }, title || name),
