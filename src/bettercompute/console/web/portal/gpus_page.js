@@ -166,7 +166,8 @@ function usePanel(booking) {
     "How to use them",
     {},
     instructions(booking, takesServer).map((words) => h("p", null, words)),
-    cluster && h("p", null, "The cluster ", h("b", null, cluster.name), hasFailed ? " has failed." : ` is ${cluster.state}.`),
+    cluster &&
+      h("p", null, "The cluster ", h("b", null, cluster.name), hasFailed ? " has failed." : ` is ${cluster.state}.`),
     hasFailed && isLive(booking) && h("p", null, "The GPUs are billed until the booking ends."),
     servers && servers.length > 0 && table(servers, "instance_id", {
       Server: ({ instance_id, title, name }) =>
