@@ -22,15 +22,16 @@ __all__ = ["Line"]
 SILENCE_S: Final = 10
 # The other host may get its spec later, and WireGuard repeats a handshake only every 5 s.
 _FIRST_WORD_S: Final = 30
-# The old host calls only after its other steps for the guest, which may wait behind those of other guests. A blocked
-# link is still reported early, because the old host then gives up.
-_CALLER_BUSY_S: Final = 150
+# A loaded host, which most needs a drain, is slow to set up its end and to call. A blocked link is still reported
+# early, because the old host gives up soon after its first call.
+_BUSY_S: Final = 150
 _REPEAT_S: Final = 1.0
 _REDIAL_S: Final = 0.1
 # A call is lost if the other host has not set up its end yet, and TCP would repeat it only after a second.
 _FIRST_DIALS_S: Final = (0.2, 0.2, 0.4)
 _WORD_BYTES_MAX: Final = 8 << 20
 _REASON: Final = re.compile(r"[a-z-]{1,40}")
+_NOT_SET_UP: Final = f"this host took over {_FIRST_WORD_S + _BUSY_S} s to set up its end of the link: look at its load"
 _UNANSWERED: Final = "let UDP pass between their endpoints, and TCP in on the interface bclink, or look at their load"
 _BROKEN: Final = (OSError, EOFError, DecodeError)
 
@@ -50,7 +51,7 @@ class Line:
         self._news, self._due = asyncio.Event(), asyncio.Event()
         self._clock = asyncio.get_running_loop().time
         self._silent_at = self._clock() + _FIRST_WORD_S
-        self._problem = f"it took this host over {_FIRST_WORD_S} s to set up its end of the link: look at its load"
+        self._problem = _NOT_SET_UP
 
     def say(self, **fields: Any) -> None:
         """Tell the other host these fields of `LiveMoveWord`."""
@@ -72,7 +73,7 @@ class Line:
                 reason, f"the {'old' if self.move.incoming else 'new'} host says: {self.heard.message}"
             )
         awaits_call = self.move.incoming and not self.heard.stage and self._problem == _UNANSWERED
-        if self._clock() > self._silent_at + (_CALLER_BUSY_S if awaits_call else 0):
+        if self._clock() > self._silent_at + (_BUSY_S if awaits_call or self._problem == _NOT_SET_UP else 0):
             if self.heard.stage:
                 raise InstanceFailed("link-lost", f"the other host was silent for {SILENCE_S} s: try again")
             raise InstanceFailed("no-link", f"the hosts do not reach each other: {self._problem}")
@@ -82,6 +83,8 @@ class Line:
         while True:
             try:
                 async with self._link.to_peer(self.move):
+                    if self._problem == _NOT_SET_UP:
+                        self._silent_at = self._clock() + _FIRST_WORD_S
                     self._problem = _UNANSWERED
                     await (self._listen() if self.move.incoming else self._dial())
             except (InstanceFailed, OSError) as error:

@@ -193,6 +193,7 @@ async def test_a_new_host_that_returns_late_hears_that_a_forgotten_move_has_fail
 
 async def test_hosts_that_do_not_reach_each_other_give_up_without_touching_the_guest(pair, monkeypatch):
     monkeypatch.setattr(line, "_FIRST_WORD_S", 0.2)
+    monkeypatch.setattr(line, "_BUSY_S", 0)
     monkeypatch.setattr(line.Line, "run", lambda _: asyncio.Event().wait())
     await pair.begin()
     assert (await pair.outcome() is pair.old, pair.old.status.move.reason) == (True, "no-link")
@@ -208,12 +209,34 @@ async def test_a_new_host_that_listens_waits_longer_for_an_old_host_that_is_busy
 
     link = SimpleNamespace(to_peer=contextlib.nullcontext, listen=listen)
     incoming = line.Line(link, messages.LiveMove(move_id=new_id(), incoming=True), lambda: None)
-    with pytest.raises(InstanceFailed, match="to set up its end"):
-        incoming.check()
     running = asyncio.create_task(incoming.run())
     await listening.wait()
     await cancel_all(running)
     incoming.check()
-    monkeypatch.setattr(line, "_CALLER_BUSY_S", 0)
+    monkeypatch.setattr(line, "_BUSY_S", 0)
     with pytest.raises(InstanceFailed, match="let UDP pass"):
         incoming.check()
+
+
+async def test_the_time_for_an_answer_begins_when_a_busy_host_has_set_up_its_end():
+    dialing, began_s = asyncio.Event(), asyncio.get_running_loop().time()
+
+    async def dial(*_):
+        dialing.set()
+        await asyncio.Event().wait()
+
+    def check_after(seconds):
+        outgoing._clock = lambda: began_s + seconds
+        outgoing.check()
+
+    link = SimpleNamespace(to_peer=contextlib.nullcontext, dial=dial)
+    outgoing = line.Line(link, messages.LiveMove(move_id=new_id()), lambda: None)
+    with pytest.raises(InstanceFailed, match="over 180 s to set up its end"):
+        check_after(240)
+    check_after(100)
+    running = asyncio.create_task(outgoing.run())
+    await dialing.wait()
+    await cancel_all(running)
+    check_after(129)
+    with pytest.raises(InstanceFailed, match="let UDP pass"):
+        check_after(131)
