@@ -5,6 +5,7 @@ See docs/internals/releasing.md.
 
 import argparse
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -16,6 +17,9 @@ from tests import resuming
 from tests.released.history import RELEASES
 
 FUZZ_S = 10
+# These parts of the stock host are long, and bring their own guests. As steps of their own, they do not share the
+# emulated processor with other guests, and a crash of the emulator does not cost the whole suite.
+SEPARATE_HOST_PARTS = ("move", "pools", "windows", "networks")
 
 
 @dataclass(frozen=True)
@@ -40,12 +44,22 @@ def release_steps():
         Step("tpm", "make test-tpm"),
         Step("ceph", "make test-ceph"),
         Step("long", "make test-long", resumes=True),
-        # Its parts share one host, and the later ones check what the earlier ones have left.
-        Step("host", "make test-host"),
+        *host_steps(),
         Step("rack", "make rack-setup test-rack", resumes=True),
         Step("fuzz", f"make fuzz SECONDS={FUZZ_S}"),
         Step("bench-timings", "make bench BENCHES=timings"),
         *(Step(f"bench-{part}", f"make bench-peers AGAINST={latest} ONLY={part}") for part in FIGURES),
+    ]
+
+
+def host_steps():
+    """The other parts stay together, because the later ones check what the earlier ones have left on the host."""
+    source = "".join(path.read_text() for path in sorted(Path(__file__).parent.glob("stock_host/test_*.py")))
+    parts = dict.fromkeys(re.findall(r"(?m)^def test_([a-z]+)", source))
+    together = ",".join(part for part in parts if part not in SEPARATE_HOST_PARTS)
+    return [
+        Step("host", f"make test-host ONLY={together}"),
+        *(Step(f"host-{part}", f"make test-host ONLY={part}") for part in SEPARATE_HOST_PARTS),
     ]
 
 

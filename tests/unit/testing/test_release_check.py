@@ -115,6 +115,12 @@ def test_every_suite_is_a_step(monkeypatch):
     assert suites - words == {"test-search", "test-skipped"}
 
 
+def test_every_test_of_the_stock_host_is_in_one_step():
+    parts = [part for step in release_check.host_steps() for part in step.command.partition("ONLY=")[2].split(",")]
+    names = re.findall(r"def (test\w+)", "".join(path.read_text() for path in TESTS.glob("stock_host/test_*.py")))
+    assert {sum(f"test_{part}" in name for part in parts) for name in names} == {1}
+
+
 def test_regression_plays_a_tenth_and_each_round_of_the_search_plays_new_seeds(monkeypatch):
     def played(number):
         monkeypatch.setenv("BC_TEST_ROUND", number)
