@@ -56,6 +56,8 @@ NODES_MAX = 50
 STORAGE_AGENT = "storage-1"
 STOP_S = 10.0
 JOIN_S = 60.0
+# Dozens of starting processes can starve the database on a small machine, and it then refuses the next join token.
+JOINS_AT_ONCE = 8
 TOKEN_TTL_MS = 600_000
 PORT_USERS = {
     "api": "the API",
@@ -259,8 +261,14 @@ def _config(folder: Path, ports: dict[str, int], given: ServerConfig | None, *, 
 async def supervised(nodes: list[DevNode], running: RunningServer, *, say: Say) -> AsyncIterator[None]:
     """Join the nodes that have no identity, and keep all of them running until the block ends."""
     supervisors: list[asyncio.Task[None]] = []
+    joining = asyncio.Semaphore(JOINS_AT_ONCE)
+
+    async def join(node: DevNode) -> None:
+        async with joining:
+            await _join(node, running)
+
     try:
-        await asyncio.gather(*(_join(node, running) for node in nodes))
+        await asyncio.gather(*map(join, nodes))
         for node in nodes:
             node.process = await _start(node, node.command)
             supervisors.append(asyncio.create_task(_keep_running(node, say=say), name=f"supervisor of {node.node_id}"))
