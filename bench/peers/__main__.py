@@ -38,6 +38,8 @@ def main() -> None:
         passed = against.compare(wanted.only or list(against.FIGURES), folder=wanted.against, arguments=arguments)
         sys.exit(0 if passed else 1)
     short_turns, fleet_peers = (TURNS_AGAINST, ()) if takes_turns() else (UNTIL_STEADY, wanted.peer or FLEET_PEERS)
+    # Single pauses differ by a factor of two, so only many migrations can tell two commits apart.
+    migrations, migrated_mib = (TURNS_AGAINST, 256) if takes_turns() else (3, 1024)
 
     def size(given: int | None, *, full: int, quick: int = 1) -> int:
         return given or (quick if wanted.quick else full)
@@ -66,7 +68,7 @@ def main() -> None:
         ),
         "large-backups": lambda: backups.memory(mib=size(wanted.mib, full=20_480, quick=64)),
         "live-moves": lambda: live_moves.beside_virsh(
-            mib=size(wanted.mib, full=1024, quick=128), repeats=size(wanted.repeats, full=3)
+            mib=size(wanted.mib, full=migrated_mib, quick=128), repeats=size(wanted.repeats, full=migrations)
         ),
     }
     isolate()

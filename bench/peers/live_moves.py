@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from bench.measure import Figures, report, wait_for_turn
+from bench.measure import Figures, report, takes_turns, wait_for_turn
 from bench.peers.sandbox import Missing, program
 from bench.real_hosts import two_hosts
 from tests.e2e.conftest import until
@@ -38,7 +38,11 @@ def beside_virsh(*, mib: int, repeats: int) -> None:
     with _hosts(mib) as (provider, second):
         hosts, runs = [provider, second], []
         for _ in range(repeats):
-            figures = _ours(provider, hosts) | _theirs(*hosts, mib=mib)
+            figures = _ours(provider, hosts)
+            if takes_turns():  # the other commit takes the place of virsh
+                runs.append(figures)
+                continue
+            figures |= _theirs(*hosts, mib=mib)
             ratio, later_ms = figures["move_s"] / figures["virsh_s"], figures["pause_ms"] - figures["virsh_pause_ms"]
             runs.append({"move_to_virsh": ratio, "pause_over_virsh_ms": later_ms} | figures)
             hosts.reverse()

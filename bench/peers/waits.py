@@ -74,6 +74,7 @@ def fleet(*, nodes: int, repeats: int, peers: Sequence[str]) -> None:
             "clustershell": (partial(tools.clustershell, ssh), (line,)),
             "ansible": (partial(tools.ansible, box, ssh), ("--module-name", "command", "--args", line)),
         }
+        wait_for_turn()  # two fleets that start at once overload a small machine
         # Ours prints equal answers once, and ends with 0 only if every node has succeeded.
         ours = tools.better_compute(box, nodes=nodes)
         jobs = {"script": Job(ours, ("script", "--all", "--yes", "--", *UNAME), _answers(1))}
