@@ -1,4 +1,4 @@
-"""Fuzz one target after the other under atheris for a while: `make fuzz`, or `python -m tests.fuzz.run TARGET SECONDS`.
+"""Fuzz each target under atheris, one on each core: `make fuzz`, or `python -m tests.fuzz.run TARGET SECONDS`.
 
 Each runs in a process of its own, since libFuzzer ends the process it runs in. What it finds is written to the corpus
 folder as `crash-...` and makes the exit code 1; a fixed one becomes a test beside the code that was wrong.
@@ -6,8 +6,10 @@ folder as `crash-...` and makes the exit code 1; a fixed one becomes a test besi
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 SECONDS = 60
@@ -39,6 +41,16 @@ def one(name: str, seconds: int) -> None:
     atheris.Fuzz()
 
 
+def survives(name: str, seconds: int, *, is_alone: bool) -> bool:
+    """Fuzz a target in a new process. Among several, its output is held until its end, so that lines do not mix."""
+    command = [sys.executable, "-m", "tests.fuzz.run", name, str(seconds), "here"]
+    output = None if is_alone else subprocess.PIPE
+    done = subprocess.run(command, stdout=output, stderr=subprocess.STDOUT, check=False, timeout=seconds + 120)
+    sys.stdout.buffer.write(f"{name}: {seconds} s\n".encode() + (done.stdout or b""))
+    sys.stdout.flush()
+    return done.returncode == 0
+
+
 def main(arguments: list[str]) -> int:
     """Fuzz the named target, or all of them; return 1 when one of them fell over."""
     if len(arguments) > 2 and arguments[2] == "here":
@@ -51,13 +63,9 @@ def main(arguments: list[str]) -> int:
         sys.stderr.write(f"no target {unknown.pop()!r}: {', '.join(TARGETS)}\n")
         return 2
     seconds = int(arguments[1]) if len(arguments) > 1 else SECONDS
-    failed = []
-    for name in names:
-        sys.stdout.write(f"{name}: {seconds} s\n")
-        sys.stdout.flush()
-        command = [sys.executable, "-m", "tests.fuzz.run", name, str(seconds), "here"]
-        if subprocess.run(command, check=False, timeout=seconds + 120).returncode:
-            failed.append(name)
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+        survived = list(pool.map(lambda name: survives(name, seconds, is_alone=len(names) == 1), names))
+    failed = [name for name, has_survived in zip(names, survived, strict=True) if not has_survived]
     sys.stdout.write(f"fell over: {', '.join(failed)}\n" if failed else f"{len(names)} targets, nothing found\n")
     return 1 if failed else 0
 
