@@ -31,7 +31,6 @@ NEEDED = {
     "mtools": "mcopy",
     "nftables": "nft",
     "openssh-client": "ssh",
-    "qemu-system-x86": "qemu-system-x86_64",
     "qemu-utils": "qemu-img",
     "syslinux": "syslinux",
 }

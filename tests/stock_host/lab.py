@@ -15,7 +15,7 @@ from tests.hosts.image_server import serve_images
 from tests.hosts.namespaces import Namespace
 from tests.hosts.sector import SECTOR
 from tests.stock_host import builds, small_linux
-from tests.stock_host.system import ADDRESS, NAME, ROUTER, SECOND_ADDRESS, SECOND_NAME
+from tests.stock_host.system import ADDRESS, NAME, ROUTER, SECOND_ADDRESS, SECOND_NAME, qemu_command
 
 # A host's first guest takes up to ten minutes, most of them for libvirt to probe the emulated host's QEMU.
 WAIT_S = 1200
@@ -23,8 +23,6 @@ WAIT = ("--wait", f"{WAIT_S}s")
 PUBLIC = "public"
 """The network whose addresses are on the router's segment."""
 
-# In a QEMU before 8.1, a processor now and then runs an old translation of code that the other has patched, and the
-# kernel panics, mostly early in its boot. `thread=single` is no way out: guests under KVM then hang in their boot.
 KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 net.ifnames=0 mitigations=off no_timer_check panic=3"
 SSH_OPTIONS = (
     *("BatchMode=yes", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR"),
@@ -53,7 +51,7 @@ class Lab:
             until(lambda: qemu.poll() is not None or self.boot_id(), what=self.name)
             assert qemu.poll() is None, (self.folder / f"{self.name}.log").read_text()
 
-        with _started(self.folder / f"{self.name}.log", *_qemu_command(self)) as qemu:
+        with _started(self.folder / f"{self.name}.log", *_machine_command(self)) as qemu:
             self._qemu = qemu
             yield await_boot
 
@@ -282,13 +280,13 @@ def _better_compute(*arguments, **options):
     return e2e.run_here(better_compute.main, "better-compute", *map(str, arguments), **options)
 
 
-def _qemu_command(host):
+def _machine_command(host):
     system, folder, name = builds.host_system(), host.folder, host.name
     machine_id = uuid.uuid5(uuid.NAMESPACE_DNS, name)
     options = f"{KERNEL_OPTIONS} address={host.address} systemd.hostname={name} systemd.machine_id={machine_id.hex}"
     # Guests with two vCPUs need two processors. `snapshot` leaves the built disk as it is.
     return (
-        *("env", f"TMPDIR={folder}", "qemu-system-x86_64", "-nodefaults", "-display", "none"),
+        *("env", f"TMPDIR={folder}", *qemu_command(system), "-nodefaults", "-display", "none"),
         *("-accel", "tcg", "-machine", "q35", "-cpu", "EPYC,+svm,+npt,check=off", "-smp", "2", "-m", "6G"),
         *("-drive", f"file={system}/disk.raw,format=raw,if=virtio,snapshot=on", "-device", "virtio-rng-pci"),
         *("-netdev", f"tap,id=net,ifname={name},script=no,downscript=no"),

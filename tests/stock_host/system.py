@@ -27,6 +27,13 @@ OF_THE_MANUAL = (
 )
 FIREWALLS = ("firewalld", "ufw")
 PACK_AGENT = "tar -chf /agent.tar /usr/sbin/qemu-ga $(ldd /usr/sbin/qemu-ga | grep -o '/[^ ]*')"
+# The host is emulated by a copy of its own QEMU. In Debian 12's, a processor now and then runs an old translation of
+# code that the other has patched, and the kernel panics.
+QEMU = "/usr/bin/qemu-system-x86_64"
+COPY_QEMU = (
+    f"mkdir /qemu && cp {QEMU} $(ldd {QEMU} | grep -o '/[^ ]*') /usr/share/seabios/bios-256k.bin "
+    "/usr/share/qemu/kvmvapic.bin /usr/share/qemu/linuxboot_dma.bin /qemu"
+)
 NAME, ADDRESS, ROUTER = "host-1", "192.0.2.11", "192.0.2.1"
 SECOND_NAME, SECOND_ADDRESS = "host-2", "192.0.2.12"
 # Both hosts boot from one disk, so each has its name and address from the kernel's command line.
@@ -54,8 +61,14 @@ FILES = {
 }
 
 
+def qemu_command(built):
+    """Return the start of a command that runs the copied QEMU with its own libraries and firmware."""
+    folder = built / "qemu"
+    return folder / "ld-linux-x86-64.so.2", "--library-path", folder, folder / "qemu-system-x86_64", "-L", folder
+
+
 def build(folder):
-    """Return a folder with the disk, root's SSH key, and the disk's kernel, modules, busybox and guest agent."""
+    """Return a folder with the disk, root's SSH key, and the disk's kernel, modules, busybox, guest agent and QEMU."""
     root, built = folder / "root", folder / "built"
     built.mkdir()
     debian._write(folder / "early", EARLY_FILES)
@@ -63,9 +76,10 @@ def build(folder):
     packages = ",".join((*SERVER, *OF_THE_MANUAL, *FIREWALLS, "qemu-guest-agent"))
     debian._run(
         *("unshare", "--mount", "mmdebstrap", "--variant=important", f"--include={packages}"),
-        f"--chrooted-customize-hook={PACK_AGENT}",
+        *(f"--chrooted-customize-hook={hook}" for hook in (PACK_AGENT, COPY_QEMU)),
         *(f"--setup-hook=sync-in {folder / 'early'} /", SUITE, root, debian._mirror()),
     )
+    shutil.move(root / "qemu", built)
     debian._run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "tests", "-f", built / "key")
     debian._write(root, FILES | {"root/.ssh/authorized_keys": (built / "key.pub").read_text()})
     (root / "etc/hostname").unlink(missing_ok=True)
