@@ -7,26 +7,31 @@ folder as `crash-...` and makes the exit code 1; a fixed one becomes a test besi
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
+from multiprocessing import get_context
+from multiprocessing.connection import wait
 from pathlib import Path
+
+import atheris
+
+# Instrumenting takes longer than a short run, so it is done once, and each target's process is forked from this one.
+with atheris.instrument_imports(include=["bettercompute"]):
+    from bettercompute.errors import Refused
+    from tests.fuzz.targets import TARGETS
 
 SECONDS = 60
 CORPUS = Path(".fuzz")
 
 
-def one(name: str, seconds: int) -> None:
-    """Fuzz a target in this process, which atheris ends."""
-    import atheris
-
-    with atheris.instrument_imports(include=["bettercompute"]):
-        from bettercompute.errors import Refused
-        from tests.fuzz.targets import TARGETS
-
+def fuzz(name: str, seconds: int, *, is_alone: bool) -> None:
+    """Fuzz a target in this process, which atheris ends. Among several, it writes to its log, so lines do not mix."""
     target = TARGETS[name]
     folder = CORPUS / name
     folder.mkdir(parents=True, exist_ok=True)
+    if not is_alone:
+        with log_of(name).open("wb") as log:
+            os.dup2(log.fileno(), sys.stdout.fileno())
+            os.dup2(log.fileno(), sys.stderr.fileno())
     for number, seed in enumerate(target.seeds()):
         (folder / f"seed-{number}").write_bytes(seed)
 
@@ -41,32 +46,43 @@ def one(name: str, seconds: int) -> None:
     atheris.Fuzz()
 
 
-def survives(name: str, seconds: int, *, is_alone: bool) -> bool:
-    """Fuzz a target in a new process. Among several, its output is held until its end, so that lines do not mix."""
-    command = [sys.executable, "-m", "tests.fuzz.run", name, str(seconds), "here"]
-    output = None if is_alone else subprocess.PIPE
-    done = subprocess.run(command, stdout=output, stderr=subprocess.STDOUT, check=False, timeout=seconds + 120)
-    sys.stdout.buffer.write(f"{name}: {seconds} s\n".encode() + (done.stdout or b""))
+def log_of(name: str) -> Path:
+    return CORPUS / f"{name}.log"
+
+
+def failing(names: list[str], seconds: int) -> list[str]:
+    """Fuzz the targets, and return those that failed."""
+    waiting, running, failed = list(names), {}, []
+    is_alone = len(names) == 1
+    while waiting or running:
+        while waiting and len(running) < len(os.sched_getaffinity(0)):
+            name = waiting.pop(0)
+            process = get_context("fork").Process(None, fuzz, name, (name, seconds), {"is_alone": is_alone})
+            process.start()
+            running[process.sentinel] = process
+        for process in map(running.pop, wait(running)):
+            process.join()
+            if process.exitcode:
+                failed.append(process.name)
+            if not is_alone:
+                lines = log_of(process.name).read_text(errors="replace").splitlines()
+                say(f"{process.name}: " + "\n".join(lines if process.exitcode else lines[-1:]))
+    return failed
+
+
+def say(line: str) -> None:
+    sys.stdout.write(f"{line}\n")
     sys.stdout.flush()
-    return done.returncode == 0
 
 
 def main(arguments: list[str]) -> int:
-    """Fuzz the named target, or all of them; return 1 when one of them fell over."""
-    if len(arguments) > 2 and arguments[2] == "here":
-        one(arguments[0], int(arguments[1]))
-        return 0
-    from tests.fuzz.targets import TARGETS
-
+    """Fuzz the named target, or all of them; return 1 if one of them failed."""
     names = list(TARGETS) if arguments[:1] in ([], ["all"]) else arguments[:1]
     if unknown := set(names) - TARGETS.keys():
         sys.stderr.write(f"no target {unknown.pop()!r}: {', '.join(TARGETS)}\n")
         return 2
-    seconds = int(arguments[1]) if len(arguments) > 1 else SECONDS
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        survived = list(pool.map(lambda name: survives(name, seconds, is_alone=len(names) == 1), names))
-    failed = [name for name, has_survived in zip(names, survived, strict=True) if not has_survived]
-    sys.stdout.write(f"fell over: {', '.join(failed)}\n" if failed else f"{len(names)} targets, nothing found\n")
+    failed = failing(names, int(arguments[1]) if len(arguments) > 1 else SECONDS)
+    say(f"failed: {', '.join(failed)}" if failed else f"{len(names)} targets, nothing found")
     return 1 if failed else 0
 
 
