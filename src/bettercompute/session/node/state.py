@@ -137,6 +137,8 @@ class DaemonSession:
     """The inventory changed since the last heartbeat that carried hashes."""
     hello_results: frozenset[str] = frozenset()
     """Results that this stream's Hello carried; the others follow Welcome."""
+    hello_hashes: Mapping[str, bytes] = field(default_factory=dict)
+    """The inventory as this stream's Hello described it; sections that have changed since follow Welcome."""
     sent_event_seq: int = 0
     sending_events: bool = False
     """A `SendEvents` has not been answered yet."""

@@ -224,6 +224,7 @@ def _on_dialed(state: DaemonSession, event: inputs.Dialed, *, now_ms: int) -> Ou
         dialed_at_ms=now_ms + hello.ByteSize() // MIN_LINK_BYTES_PER_S * 1000,
         last_heard_ms=now_ms,
         hello_results=result_ids,
+        hello_hashes=state.advertised.inventory_hashes,
         trust_reported=True,
         lanes={},
         session_id="",
@@ -295,8 +296,12 @@ def _on_welcome(state: DaemonSession, welcome: messages.Welcome, *, wall_ms: int
     state, effects = apply_welcome(state, welcome, wall_ms=wall_ms, now_ms=now_ms)
     if state.phase is not StreamPhase.LIVE:
         return state, effects
+    # The gateway has requested by Hello's hashes, so it cannot know of a collection that has ended since.
+    newer = inventory.changed_sections(before=state.hello_hashes, after=state.advertised.inventory_hashes)
+    if newer:
+        state = fast_replace(state, hashes_due=True)
     # Each section once: it is up to a MiB, and a gateway could repeat its name a thousand times.
-    sections = tuple(dict.fromkeys(welcome.request_sections))
+    sections = tuple(dict.fromkeys((*welcome.request_sections, *newer)))
     requested: tuple[DaemonEffect, ...] = (SendInventory(sections),) if sections else ()
     results = updates.unsent_results(state)
     state, batch = heartbeat.events_due(state)

@@ -762,6 +762,17 @@ def test_changed_inventory_is_sent_and_hashed_early():
     assert step(offline, node_inputs.InventoryCollected({"cpu": b"9" * 32}))[1] == ()
 
 
+def test_inventory_that_is_collected_between_hello_and_welcome_follows_welcome():
+    state, _ = step(booted()[0], node_inputs.InventoryCollected({"cpu": b"1" * 32, "disks": b"1" * 32}))
+    later = {"cpu": b"1" * 32, "disks": b"2" * 32, "pci": b"3" * 32}
+    state, done = step(dialed(state), node_inputs.InventoryCollected(later))
+    assert done == ()
+    state, done = told(state, welcome=welcome(request_sections=["disks"]))
+    assert node_effects.SendInventory(("disks", "pci")) in done
+    _, done = tick(state, 10_000)
+    assert sent(done, "heartbeat")[0].heartbeat.inventory_hashes == later
+
+
 def test_what_is_held_of_the_spec_is_reported():
     state, done = step(live(), node_inputs.SpecHeld(5, 4, b"s" * 32))
     assert done == ()
