@@ -14,7 +14,7 @@ from ipaddress import ip_network
 import pytest
 
 from bettercompute.daemon.instance_settings import InstancesSettings
-from bettercompute.daemon.instances.network import HostNetwork, early_probes, neighbours, tap_name
+from bettercompute.daemon.instances.network import HostNetwork, early_probes, neighbours, probe, tap_name
 from bettercompute.protocol import messages
 from tests.hosts.namespaces import FAR, FAR6, HOST, HOST6, ROUTED, ROUTER, ROUTER6, UPLINK
 from tests.hosts.network_bench import (
@@ -712,6 +712,19 @@ async def test_a_firewall_that_drops_forwarded_packets_is_named_with_the_cure(be
     bench.host.run("sh", "-c", cure)
     assert await bench.network.forwarding_blocked() == ""
     both_ways(bench, guest, A)
+
+
+async def test_a_guest_that_stops_during_the_probe_is_not_taken_for_a_firewall(bench, monkeypatch):
+    running, find_drops = [await bench.start(entry(NAT_A, nat=True))], probe.find_drops
+
+    async def stop_first(ways):
+        while running:
+            running.pop().turn_off()
+        return await find_drops(ways)
+
+    monkeypatch.setattr(probe, "find_drops", stop_first)
+    assert await bench.network.forwarding_blocked() == ""
+    assert not running
 
 
 @pytest.mark.parametrize(

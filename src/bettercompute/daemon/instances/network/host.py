@@ -320,14 +320,10 @@ class HostNetwork:
                 return problem
             if await self._probe_untracked(routing):
                 await self._enforce(routing)
-            ways = await probe.ways_of_each_kind(self._cards.values(), routing, held=held)
-            has_bridges = any(name.startswith(BRIDGE_PREFIX) for name in routing.interfaces)
-            if not (ways or has_bridges):
-                return ""
-            async with probe.tracing():
-                drops = await probe.find_drops(ways)
-                if has_bridges and kernel_settings.filters_bridges():
-                    drops += await probe.find_drops_on_bridge()
+            drops = await self._find_drops(routing)
+            # If the guest that lent its tap has stopped meanwhile, the packet was lost without any firewall.
+            if drops and not held <= self._held(routing := await self._look()):
+                drops = await self._find_drops(routing)
         return await explain(drops)
 
     async def watch(self) -> None:
@@ -369,6 +365,17 @@ class HostNetwork:
         """Return the taps that the probe can use. The kernel hands no packet to one that no guest holds."""
         held = {name for name, interface in routing.interfaces.items() if interface.carrier}
         return held - {tap for tap, card in (self._cards or {}).items() if self._null_routes.affects(card)}
+
+    async def _find_drops(self, routing: Routing) -> list[probe.Drop]:
+        ways = await probe.ways_of_each_kind((self._cards or {}).values(), routing, held=self._held(routing))
+        has_bridges = any(name.startswith(BRIDGE_PREFIX) for name in routing.interfaces)
+        if not (ways or has_bridges):
+            return []
+        async with probe.tracing():
+            drops = await probe.find_drops(ways)
+            if has_bridges and kernel_settings.filters_bridges():
+                drops += await probe.find_drops_on_bridge()
+        return drops
 
     async def _probe_untracked(self, routing: Routing) -> bool:
         """Find out whether the host's other firewalls pass untracked packets. Return whether that has changed."""
