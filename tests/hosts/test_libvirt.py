@@ -91,11 +91,14 @@ async def test_guests_shut_down_with_the_host_each_within_its_time_and_not_when_
     deaf = await host.boot(await host.plan(image=host.images.add(sector.DEAF), shutdown_timeout_ms=1000))
     host_shutdown.release(obedient)  # as if an earlier release had started it
     await host.runtime.look()
-    systemctl = Path("/run/systemctl")
+    # Each guest's first press fails, as it does while another job holds the domain.
+    fail_once = '[ "$1" != shutdown ] || ! mkdir "/run/pressed-$2" || exit 1'
 
     def stop_unit(system_state):
-        systemctl.write_text(f"#!/bin/sh\necho {system_state}\n")
-        systemctl.chmod(0o755)
+        scripts = {"systemctl": f"echo {system_state}", "virsh": f'{fail_once}\nPATH=${{PATH#/run:}} exec virsh "$@"'}
+        for name, script in scripts.items():
+            Path("/run", name).write_text(f"#!/bin/sh\n{script}\n")
+            Path("/run", name).chmod(0o755)
         return machine.run("env", f"PATH=/run:{os.environ['PATH']}", "sh", "/run/bcd-shutdown/script")
 
     assert not stop_unit("running")

@@ -30,14 +30,16 @@ _FOLDER: Final = Path("/run/bcd-shutdown")
 _SCRIPT: Final = f"""\
 # Somebody who stops or restarts this unit does not mean the customers.
 [ "$(systemctl is-system-running)" = stopping ] || exit 0
-export LIBVIRT_DEFAULT_URI=qemu:///system
+export LIBVIRT_DEFAULT_URI=qemu:///system LC_ALL=C
 for file in {_FOLDER}/{NAME_PREFIX}*; do
   [ -e "$file" ] || continue
   domain=${{file##*/}}
   {{
     virsh dumpxml "$domain" | grep -q '<bc:allocation .*os=.{WINDOWS}' && virsh {shlex.join(SHUTDOWN)} "$domain"
-    # A guest that is still booting does not hear the first press.
-    timeout "$(cat "$file")" sh -c 'while virsh shutdown "$0" --mode acpi; do sleep 5; done' "$domain"
+    # A guest that is still booting does not hear the first press. A press fails while the domain is busy or ending.
+    timeout "$(cat "$file")" sh -c '
+      while virsh shutdown "$0" --mode acpi || virsh domstate "$0" | grep -qE "running|in shutdown"; do sleep 5; done
+    ' "$domain"
     virsh destroy "$domain" && echo "$domain has not shut down in time" >&3
   }} 3>&1 >/dev/null 2>&1 &
 done
