@@ -19,7 +19,7 @@ from tests.released.history import RELEASES
 FUZZ_S = 10
 # These parts of the stock host are long, and bring their own guests. As steps of their own, they do not share the
 # emulated processor with other guests, and a crash of the emulator does not cost the whole suite.
-SEPARATE_HOST_PARTS = ("move", "pools", "windows", "networks")
+SEPARATE_HOST_PARTS = ("move", "backups", "pools", "windows", "networks")
 
 
 @dataclass(frozen=True)
