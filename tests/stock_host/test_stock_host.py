@@ -160,6 +160,9 @@ def test_pages_of_both_sizes_hold_a_guest(lab):
     free = "cat /sys/kernel/mm/hugepages/hugepages-*/free_hugepages"
     assert lab.ssh(free).split() == ["1", "64"]
     sizes = {"giga": "1GiB", "mega": "128MiB"}
+    # The host's capacity is a report of its own, which follows that of the spec.
+    preview = ("capacity", "preview", "--huge-pages", "--memory", sizes["giga"], "--disk", "1GiB")
+    until(lambda: f"goes to {NAME}" in lab.run(*preview, check=False).stdout, what="the report of the pages")
     guests = [lab.order(name, "--huge-pages", image="sector", memory=memory) for name, memory in sizes.items()]
     for guest in guests:
         guest.await_boot()
