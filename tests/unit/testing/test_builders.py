@@ -20,7 +20,7 @@ DEBIAN_FILES = (
     "boot/{vmlinuz-1,initrd.img-1,grub/{i386-pc,x86_64-efi}.img} usr/lib/grub/i386-pc/boot.img etc/login.defs "
     "usr/lib/ipxe/{undionly.kpxe,snponly.efi} usr/lib/shim/{{shim,fb,mm}x64.efi{,.signed},BOOTX64.CSV} "
     "{,boot/unpacked/}usr/lib/{shim/shimx64,grub/x86_64-efi-signed/grub{,net}x64}.efi.signed "
-    "usr/lib/systemd/boot/efi/systemd-bootx64.efi usr/bin/busybox ./agent.tar"
+    "usr/lib/systemd/boot/efi/systemd-bootx64.efi usr/bin/busybox ./agent.tar qemu/qemu-system-x86_64"
 )
 STAND_INS = {
     "apt-get": "echo http://mirror.invalid",
@@ -95,7 +95,7 @@ def test_a_cloud_image_has_a_boot_sector(build, builder, tmp_path):
 def test_the_stock_host_has_a_disk_and_its_guest_loads_modules_in_order(build):
     script = "from tests.stock_host import builds; print(builds.host_system()); print(builds.guest_image())"
     system, guest = build("-c", script)
-    assert {"disk.raw", "initrd", "kernel", "key"} <= {path.name for path in system.iterdir()}
+    assert {"disk.raw", "initrd", "kernel", "key", "qemu"} <= {path.name for path in system.iterdir()}
     listed = subprocess.check_output(["sh", "-c", 'mcopy -i "$0" ::initrd - | cpio --list --quiet', guest], text=True)
     modules = sorted(name for name in listed.split() if name.startswith("modules/"))
     assert modules == ["modules/00-failover.ko", "modules/01-virtio_net.ko"]
