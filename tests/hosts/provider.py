@@ -90,6 +90,8 @@ class Provider(Host):
                 yield host
             finally:
                 host.kill_bcd()
+                # A bcd that dies with its link up leaves wireguard-go, which ends only with its interface.
+                subprocess.run(network.command("ip", "link", "delete", "bclink"), capture_output=True, check=False)
                 host.machine.power_off()
                 host.machine.erase()
 
