@@ -2,6 +2,6 @@
 
 from bettercompute import former_names
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 former_names.install()
