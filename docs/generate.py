@@ -32,6 +32,7 @@ ROOT = DOCS.parent
 HANDWRITTEN = (
     "reference/formats.md",
     "reference/after-a-restore.md",
+    "reference/known-issues.md",
     "reference/older-releases.md",
     "reference/upgrade-notes.md",
 )
