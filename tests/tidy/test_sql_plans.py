@@ -26,6 +26,7 @@ SMALL = {
     "database_identity": "nothing: one row",
     "lost_tail": "the same",
     "openstack_region": "the same",
+    "rollbacks": "rollbacks of the database",
     "webhooks": "webhooks, fifty at most",
     "outbox_publisher": "nothing: one row",
     "trust_bundles": "changes of trust",
