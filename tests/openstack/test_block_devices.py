@@ -2,6 +2,7 @@
 
 import pytest
 
+from bettercompute.openstack import pins
 from bettercompute.openstack.cloud import GIB
 from bettercompute.openstack.images import image_id
 from bettercompute.store import instances, intervals, volumes
@@ -73,7 +74,7 @@ async def test_a_boot_volume_grows_is_rebuilt_and_boots_the_next_server_with_its
     await cloud.ask("POST", f"volume/volumes/{key}/action", {"os-extend": {"new_size": 13}})
     assert (await cloud.server(server))["status"] == "ACTIVE"
     assert await statuses(cloud, key) == ("extending", "extending", "in-use")
-    await cloud.act(server, "rebuild", {"imageRef": DEMO})
+    await shop.ask("POST", f"instances/{server}/rebuild", {}, who="acme")
     assert await counted_and_billed(shop, key, server) == (13, 13)
     larger = {"plan": "none", "disk_bytes": 20 * GIB, "restart": True}
     assert "volumes grow" in await shop.refused("PATCH", f"instances/{server}", larger)
@@ -86,9 +87,56 @@ async def test_a_boot_volume_grows_is_rebuilt_and_boots_the_next_server_with_its
     second = await order_spec(cloud, device("volume", key, ends=True))
     assert [(one.disk_id, one.filled) for one in second.pool.disks] == [(rebuilt.disk_id, True)]
     assert second.licences == ["panel"]
+    before = await system_of(shop, second.instance_id)
+    await cloud.act(second.instance_id, "rebuild", {"imageRef": DEMO})
+    assert await system_of(shop, second.instance_id) == before
     assert await counted_and_billed(shop, key, second.instance_id) == (13, 13)
     await delete(cloud, second)
     assert await counted_and_billed(shop, key, second.instance_id) == (0, 0)
+
+
+async def system_of(shop, key):
+    """Return what changes if a server is reinstalled or restarted."""
+    spec = (await instances.get(shop.database, key)).entry
+    return spec.rebuilds, spec.boots, spec.image.name, [one.disk_id for one in spec.pool.disks]
+
+
+@pytest.mark.parametrize(("source", "ends"), [("volume", False), ("image", False), ("image", True)])
+async def test_a_rebuild_keeps_a_boot_volume_and_takes_no_other_image(cloud, shop, source, ends):
+    other = {"name": "other", "format": "qcow2", "sha256": "d" * 64, "url": "http://127.0.0.1:1/other"}
+    await shop.ask("POST", "images", other)
+    origin = await create(cloud, size=PLAN_GIB, imageRef=DEMO) if source == "volume" else DEMO
+    key = await cloud.create(runs=False, metadata={"old": "1"}, **disks(device(source, origin, PLAN_GIB, ends=ends)))
+    await settle(shop)
+    before = await system_of(shop, key)
+
+    assert (await cloud.act(key, "rebuild", {"imageRef": DEMO}))["server"]["metadata"] == {"old": "1"}
+    await cloud.act(key, "rebuild", {"imageRef": DEMO, "name": "renamed", "metadata": {"new": "2"}})
+    for words, fields in {"another image": {"imageRef": image_id("other")}, "password": {"adminPass": "x" * 9}}.items():
+        body = {"rebuild": {"imageRef": DEMO, "name": "refused"} | fields}
+        refusal = await cloud.refused("POST", f"compute/servers/{key}/action", body)
+        assert (refusal[:3], words in refusal) == ("400", True)
+    server = await cloud.server(key)
+    assert (server["status"], server["name"], server["metadata"]) == ("ACTIVE", "renamed", {"new": "2"})
+    assert await system_of(shop, key) == before
+
+
+async def test_terraform_keeps_the_boot_volume_of_a_server_that_0_5_0_has_not_marked(cloud, shop):
+    async def is_erased(image, agent):
+        before, body = await system_of(shop, key), {"rebuild": {"imageRef": image_id(image)}}
+        await cloud.ask("POST", f"compute/servers/{key}/action", body, headers={"user-agent": agent})
+        await settle(shop)
+        return await system_of(shop, key) != before
+
+    other = {"name": "other", "format": "qcow2", "sha256": "d" * 64, "url": "http://127.0.0.1:1/other"}
+    await shop.ask("POST", "images", other)
+    key = await cloud.create(**disks(device("image", DEMO, PLAN_GIB, ends=True), flavor="small"))
+    await shop.ask("PATCH", f"instances/{key}/labels", {"remove": [pins.VOLUME_BACKED]})
+    terraform = "HashiCorp Terraform/1.11.5 (+https://www.terraform.io) gophercloud/v2"
+    assert not await is_erased("demo", terraform)
+    # The same server may have been ordered with a local disk.
+    assert await is_erased("demo", "openstacksdk/4.0")
+    assert await is_erased("other", terraform)
 
 
 async def test_a_restored_database_never_copies_an_image_over_a_volume_that_has_booted(cloud, shop):

@@ -9,7 +9,8 @@ from pydantic import Field
 
 from bettercompute.models.billing import PlanShape
 from bettercompute.models.images import ImageShape
-from bettercompute.openstack import images, refusals, volumes
+from bettercompute.models.instances import InstanceShape
+from bettercompute.openstack import images, pins, refusals, volumes
 from bettercompute.openstack.bodies import Sent
 from bettercompute.openstack.cloud import GIB, Cloud, Json
 
@@ -71,6 +72,19 @@ async def to_order(
         disk_bytes = fields.get("boot_disk_bytes", root.size_bytes if root else plan.disk_bytes)
         images.check_fits(image, plan.model_copy(update={"disk_bytes": disk_bytes}))
     return image, fields
+
+
+def pins_for(devices: Sequence[Device]) -> dict[str, str]:
+    """Return the label by which a server remembers that its client takes its own root disk for a volume."""
+    root = _root_in(devices)
+    if root and root.source_type == "image" and root.destination_type == "volume" and root.delete_on_termination:
+        return {pins.VOLUME_BACKED: "true"}
+    return {}
+
+
+def is_volume_backed(server: InstanceShape) -> bool:
+    """Return whether a server boots from a volume, as its client sees it."""
+    return server.boot_volume is not None or pins.VOLUME_BACKED in server.labels
 
 
 def _root_in(devices: Sequence[Device]) -> Device | None:

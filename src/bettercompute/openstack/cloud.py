@@ -122,6 +122,8 @@ class Cloud:
     """The name of the only region, and of the availability zone that stands for any location."""
     is_sdk: bool = False
     """The client is built on openstacksdk, as Ansible is."""
+    is_terraform: bool = False
+    """The client is Terraform's provider, also in OpenTofu."""
 
     @cached_property
     def project_id(self) -> str:
@@ -156,8 +158,15 @@ async def sign_in(request: Request, token: str) -> Cloud:
     if me.incomplete:
         # After a list that lacks a server, or a 404, Terraform would order that server again.
         raise refusals.unavailable("the provider is checking its records after an outage: try again later")
-    is_sdk = "openstacksdk" in request.headers.get("user-agent", "")
-    return Cloud(api=api, me=me, url=url_of(request), region=me.kept_region or request.state.region, is_sdk=is_sdk)
+    agent = request.headers.get("user-agent", "").lower()
+    return Cloud(
+        api=api,
+        me=me,
+        url=url_of(request),
+        region=me.kept_region or request.state.region,
+        is_sdk="openstacksdk" in agent,
+        is_terraform="terraform" in agent,
+    )
 
 
 async def _cloud(request: Request) -> Cloud:

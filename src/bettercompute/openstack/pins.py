@@ -29,6 +29,8 @@ OF_BACKUP: Final = (BACKUP, BACKUP_TITLE, BACKUP_SYSTEM, BACKUP_HIDDEN)
 KEY: Final = f"{_PREFIX}key"
 """Empty: it was ordered without a key pair."""
 ZONE: Final = f"{_PREFIX}zone"
+VOLUME_BACKED: Final = f"{_PREFIX}volume-backed"
+"""Its root disk was ordered as a volume that ends with it."""
 RESIZED_AT: Final = f"{_PREFIX}resized-at"
 """The time of a resize that no client has confirmed."""
 DESCRIPTION: Final = f"{_PREFIX}description"

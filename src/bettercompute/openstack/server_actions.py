@@ -11,9 +11,11 @@ from fastapi.exceptions import RequestValidationError
 from pydantic import Field, ValidationError
 from starlette.responses import JSONResponse
 
+from bettercompute.models.images import ImageShape
 from bettercompute.models.instances import InstanceShape, WorkflowShape
 from bettercompute.openstack import (
     associations,
+    block_devices,
     flavors,
     image_views,
     images,
@@ -125,6 +127,9 @@ async def _confirm_resize(cloud: Cloud, server: InstanceShape, _: Sent) -> Respo
 
 async def _rebuild(cloud: Cloud, server: InstanceShape, asked: _Rebuild) -> Response:
     image = await images.image_to_order(cloud, asked.image)
+    if _keeps_root_disk(cloud, server, image):
+        kept = await _rebuild_without_erasing(cloud, server, image, asked)
+        return JSONResponse({"server": server_views.brief_view(cloud, kept)}, 202)
     images.check_fits(image, server)
     labels = pins.checked(asked.metadata or {}) | images.pins_for(image)
     stale = [*pins.OF_BACKUP, *(() if asked.metadata is None else pins.metadata_in(server.labels))]
@@ -140,6 +145,28 @@ async def _rebuild(cloud: Cloud, server: InstanceShape, asked: _Rebuild) -> Resp
         await relabel(cloud, server, server.labels, remove=relabelled.labels, title=server.title)
         raise
     return JSONResponse({"server": server_views.brief_view(cloud, rebuilt)}, 202)
+
+
+def _keeps_root_disk(cloud: Cloud, server: InstanceShape, image: ImageShape) -> bool:
+    """Nova below 2.93 never erases a boot volume, and Terraform may send a rebuild in every run for such a server.
+
+    Servers that 0.5.0 has created lack `pins.VOLUME_BACKED`. But Terraform has no other reason to name the image that
+    a server already has.
+    """
+    return block_devices.is_volume_backed(server) or (cloud.is_terraform and image.name == images.image_of(server)[0])
+
+
+async def _rebuild_without_erasing(
+    cloud: Cloud, server: InstanceShape, image: ImageShape, asked: _Rebuild
+) -> InstanceShape:
+    """Change only the name and the metadata. Nova would also restart the guest, which nothing here needs."""
+    if image.name not in {server.image, images.image_of(server)[0]}:
+        fix = "name the image that the volume was made from, or reinstall the server in the portal"
+        raise refusals.invalid(f"a server that boots from a volume cannot be rebuilt with another image: {fix}")
+    if asked.password:
+        raise refusals.unsupported("a new password in a rebuild that keeps the disk", "set it in the portal")
+    stale = () if asked.metadata is None else pins.metadata_in(server.labels)
+    return await relabel(cloud, server, pins.checked(asked.metadata or {}), remove=stale, title=asked.name or None)
 
 
 async def _show_console(cloud: Cloud, server: InstanceShape, asked: _Console) -> Response:

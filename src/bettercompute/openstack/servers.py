@@ -124,6 +124,7 @@ async def create_server(body: _NewServer, cloud: Caller) -> Response:
         "user_data": order.user_data or None,
         "labels": pins.checked(order.metadata or {})
         | (images.pins_for(image) if image else {})
+        | block_devices.pins_for(order.block_device_mapping_v2 or ())
         | network_pins
         | {pins.KEY: order.key_name or ""}
         | pins.present({pins.ZONE: order.availability_zone}),
