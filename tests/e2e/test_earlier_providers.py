@@ -54,7 +54,8 @@ def as_released(holdings, sold):
     for area in ("instances", "images"):
         for holder, before in zip(holdings[area], sold[area], strict=True):
             for volume, released in zip(holder["volumes"], before["volumes"], strict=True):
-                assert volume.pop("delete_with_instance") is True
+                if "delete_with_instance" not in released:
+                    assert volume.pop("delete_with_instance") is True
                 if "standalone" not in released:
                     assert volume.pop("standalone") is False
     for booking, before in zip(holdings["bookings"], sold["bookings"], strict=True):

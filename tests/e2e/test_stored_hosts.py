@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import tarfile
+from collections import Counter
 from dataclasses import asdict, replace
 from types import SimpleNamespace
 
@@ -21,8 +22,8 @@ from bettercompute.daemon.instances.records import FileRecords
 from bettercompute.daemon.instances.runtime import InstanceFailed
 from bettercompute.daemon.instances.storage import firmware_files
 from bettercompute.daemon.instances.storage.snapshots import CephSnapshots
+from bettercompute.daemon.storage import librados_child, snapshots
 from bettercompute.daemon.storage import records as pool_records
-from bettercompute.daemon.storage import snapshots
 from bettercompute.openstack import external_network
 from bettercompute.openstack.networks import SHARED_ID
 from bettercompute.protocol import messages
@@ -51,11 +52,17 @@ FILLED = {
     *("pools", "pool_attachments", "pool_disks", "pool_fences", "pool_hosts", "pool_snapshots", "volume_labels"),
     *("private_members", "site_titles", "ssh_keys", "transfers"),
 }
+OLDEST = "cd43a1d5"
 
 
 @pytest.fixture(params=host_samples.RELEASES)
-def sample(request, tmp_path):
-    with tarfile.open(host_samples.FOLDER / f"{request.param}.tar.gz") as files:
+def release(request):
+    return request.param
+
+
+@pytest.fixture
+def sample(release, tmp_path):
+    with tarfile.open(host_samples.FOLDER / f"{release}.tar.gz") as files:
         extract(files, tmp_path)
     return tmp_path
 
@@ -104,7 +111,9 @@ async def undo_corrections(api, path, answer):
                 port["port_security_enabled"] |= port["network_id"] == SHARED_ID and not port["security_groups"]
 
 
-async def test_an_admin_a_shop_and_a_client_of_openstack_get_the_answers_that_they_got(sample, context, database):
+async def test_an_admin_a_shop_and_a_client_of_openstack_get_the_answers_that_they_got(
+    release, sample, context, database
+):
     recorded = json.loads((sample / "answers.json").read_bytes())
     await freeze_clock(database, now_ms=recorded["now_ms"])
     transport = httpx.ASGITransport(app=warm_app(replace(context, openstack_region="main")))
@@ -112,15 +121,17 @@ async def test_an_admin_a_shop_and_a_client_of_openstack_get_the_answers_that_th
         for token, path, released in recorded["answers"]:
             api.headers = host_samples.headers_of(token)
             now = (await api.get(path)).raise_for_status().json()
-            await undo_corrections(api, path, now)
+            if release == OLDEST:
+                await undo_corrections(api, path, now)
             assert any(isinstance(items, list) and items for items in released.values()), path
             assert as_released(now, released) == released, path
 
 
-def test_the_volumes_that_are_being_billed_get_their_pool(dsn):
+def test_the_volumes_that_are_being_billed_get_their_pool(release, dsn):
     [(pool,)] = ask(dsn, "SELECT name FROM pools")
     billed = ask(dsn, "SELECT name, item FROM intervals WHERE kind = 'volume' AND item <> ''")
-    assert sorted(map(tuple, billed)) == [("data", pool), ("db", pool), ("logs", pool)]
+    deleted = [] if release == OLDEST else [("old", pool)]  # later releases store the pool themselves
+    assert sorted(map(tuple, billed)) == [("data", pool), ("db", pool), ("logs", pool), *deleted]
 
 
 async def test_a_host_reads_every_field_of_its_records(sample):
@@ -205,9 +216,19 @@ async def test_the_records_in_a_pool_agree_with_the_database_and_the_host(sample
     assert int(note) > db.entry.snapshots[0].taken_at_ms, "the time of the finished revert"
 
 
-async def test_manifests_and_the_markers_of_images_agree_with_the_database(sample, database):
-    found = await backups.of_images(database, list(host_samples.BACKUP_VERSIONS))
-    for name, version in host_samples.BACKUP_VERSIONS.items():
+@pytest.mark.parametrize("release", sorted({*host_samples.RELEASES} - {OLDEST}), indirect=True)
+def test_the_agent_finds_the_data_pool_of_each_image(sample):
+    folder = sample / "pool/bc_records"
+    cluster = SimpleNamespace(pool_lookup={"guests": 1}.get, pool_reverse_lookup={2: "data"}.get)
+    pool = librados_child._Pool(None, cluster, None, "guests")
+    pool.read = lambda names: {name: (folder / name).read_text() for name in names if (folder / name).exists()}
+    disks = [pool_records.parse_disk(path.read_text()) for path in (folder / pool_records.DISKS).iterdir()]
+    assert Counter(pool.data_of(disk.image_id)["pool"] for disk in disks) == {"guests": 5, "data": 2}
+
+
+async def test_manifests_and_the_markers_of_images_agree_with_the_database(release, sample, database):
+    found = await backups.of_images(database, list(host_samples.BACKED_UP))
+    for name, version in {"web-101": 4 if release == OLDEST else 6, "vault": 5}.items():
         content = (sample / f"backups/manifests/{found[name].backup_id}.json").read_bytes()
         stored, released = backup_manifests.read(content), json.loads(content)
         assert (stored.manifest, stored.signature) == (found[name].manifest, found[name].signature)

@@ -24,7 +24,7 @@ HERE = Path(__file__).parent
 FIRST = "355928f"
 RELEASES = sorted(path.name.removesuffix(".json.gz") for path in HERE.glob("*.json.gz"))
 # Every run upgrades from the first release and the latest. `make test-long` also upgrades from those between.
-FIRST_AND_LATEST = set(RELEASES) - {"0bf9964e", "86837233", "f3b44135"}
+FIRST_AND_LATEST = set(RELEASES) - {"0bf9964e", "86837233", "f3b44135", "cd43a1d5"}
 
 
 @functools.cache

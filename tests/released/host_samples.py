@@ -2,7 +2,7 @@
 
 `python -m tests.released.host_samples COMMIT` writes `hosts/COMMIT.tar.gz`: the database with the API's answers, a real
 host's folder of instances, the backup storage, our data in Ceph, and what an import keeps on the old host. It needs
-0.4.0 or later, Ceph, and what `tests/hosts` needs. What `samples.py` says about keys and host names applies here too.
+0.5.0 or later, Ceph, and what `tests/hosts` needs. What `samples.py` says about keys and host names applies here too.
 """
 
 import contextlib
@@ -35,7 +35,7 @@ from tests.unit.vms.images.image_samples import iso
 FOLDER = history.HERE / "hosts"
 RELEASES = sorted(path.name.removesuffix(".tar.gz") for path in FOLDER.glob("*.tar.gz"))
 # The name of each backup is that of its VM.
-BACKUP_VERSIONS = {"web-101": 4, "vault": 5}
+BACKED_UP = ("web-101", "vault")
 OWN_LISTS = (
     *("instances", "images", "networks", "private-networks", "ssh-keys", "firewalls", "addresses", "volumes"),
     *("deleted-disks", "reverse-dns", "address-blocks", "stores", "pools", "fences", "customers", "plans", "locations"),
@@ -103,13 +103,11 @@ def order_by_openstack(provider, token):
 
 def import_two(provider, old):
     """Switch one VM over, and leave the import of another open."""
-    # A boot sector answers at no IP address. 0.4.0 does not ask.
-    asks = "--no-check" in str(provider.run("instances", "import", "--help"))
-    for vmid, options in ((101, "--finish --no-check" if asks else "--finish"), (102, "")):
+    for vmid, options in ((101, "--finish --no-check"), (102, "")):  # a boot sector answers at no IP address
         old.add_volume(volume := f"local-lvm:vm-{vmid}-disk-0", sector.SECTOR + samples.WRITTEN.encode())
         old.add_volume(drive := f"local-lvm:vm-{vmid}-cloudinit", proxmox.iso(proxmox.SEED))
         disks = {"scsi0": f"{volume},size=4M", "ide2": f"{drive},media=cdrom"}
-        old.add_vm(vmid, disks | {"ipconfig0": f"ip=192.0.2.{vmid + 10}/24"})
+        old.add_vm(vmid, disks | {"machine": "pc-i440fx-6.0", "ipconfig0": f"ip=192.0.2.{vmid + 10}/24"})
         provider.do(f"instances import proxmox:{vmid} --owner acme --node {NODE} {options}")
     provider.do(
         "instances transfer web-101 --to web-7 --why sold --yes",
@@ -118,7 +116,7 @@ def import_two(provider, old):
     )
 
 
-def use_tpms_and_volumes(provider):
+def use_tpms_and_volumes(provider, ceph):
     """Return the mark of a paused VM, which exists only during a snapshot."""
     small = f"--tpm --owner acme --memory 128MiB --disk 16MiB --node {NODE} --wait 5m"
     provider.do(
@@ -134,8 +132,11 @@ def use_tpms_and_volumes(provider):
         until(mark.exists, what="the pause", pause_s_max=0.02)
         files = {f"instances/{mark.relative_to(provider.path())}": mark.read_bytes()}
         assert process.wait() == 0
+    provider.do("instances revert db good --yes --wait 5m")
+    # Only the volumes below get a data pool, so the sample has both kinds of image.
+    ceph.add_pool("data")
+    ceph.run("rbd", "config", "pool", "set", ceph.pool, "rbd_default_data_pool", "data")
     provider.do(
-        "instances revert db good --yes --wait 5m",
         "volumes create data --size 1GiB --pool fast --owner acme",
         "volumes attach data db --wait 5m",
         "volumes create old --size 1GiB --pool fast --owner acme",
@@ -210,8 +211,8 @@ def write_sample(release, folder):
         fail_over(provider, second)
         order_by_openstack(provider, tokens["acme"])
         import_two(provider, old)
-        files = use_tpms_and_volumes(provider)
-        for name in BACKUP_VERSIONS:
+        files = use_tpms_and_volumes(provider, ceph)
+        for name in BACKED_UP:
             provider.back_up(name, "--name", name, "--over-quota")
         files |= kept_in(ceph)
         files["answers.json"] = json.dumps(answers_of(provider, tokens), indent=1).encode()

@@ -15,7 +15,7 @@ from tests.build_cache import ROOT, kept, sources_of_bcd
 from tests.stock_host import small_linux, system
 
 CACHE = ROOT / "build/stock-host"
-EARLIER_RELEASE = "cd43a1d5"
+EARLIER_RELEASE = "2477ebab"
 
 # A program of each Debian package that is needed.
 NEEDED = {
