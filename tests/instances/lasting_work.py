@@ -14,6 +14,7 @@ from bettercompute.services import rollouts
 from bettercompute.services.backups import backups, plans
 from bettercompute.services.commands.enqueue import EnqueueRequest, enqueue_in
 from bettercompute.services.commands.targets import Targets
+from bettercompute.services.customers import accounts
 from bettercompute.services.instances import lifecycle, orders
 from bettercompute.services.machines.requests import Action, MachineRequest, WipeLevel
 from bettercompute.services.migration import drains, live_moves, moves
@@ -296,23 +297,30 @@ class Address(OnInstance):
 
 
 class PaidChange(OnInstance):
-    """A termination was stored while the instance was protected, and the protection has just been lifted."""
+    """The end of a suspension was stored while the account was suspended too, and that has just been resumed."""
+
+    async def create(self, name):
+        return await self.plane.create(name, "h1", owner="acme")
 
     async def request(self, transaction, instance, caller):
         asker = replace(self.plane.asker, name=caller)
-        await lifecycle.update(asker, transaction, instance, Settings(protected=True))
+        await accounts.add(self.context, transaction, "acme", plans=[], limits={}, asked_by="test")
+        instance = await lifecycle.update(asker, transaction, instance, Settings(suspended=True))
+        await accounts.set_suspended(self.context, transaction, "acme", suspended=True, why="", asked_by="test")
         with patch.object(orders, "RETRY_MS", 0):
-            await orders.request(asker, transaction, instance, {"terminated": True})
-        self.vm = await lifecycle.update(asker, transaction, instance, Settings(protected=False))
+            await orders.request(asker, transaction, instance, {"suspended": False})
+        assert await orders.states(transaction) == [orders.BLOCKED]
+        await accounts.set_suspended(self.context, transaction, "acme", suspended=False, why="", asked_by="test")
 
     async def repeat(self):
+        instance = await self.instance()
         async with self.database.transaction() as transaction:
-            await orders.request(self.plane.asker, transaction, self.vm, {"terminated": True})
+            await orders.request(self.plane.asker, transaction, instance, {"suspended": False})
 
     async def play(self):
         await InstanceWorkflowsController(self.context).reconcile()
-        is_deleted = (await instances.get(self.database, self.instance_id)).state in ("deleting", "deleted")
-        return {(True,): GOES, (False, orders.BLOCKED): WAITS}[is_deleted, *await orders.states(self.database)]
+        is_suspended = (await self.instance()).entry.suspended
+        return {(False,): GOES, (True, orders.BLOCKED): WAITS}[is_suspended, *await orders.states(self.database)]
 
 
 class FirewallChange(OnInstance):

@@ -21,11 +21,11 @@ class Plane:
         self.asker = lifecycle.Asker(context=self.context, name="test")
         self.controller = InstancesController(self.context)
 
-    async def create(self, name, node_id, **wishes):
+    async def create(self, name, node_id, owner="", **wishes):
         async with self.database.transaction() as transaction:
             placing = creation.Placing(node_id=node_id, **wishes)
             return await creation.create(
-                self.asker, transaction, name=name, image="demo", settings=Settings(), placing=placing
+                self.asker, transaction, name=name, owner=owner, image="demo", settings=Settings(), placing=placing
             )
 
     async def delete(self, instance):

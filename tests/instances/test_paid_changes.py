@@ -160,14 +160,37 @@ async def test_sold_addresses_come_all_or_none_stay_with_their_vm_and_end_with_i
 
 
 async def test_a_new_token_does_not_revive_the_change_of_a_revoked_one(paid, shop):
-    await shop.ask("PATCH", paid.path, {"protected": True})
-    assert (await paid.sell(terminated=True))["reason"] == "instance-protected"
+    assert (await paid.sell(plan="later"))["state"] == "blocked"
     await api_tokens.revoke(shop.context, name="shop", revoked_by="admin")
-    await shop.ask("PATCH", paid.path, {"protected": False})
+    await shop.ask("POST", "plans", {"name": "later", "network": "public", **PLANS["l"]})
     await paid.settle()
     assert (await paid.change())["reason"] == "token-revoked"
     assert (await shop.ask("PATCH", f"{paid.path}/order", {"suspended": False}))["state"] == "done"
-    assert (await paid.vm())["state"] == "running"
+    assert (await paid.settle())["plan"] == "m"
+
+
+async def test_a_refused_termination_changes_nothing_now_or_later(paid, shop):
+    await shop.ask("PATCH", paid.path, {"protected": True})
+    await paid.sell(plan="not-added-yet")
+    assert "is protected" in await shop.refused("PATCH", f"{paid.path}/order", {"terminated": True}, who="shop")
+    await shop.ask("PATCH", paid.path, {"protected": False})
+    assert (await paid.settle())["state"] == "running"
+    assert (await paid.change())["pending"] == {"plan": "not-added-yet"}
+    for _ in range(2):
+        assert (await paid.sell(terminated=True))["state"] == "done"
+    assert ((await paid.settle())["state"], await orders.states(shop.database)) == ("deleted", [])
+
+
+@pytest.mark.parametrize("later", [{"suspended": False}, {"plan": "l"}, {"terminated": True}])
+async def test_a_termination_that_0_5_0_has_stored_is_reported_until_the_next_request(paid, shop, later):
+    await paid.sell(plan="not-added-yet")
+    stored = """jsonb_set(data, '{pending}', '{"terminated": true, "keep_backups_days": 7}')"""
+    await shop.database.query(f"UPDATE workflows SET data = {stored} WHERE type = 'order'")
+    assert (await paid.settle())["state"] == "running"
+    change = await paid.change()
+    assert (change["state"], "is not tried again" in change["message"]) == ("blocked", True)
+    assert (await paid.sell(**later))["state"] == "done"
+    assert (await paid.settle())["state"] == ("deleted" if "terminated" in later else "running")
 
 
 async def test_a_customer_who_keeps_the_disk_has_a_way_back_but_gets_no_free_space(shop):

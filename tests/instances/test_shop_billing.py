@@ -97,13 +97,13 @@ async def test_what_an_order_includes_is_for_that_instance_and_the_quota_comes_o
     assert (await shop.ask("GET", "account", who="client"))["held"][quota] == 2
 
 
-@pytest.mark.parametrize("is_stored", [False, True])
-async def test_the_backups_of_a_terminated_service_expire_except_the_providers(shop, is_stored):
+@pytest.mark.parametrize("by_order", [False, True])
+async def test_the_backups_of_a_terminated_service_expire_except_the_providers(shop, by_order):
     await shop.allow("web-7", backups=5)
     expiring, kept = await sell(shop), await sell(shop, "vps-2")
     for key, who in ((expiring, "admin"), (expiring, "client"), (kept, "client")):
         await done(shop, "POST", f"instances/{key}/backup", who=who)
-    if is_stored:
+    if by_order:
         await done(shop, "PATCH", f"{VM}/order", {"terminated": True, "keep_backups_days": 7}, who="web")
     else:
         await done(shop, "DELETE", VM, who="web", keep_backups_days=7)

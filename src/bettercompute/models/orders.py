@@ -29,7 +29,7 @@ class OrderChangeRequest(Body):
     suspended: bool | None = None
     """False starts the VM, if it was suspended."""
     terminated: bool | None = None
-    """Delete the instance. False withdraws a termination that is still pending."""
+    """Delete the instance now. If that is refused, the request fails and nothing of it is stored."""
     keep_backups_days: Annotated[int, Field(ge=0, le=365)] | None = None
     """With `terminated`: remove its backups after so many days, except the provider's."""
     included_snapshots: Annotated[int, Field(ge=0, le=MAX_SNAPSHOTS)] | None = None

@@ -17,6 +17,11 @@ async def expire_backups(transaction: Transaction, instance_id: str, *, days: in
     await transaction.execute("shop_orders.expire_backups", instance_id=instance_id, days=days)
 
 
+async def keep_backups(transaction: Transaction, owner: str) -> None:
+    """Cancel the expiry of a customer's backups."""
+    await transaction.execute("shop_orders.keep_backups", owner=owner)
+
+
 async def expired(queries: Queries, *, page_size: int) -> list[str]:
     """Return the ids of the deleted instances whose backups have expired."""
     return [row["instance_id"] for row in await queries.fetch("shop_orders.expired", page_size=page_size)]

@@ -193,7 +193,8 @@ async def test_a_cloud_account_is_sold_by_usage_beside_the_clients_vm(module, sh
 
 
 @whmcs
-async def test_a_terminated_cloud_account_keeps_nothing_that_nobody_invoices(module, shop):
+@pytest.mark.parametrize("pays", [False, True])
+async def test_a_terminated_cloud_account_keeps_nothing_that_nobody_invoices(module, shop, pays):
     service = {"id": 9, "settings": ACCOUNT | {"account_quotas": "backups=1, floating=1, networks=1"}}
     await module.do("create", **service)
     await sign_in(module, **service)
@@ -206,10 +207,31 @@ async def test_a_terminated_cloud_account_keeps_nothing_that_nobody_invoices(mod
     for kind in ("addresses", "private-networks"):
         await shop.ask("POST", kind, {"name": "kept", "owner": "web-cloud-9"})
     assert "still has floating IPs, private networks" in await module.error("terminate", **service)
-    for day, count in ((7, 1), (9, 0)):
+    if pays:
+        await module.do("unsuspend", **service)
+    for day, count in ((7, 1), (9, 1 if pays else 0)):
         await shop.turn_to(at(day))
         await shop.work()
         assert len(await images.backups(shop.database, key)) == count
+
+
+@whmcs
+@pytest.mark.parametrize("service", [{}, {"id": 9, "settings": ACCOUNT}], ids=["vm", "cloud-account"])
+async def test_a_vm_whose_termination_has_failed_outlives_its_protection(module, shop, service):
+    await module.do("create", **service)
+    if service:
+        await shop.order("own", owner="web-cloud-9")
+    [vm] = await module.vms()
+    path = f"instances/{vm['instance_id']}"
+    await shop.ask("PATCH", path, {"protected": True})
+    await module.do("suspend", **service)
+    assert "is protected" in await module.error("terminate", **service)
+    await module.do("unsuspend", **service)
+    await shop.ask("PATCH", path, {"protected": False})
+    await shop.turn_to(at(1, 1))
+    await shop.work()
+    assert [one["state"] for one in await module.vms()] == ["running"]
+    assert (await shop.ask("GET", "order-changes"))["items"] == []
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from bettercompute.services.context import ServiceContext
 from bettercompute.services.customers import catalog
 from bettercompute.store import api_tokens as stored_tokens
 from bettercompute.store import catalog as stored_catalog
-from bettercompute.store import customers, firewalls, routers, spread_groups
+from bettercompute.store import customers, firewalls, routers, shop_orders, spread_groups
 from bettercompute.store.customers import Customer, CustomerState
 from bettercompute.store.database import Queries, Transaction
 from bettercompute.text.quoting import shown
@@ -127,6 +127,8 @@ async def set_suspended(
     state = CustomerState.SUSPENDED if suspended else CustomerState.ACTIVE
     why = why or (before.why if before.state is state else "")
     await customers.set_state(transaction, name, state, changed_by=asked_by, why=why)
+    if is_shop and not suspended:  # a termination may have failed halfway, and the customer has paid since
+        await shop_orders.keep_backups(transaction, name)
     if (before.state, before.why) != (state, why):
         changed = differences({"state": before.state.value}, {"state": state.value})
         action = "suspended" if suspended else "resumed"

@@ -53,11 +53,19 @@ class Wanted:
     ordered_image: str | None = None
 
 
-async def _terminate(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+async def terminate(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
+    """Delete an instance, or refuse. It waits for no running work and no host, so it needs no second try."""
+    await lifecycle.change(asker, transaction, vm, "delete")
+    if wanted.keep_backups_days is not None:
+        await expire_backups(transaction, vm.instance_id, days=wanted.keep_backups_days)
+
+
+async def _hold_termination(_: Asker, __: Transaction, vm: Instance, wanted: Wanted) -> None:
+    """Report a termination that 0.5.0 has stored. Its customer may have paid since, so it is never carried out."""
     if wanted.terminated:
-        await lifecycle.change(asker, transaction, vm, "delete")
-        if wanted.keep_backups_days is not None:
-            await expire_backups(transaction, vm.instance_id, days=wanted.keep_backups_days)
+        problem = f"an earlier termination of instance {vm.entry.name} has failed, and is not tried again"
+        fix = "repeat it in the shop if the service has ended, or else cancel this change"
+        raise conflict(Code.WRONG_STATE, problem, fix, customer_fix=ASK_PROVIDER)
 
 
 async def _suspend(asker: Asker, transaction: Transaction, vm: Instance, wanted: Wanted) -> None:
@@ -116,8 +124,9 @@ async def _check_disk(_: Asker, transaction: Transaction, vm: Instance, wanted: 
 
 Part = Callable[[Asker, Transaction, Instance, Wanted], Awaitable[None]]
 SIZE_FIELDS: Final = ("plan", "keep_disk", "extra_disk_bytes")
+TERMINATION_FIELDS: Final = ("terminated", "keep_backups_days")
 PARTS: Final[Mapping[Part, tuple[str, ...]]] = {
-    _terminate: ("terminated", "keep_backups_days"),
+    _hold_termination: TERMINATION_FIELDS,
     _suspend: ("suspended",),
     _set_addresses: ("extra_addresses",),
     resize: SIZE_FIELDS,

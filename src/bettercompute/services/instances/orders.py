@@ -2,6 +2,8 @@
 
 A shop takes the money first and calls once, so no refusal is final here. The workflow's subject is the order and not
 the instance, so that it can wait beside a backup or a migration.
+
+Only a termination is never stored. After its refusal the shop keeps the service, and the customer may pay for it.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from bettercompute.services import owners
 from bettercompute.services.context import ServiceContext
 from bettercompute.services.customers import wording
 from bettercompute.services.instances import editing, engine, order_parts, workflows
-from bettercompute.services.instances.order_parts import PARTS, SIZE_FIELDS, Part, Wanted
+from bettercompute.services.instances.order_parts import PARTS, SIZE_FIELDS, TERMINATION_FIELDS, Part, Wanted
 from bettercompute.services.instances.rights import Asker
 from bettercompute.store import capacity, controller_runs, instance_workflows, instances
 from bettercompute.store.database import Queries, Transaction
@@ -61,18 +63,19 @@ class OrderData(WorkflowData):
 
 
 async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: Mapping[str, Any]) -> None:
-    """Store fields of `Wanted` over those that are pending, and carry out at once what is possible."""
+    """Store fields of `Wanted` over those that are pending, and carry out at once what is possible.
+
+    A refused termination raises, which also brings the earlier change back.
+    """
     if fields.get("plan") in ("", NO_PLAN) or (fields.get("keep_disk") and "plan" not in fields):
         raise refuse(Reason.BAD_REQUEST, "this change needs a plan", fix="name one")
     if vm.state in _GONE and not fields.get("terminated"):
         changes.check_usable(vm.entry, vm.state)
-    pending: dict[str, Any] = {}
-    if (earlier := await _hold(transaction, vm)) is not None:
-        # A new request must not revive what a stolen token or a restored backup has left.
-        if (await engine.ask(transaction, earlier))[1] is None and OrderData.of(earlier.data).owner == vm.entry.owner:
-            replaced = SIZE_FIELDS if "plan" in fields else ()
-            pending = {key: value for key, value in OrderData.of(earlier.data).pending.items() if key not in replaced}
-        await instance_workflows.supersede(transaction, earlier.subject)
+    pending = await _supersede(transaction, vm, fields)
+    if fields.get("terminated"):
+        if vm.state not in _GONE:
+            await order_parts.terminate(asker, transaction, vm, Wanted(**fields))
+        return
     data = OrderData(
         pending={**pending, **fields}, owner=vm.entry.owner, customer_prefix=asker.owner_prefix, why=asker.why
     )
@@ -82,6 +85,18 @@ async def request(asker: Asker, transaction: Transaction, vm: Instance, fields: 
     workflow = await instance_workflows.update(transaction, await _advance(asker.context, transaction, workflow))
     if workflow.state is WorkflowState.RUNNING:
         await editing.record(asker, transaction, vm.entry, node_id=vm.node_id, verb="order", details={"values": fields})
+
+
+async def _supersede(transaction: Transaction, vm: Instance, fields: Mapping[str, Any]) -> dict[str, Any]:
+    """End the earlier change. Return those of its fields that stay pending beside the new ones."""
+    if (earlier := await _hold(transaction, vm)) is None:
+        return {}
+    data = OrderData.of(earlier.data)
+    # A new request must not revive what a stolen token or a restored backup has left.
+    is_valid = (await engine.ask(transaction, earlier))[1] is None and data.owner == vm.entry.owner
+    await instance_workflows.supersede(transaction, earlier.subject)
+    replaced = TERMINATION_FIELDS + (SIZE_FIELDS if "plan" in fields else ())
+    return {key: value for key, value in data.pending.items() if is_valid and key not in replaced}
 
 
 async def cancel(asker: Asker, transaction: Transaction, vm: Instance) -> None:

@@ -20,6 +20,10 @@ SELECT e.instance_id FROM backup_expiries e
           FROM instances i WHERE i.instance_id = e.instance_id)
  ORDER BY e.expires_at LIMIT :page_size;
 
+-- name: shop_orders.keep_backups
+-- other: when a shop resumes an account, under that customer's lock
+DELETE FROM backup_expiries e USING instances i WHERE i.instance_id = e.instance_id AND i.owner = :owner;
+
 -- name: shop_orders.end_expiry
 -- other: with the removal of the backups
 DELETE FROM backup_expiries WHERE instance_id = :instance_id;
