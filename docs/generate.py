@@ -32,11 +32,14 @@ ROOT = DOCS.parent
 HANDWRITTEN = (
     "reference/formats.md",
     "reference/after-a-restore.md",
+    "reference/benchmarks.md",
+    "reference/interruptions.md",
     "reference/known-issues.md",
+    "reference/threat-model.md",
     "reference/older-releases.md",
     "reference/upgrade-notes.md",
 )
-WITH_FIGURES = ("operate/performance.md", "../bench/README.md", "../README.md")
+WITH_FIGURES = ("operate/performance.md", "reference/benchmarks.md", "../bench/README.md", "../README.md")
 
 PAGES: Mapping[str, Callable[[], str]] = {
     "reference/powers.md": powers.page,

@@ -52,6 +52,7 @@ MOVED: Mapping[str, str] = {
     "moves.md": "vms/moves.md",
     "mutation.md": "internals/testing.md",
     "networks.md": "vms/networks.md",
+    "operate/interruptions.md": "reference/interruptions.md",
     "operations.md": "operate/operations.md",
     "performance.md": "operate/performance.md",
     "protocol-commands.md": "internals/protocol-commands.md",

@@ -48,7 +48,7 @@ def page() -> str:
             (
                 "live nodes revoked, forgotten, replaced or declared lost in an hour, with approvers in tier `fleet`",
                 identities.ENDINGS_PER_HOUR_MAX,
-                "operate/security",
+                "reference/threat-model",
             ),
             ("uses of a join token", tokens.USES_MAX, "install/joining"),
         ],

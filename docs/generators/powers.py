@@ -11,7 +11,7 @@ _INTRODUCTION = """\
 A *power* is something that the control plane can do to a node. The host consents in
 [`[access]`](../install/daemon.md#access) of its own configuration: `ops = []` closes it, and `deny` refuses single
 powers by these names. The control plane enforces the rules for tokens and identities. The node enforces the host's
-consent and the approvers' signatures. [Security](../operate/security.md) says what a stolen token or key allows."""
+consent and the approvers' signatures. [The threat model](threat-model.md) says what a stolen token or key allows."""
 
 _CONSENT = {Consent.OPEN_HOST: "closing it, `deny`", Consent.NOT_DENIED: "`deny`", Consent.NONE: ""}
 

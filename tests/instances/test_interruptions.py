@@ -1,4 +1,4 @@
-"""Every kind of lasting work against every interruption, as docs/operate/interruptions.md promises."""
+"""Every kind of lasting work against every interruption, as docs/reference/interruptions.md promises."""
 
 import json
 import pkgutil

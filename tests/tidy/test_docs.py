@@ -108,7 +108,7 @@ def test_each_table_of_results_is_on_one_page_which_is_kept_current():
     assert {page for _, page in marks} == {(DOCS / name).resolve() for name in generate.WITH_FIGURES}
 
 
-@pytest.mark.parametrize("page", [ROOT / "README.md", DOCS / "operate/performance.md"], ids=relative)
+@pytest.mark.parametrize("page", [ROOT / "README.md", DOCS / "reference/benchmarks.md"], ids=relative)
 def test_a_new_result_replaces_the_old_one_and_nothing_else(page):
     text, measured = page.read_text("utf-8"), results.read(ROOT)
     figures = measured["migration"]["figures"]

@@ -3,7 +3,7 @@
 Gateways store results without checking them. This controller verifies them with the certificates that the control plane
 issued. A forged result stays stored, but it is flagged, counted in a metric and published as an event. A signature
 includes the node's certificate, so a certificate that is missing after a restore of the database can be inserted again.
-See docs/operate/security.md, "Attested results".
+See docs/reference/threat-model.md, "Attested results".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The parts of a spec's `access` section that the control plane writes: the ticket keys and the defaults.
 
 An operator says what is allowed (`ops`, `exec_environment`, `tunnels_max`) and never writes a key. A node without the
-section gets it when the first tunnel to it is opened. See docs/operate/security.md, "Tunnels".
+section gets it when the first tunnel to it is opened. See docs/reference/threat-model.md, "Tunnels".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whether work that outlives its request may take its next step. See docs/operate/interruptions.md."""
+"""Whether work that outlives its request may take its next step. See docs/reference/interruptions.md."""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 A gateway forwards results and could forge them. For attested command kinds, the node signs the command's id, final
 state and exact result. It also signs a dated part of each status report, the *statement*. The control plane verifies
-both with the certificates that it issued to the node, and does not rely on the gateway. See docs/operate/security.md,
-"Attested results".
+both with the certificates that it issued to the node, and does not rely on the gateway.
+See docs/reference/threat-model.md, "Attested results".
 """
 
 from __future__ import annotations

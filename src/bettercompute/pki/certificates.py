@@ -6,7 +6,7 @@
 
 All keys are ECDSA on P-256 with SHA-256. The caller passes times and random serial numbers, so the same inputs always
 describe the same certificate. X.509 has a resolution of seconds, so milliseconds are cut off. See
-docs/operate/security.md, "Keys".
+docs/reference/threat-model.md, "Keys".
 """
 
 from __future__ import annotations

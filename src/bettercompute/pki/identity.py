@@ -2,7 +2,7 @@
 
 A node certificate has exactly one SPIFFE URI: `spiffe://<trust-domain>/site/<site>/node/<node-id>`. Its other URIs are
 *statements*: `urn:bc:` attributes such as the node's role. The grammar is narrower than RFC 3986, so that each identity
-has only one spelling. Identities can be compared as bytes, without normalisation. See docs/operate/security.md,
+has only one spelling. Identities can be compared as bytes, without normalisation. See docs/reference/threat-model.md,
 "Identities".
 """
 

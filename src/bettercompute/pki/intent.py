@@ -2,7 +2,7 @@
 
 The signature covers the stored bytes, so a gateway can only withhold a command and not change it. A worker key has a
 certificate from a command root in the trust bundle. Each root can be limited to some command kinds and to a period. If
-the bundle has no roots, signing is off. See docs/operate/security.md, "Signed commands and specs".
+the bundle has no roots, signing is off. See docs/reference/threat-model.md, "Signed commands and specs".
 """
 
 from __future__ import annotations

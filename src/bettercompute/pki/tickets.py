@@ -2,7 +2,7 @@
 
 A ticket is an ES256 JWT. The gateway verifies it before it asks the node, and the node verifies it again with the keys
 in the `access` section of its signed spec. The worker key also signs commands, but a ticket
-cannot pass for one: the signing input of a command begins with `bettercompute.v1/`. See docs/operate/security.md,
+cannot pass for one: the signing input of a command begins with `bettercompute.v1/`. See docs/reference/threat-model.md,
 "Tunnels".
 """
 

@@ -2,7 +2,7 @@
 
 The node generates an AES-256-GCM key, encrypts it to the API's one-use public key in the tunnel's ticket, and signs it
 with the node key. A frame's direction and sequence number form its nonce: an altered, repeated, reordered or missing
-frame cannot be decrypted. See docs/operate/security.md, "Tunnels".
+frame cannot be decrypted. See docs/reference/threat-model.md, "Tunnels".
 """
 
 from __future__ import annotations

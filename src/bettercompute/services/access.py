@@ -1,6 +1,6 @@
 """Check who may run programs on nodes, and publish the keys with which nodes verify tunnel tickets.
 
-See docs/operate/access.md, "Programs on nodes", and docs/operate/security.md, "Tunnels".
+See docs/operate/access.md, "Programs on nodes", and docs/reference/threat-model.md, "Tunnels".
 """
 
 from __future__ import annotations

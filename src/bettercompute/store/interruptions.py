@@ -1,6 +1,6 @@
 """The one question that rollouts, machines, backups, moves and drains ask before a step.
 
-See docs/operate/interruptions.md.
+See docs/reference/interruptions.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The gateways' database role and its privileges. See docs/operate/security.md, "Its database login".
+"""The gateways' database role and its privileges. See docs/operate/security.md.
 
 A gateway accepts connections from anybody. Its role has only the privileges that its statements need. It cannot insert
 a command, change a command's bytes or signature, or read tokens, the history of specs or the audit log. PostgreSQL

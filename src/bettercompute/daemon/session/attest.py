@@ -1,7 +1,7 @@
 """Signatures of this node: on its status reports, and on the results of command kinds marked `attested`.
 
 They are made with the key of the current identity, so that no gateway can forge them. See
-docs/operate/security.md, "Attested results".
+docs/reference/threat-model.md, "Attested results".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The gateway only relays commands. The trust bundle names the roots that may sign them and the people who must approve
 them. A command without a valid signature or a required approval is rejected before it is written to the journal. See
-docs/operate/security.md, "Signed commands and specs" and docs/operate/approvals.md.
+docs/reference/threat-model.md, "Signed commands and specs" and docs/operate/approvals.md.
 """
 
 from __future__ import annotations

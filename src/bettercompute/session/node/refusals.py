@@ -1,8 +1,8 @@
 """Counts of frames that a daemon refused, by kind of content and reason.
 
 A gateway that alters, invents or repeats commands does not succeed, but operators must be able to see the attempts.
-Status reports and `bcd status` show the counts of this process. No rule depends on them. See docs/operate/security.md,
-"What a compromised gateway can do".
+Status reports and `bcd status` show the counts of this process. No rule depends on them.
+See docs/reference/threat-model.md, "What a compromised gateway can do".
 """
 
 from __future__ import annotations
