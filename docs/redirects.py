@@ -82,7 +82,11 @@ MOVED: Mapping[str, str] = {
     "upgrades.md": "install/upgrades.md",
     "vms/backup-plans.md": "vms/backups.md",
     "vms/database-restore.md": "operate/recovery.md",
+    "vms/first-address.md": "vms/networks.md",
+    "vms/import-nics.md": "vms/importing.md",
+    "vms/keep-addresses.md": "vms/importing.md",
     "vms/live-moves.md": "vms/moves.md",
+    "vms/named-firewalls.md": "vms/firewall.md",
     "webhooks.md": "integrate/webhooks.md",
     "wiping.md": "metal/wiping.md",
 }

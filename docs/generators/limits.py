@@ -26,7 +26,7 @@ def page() -> str:
             ("SSH keys of an instance", limits.MAX_SSH_KEYS, "vms/instances"),
             ("volumes of an instance", limits.MAX_VOLUMES, "vms/instances"),
             ("snapshots of an instance", limits.MAX_SNAPSHOTS, "vms/snapshots"),
-            ("named firewalls of an instance", limits.MAX_FIREWALLS, "vms/named-firewalls"),
+            ("named firewalls of an instance", limits.MAX_FIREWALLS, "vms/firewall"),
             ("ranges of a network", addresses.RANGES_MAX, "vms/networks"),
             ("GPUs and MIG parts of a node", limits.MAX_DEVICES, "gpus/gpu-nodes"),
             ("nodes of a booking", calendar.NODES_MAX, "gpus/bookings"),

@@ -1,4 +1,4 @@
-"""The change of an instance's own addresses. See docs/vms/first-address.md."""
+"""The change of an instance's own addresses. See docs/vms/networks.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`/v1/firewalls`: rules that instances share. See docs/vms/named-firewalls.md."""
+"""`/v1/firewalls`: rules that instances share. See docs/vms/firewall.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Named firewalls, and the ports that are open on an instance. See docs/vms/named-firewalls.md."""
+"""Named firewalls, and the ports that are open on an instance. See docs/vms/firewall.md."""
 
 from __future__ import annotations
 

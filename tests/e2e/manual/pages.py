@@ -71,7 +71,7 @@ SECTIONS_LEFT_OUT = {
         ("from-proxmox.md", heading): "needs Proxmox; test_import.py has a simulated one"
         for heading in ("Get the command onto the old host", "Import a pilot VM", "Import the rest", "The way back")
     },
-    ("import-nics.md", "Keep a private NIC"): "needs Proxmox; tests/hosts/importing/test_import_nics.py plays one",
+    ("importing.md", "Keep a private NIC"): "needs Proxmox; tests/hosts/importing/test_import_nics.py plays one",
     ("importing.md", "From libvirt"): "needs libvirt; tests/hosts/importing/test_import_from_libvirt.py has one",
     ("importing.md", "From a vzdump archive"): "needs `vma`; test_import.py makes its folder",
     ("importing.md", "From VMware or an OVA"): "needs virt-v2v",

@@ -207,13 +207,8 @@ def test_addresses(page):
     page.start_stack("--runtime", "files", "--nodes", "2")
 
 
-@plays("first-address.md", commands=5)
-def test_first_address(page):
-    page.start_stack("--runtime", "files")
-
-
-@plays("keep-addresses.md", commands=4)
-def test_keep_addresses(page):
+@plays("from-proxmox.md", commands=2)
+def test_from_proxmox(page):
     page.start_stack("--runtime", "files")
 
 
@@ -410,13 +405,8 @@ def test_usage(page):
     page.start_stack()
 
 
-@plays("firewall.md", commands=4)
+@plays("firewall.md", commands=18)
 def test_firewall(page):
-    start_with_a_vm(page, "shop")
-
-
-@plays("named-firewalls.md", commands=14)
-def test_named_firewalls(page):
     start_with_a_vm(page, "shop", "--owner", "acme")
 
 
@@ -593,7 +583,7 @@ def test_thin_provisioning(page):
     page.start_stack("--runtime", "files")
 
 
-@plays("networks.md", commands=5)
+@plays("networks.md", commands=9)
 def test_networks(page):
     page.start_stack("--runtime", "files")
     page.play()

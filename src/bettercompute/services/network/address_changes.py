@@ -1,4 +1,4 @@
-"""Give an instance other addresses of its own. See docs/vms/first-address.md.
+"""Give an instance other addresses of its own. See docs/vms/networks.md.
 
 The new ones are leased at once. The instance also keeps the former ones until its host has signed the new entry, so
 both are safe while the host is offline or refuses.

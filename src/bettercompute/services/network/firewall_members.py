@@ -1,4 +1,4 @@
-"""Attach named firewalls to an instance, and let all members follow a change. See docs/vms/named-firewalls.md.
+"""Attach named firewalls to an instance, and let all members follow a change. See docs/vms/firewall.md.
 
 Locks are taken in this order: the customer, its firewalls, and the hosts by id.
 """

@@ -1,4 +1,4 @@
-"""Tell hosts the addresses of the firewalls that their instances' rules name. See docs/vms/named-firewalls.md.
+"""Tell hosts the addresses of the firewalls that their instances' rules name. See docs/vms/firewall.md.
 
 The addresses are in a host's section, and in no instance's spec. So a join writes one spec however large the firewall
 is, cancels no live migration, and locks no other host. The controller then sends each referring host one new section.

@@ -1,4 +1,4 @@
-"""Add, change, remove and recover named firewalls. See docs/vms/named-firewalls.md."""
+"""Add, change, remove and recover named firewalls. See docs/vms/firewall.md."""
 
 from __future__ import annotations
 

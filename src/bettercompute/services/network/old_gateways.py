@@ -1,4 +1,4 @@
-"""Give the instances of a network its old gateways. See docs/vms/keep-addresses.md."""
+"""Give the instances of a network its old gateways. See docs/vms/from-proxmox.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Named firewalls, and what an instance's spec has of them. See docs/vms/named-firewalls.md.
+"""Named firewalls, and what an instance's spec has of them. See docs/vms/firewall.md.
 
 A spec carries a copy of each of its firewalls, and their sum as its rules, which is all that a host reads.
 So changing one firewall never needs the rows of the others, which a restored database may have forgotten.
