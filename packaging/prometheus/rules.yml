@@ -145,7 +145,7 @@ groups:
           severity: warning
         annotations:
           summary: "Pooled VMs whose failover is held back by `{{ $labels.brake }}`: {{ $value }}."
-          description: Run `better-compute doctor pools.fences`. The manual's page on failover says what to do about each brake.
+          description: Run `better-compute doctor pools.fences`. docs/reference/failures.md says what to do about each brake.
 
       - alert: BetterComputePaidChangeBlocked
         expr: max by (job) (max_over_time(better_compute_paid_changes{state="blocked"}[3m])) > 0

@@ -41,7 +41,8 @@ async def is_held(storage, brake):
 
 
 def test_the_manual_explains_every_brake():
-    page = (Path(__file__).parents[2] / "docs/storage/failover.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/failures.md").read_text()
+    page = page.partition("## A failover is held")[2].partition("\n## ")[0]
     assert [brake for brake in Brake if f"| `{brake}` |" not in page] == []
 
 

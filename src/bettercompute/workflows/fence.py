@@ -56,7 +56,7 @@ class Stage(StrEnum):
 
 
 class Brake(StrEnum):
-    """Why a VM that should run is not restarted. docs/storage/failover.md explains each."""
+    """Why a VM that should run is not restarted. docs/reference/failures.md explains each."""
 
     WATCHED = "watched"
     OWN_OUTAGE = "own-outage"
