@@ -17,6 +17,7 @@ from bettercompute.daemon.inventory.canonical import section_of_body
 from bettercompute.delivery.commands import CommandState
 from bettercompute.protocol import messages
 from bettercompute.session.node.inputs import HandlerFinished, HandlerProgressed
+from tests.polling import poll_async
 from tests.unit.daemon.executor_bench import Bench, bench
 
 __all__ = ["bench"]  # fixtures
@@ -127,16 +128,22 @@ async def test_a_cancel_is_told_as_cancelled_or_with_the_real_outcome(bench: Ben
     assert (await bench.ending()).result == b"done already"
 
 
-async def test_a_stopping_daemon_ends_processes_and_tells_nothing(bench: Bench) -> None:
+async def test_a_stopping_daemon_ends_processes_and_tells_nothing(bench: Bench, tmp_path: Path) -> None:
+    id_file = tmp_path / "id"
+    id_file.touch()
+
     async def act(context: HandlerContext) -> bytes:
+        script = f"sleep 600 & echo $$ > {id_file}; sleep 600"
         await context.run_program(
-            ["sh", "-c", "sleep 600 & sleep 600"], environment={"PATH": os.defpath}, timeout_ms=600_000, limit_bytes=10
+            ["sh", "-c", script], environment={"PATH": os.defpath}, timeout_ms=600_000, limit_bytes=10
         )
         return b""
 
-    bench.start(act)
-    await bench.handler.began.wait()
+    bench.start(act, timeout_ms=600_000)
+    session_id = os.getsid(int(await poll_async(id_file.read_text)))
+    assert session_is_alive(session_id)
     await bench.executor.close()
+    assert not session_is_alive(session_id)
     assert bench.told.empty()
     assert bench.executor.running_ids == ("c1",)
 
@@ -234,4 +241,3 @@ async def test_sections_that_a_handler_hands_on_are_held(bench: Bench) -> None:
     frames = bench.inventory.frames(["memory", "cpu"], now_ms=7)
     assert [frame.inventory.name for frame in frames] == ["cpu"]
     assert frames[0].inventory.sha256 == bench.inventory.hashes["cpu"]
-    assert not session_is_alive(2**22 - 1)
