@@ -30,7 +30,7 @@ SKIPPED := build/skipped.txt
 SEED ?= 1
 SCENARIO ?= all
 
-.PHONY: help setup packaged demo terminal wheel release release-check test test-skipped test-system test-long test-search durations test-tpm test-ceph api-tools rack-setup test-rack test-host sim check format golden proto fuzz mutation bench bench-peers docs site pictures lock clean
+.PHONY: help setup packaged demo terminal wheel release release-check test test-skipped test-system test-long test-pages test-search durations test-tpm test-ceph api-tools rack-setup test-rack test-host sim check format golden proto fuzz mutation bench bench-peers docs site pictures lock clean
 
 help:  ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -96,11 +96,14 @@ test-skipped: $(VENV)/.dev  ## the tests that the last `make test` skipped, once
 	@[ -e $(SKIPPED) ] || { echo "run make test first: it lists the tests that it skips" >&2; exit 2; }
 	if [ -s $(SKIPPED) ]; then $(BIN)/python -m pytest $(BY_FILE) @$(SKIPPED); fi
 
-test-system: packaged $(VENV)/.terminal build/schemathesis/.installed  ## real processes, kills, the browser, hosts and the linters
-	$(PACKAGED)/bin/python -m pytest $(BY_FILE) --suite system $(PYTEST_ARGS)
+test-system: packaged $(VENV)/.terminal build/schemathesis/.installed  ## real processes, kills, the browser, hosts and the linters; SLICE=1/4 runs a quarter
+	$(PACKAGED)/bin/python -m pytest $(BY_FILE) --suite system $(addprefix --slice ,$(SLICE)) $(PYTEST_ARGS)
 
 test-long: packaged $(VENV)/.terminal api-tools build/peers/.installed build/openstack/.collection  ## the slow regression tests; SLICE=1 to 10 runs a tenth of them
 	$(PACKAGED)/bin/python -m pytest $(BY_TEST) -m long $(PYTEST_ARGS)
+
+test-pages: packaged $(VENV)/.terminal api-tools build/openstack/.collection  ## every test that reads a page of the manual, also the long ones
+	files=$$($(BIN)/python -m tests.page_readers); $(PACKAGED)/bin/python -m pytest $(BY_TEST) -m '' $$files $(PYTEST_ARGS)
 
 test-search: packaged  ## look for new faults with fresh seeds; ROUND= repeats a day's seeds; SLICE=1 to 10
 	BC_TEST_ROUND=$(ROUND) $(PACKAGED)/bin/python -m pytest $(BY_TEST) -m search $(PYTEST_ARGS)

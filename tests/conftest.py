@@ -76,12 +76,13 @@ def pytest_collection() -> Iterator[None]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Note the durations of this run. Print what its simulations amounted to, and what it left out."""
+    """Note the durations of this run. Print what its simulations amounted to, new slow files, and what it left out."""
     reports = [report for reports in terminalreporter.stats.values() for report in reports]
     durations.note(terminalreporter.config, reports)
     calls = [report for report in reports if isinstance(report, pytest.TestReport) and report.when == "call"]
     told = [entry for report in calls for entry in report.user_properties]
-    for line in (*totals.lines(told), *left_out(terminalreporter.config)):
+    slow = durations.new_slow_files(terminalreporter.config, reports)
+    for line in (*totals.lines(told), *slow, *left_out(terminalreporter.config)):
         terminalreporter.write_line(line)
 
 

@@ -18,6 +18,7 @@ RECORDED = Path(__file__).with_suffix(".json")
 CACHE_KEY = "better-compute/durations"
 # Guesses for what has no record: a test of each suite, and a long test without parameters.
 GUESSED_S = {"quick": 0.1, "system": 2.0, "long": 40.0}
+QUICK_FILE_S_MAX = 10
 
 
 def group_of(node_id, *, long):
@@ -52,6 +53,21 @@ def note(config, reports):
             long = "long" in report.keywords and config.getoption("markexpr") != "not long"
             noted[report.nodeid] = group_of(report.nodeid, long=long), seconds[report.nodeid]
     config.cache.set(CACHE_KEY, noted)
+
+
+def new_slow_files(config, reports):
+    """Return a line for each file without a record that slows `make test` down. A time fails no test."""
+    if config.getoption("suite") != "quick":
+        return []
+    seconds, recorded = Counter(), json.loads(RECORDED.read_bytes())
+    for report in reports:
+        if isinstance(report, pytest.TestReport):
+            seconds[group_of(report.nodeid, long=False)] += report.duration
+    return [
+        f"new and slow: {file} took {took_s:.0f} s. Make it faster, or name it in tests/suites.py"
+        for file, took_s in seconds.most_common()
+        if took_s > QUICK_FILE_S_MAX and file not in recorded
+    ]
 
 
 def updated(recorded, noted):

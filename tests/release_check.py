@@ -1,19 +1,22 @@
-"""`make release-check`: run all that a release must pass, and remember for each commit what has passed.
+"""`make release-check`: run all that a release must pass, and remember each result by a hash of its inputs.
 
 See docs/internals/releasing.md.
 """
 
 import argparse
+import hashlib
 import os
 import re
 import shlex
 import subprocess
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 from bench.peers.against import FIGURES
 from tests import resuming
+from tests.page_readers import is_page
 from tests.released.history import RELEASES
 
 FUZZ_S = 10
@@ -22,33 +25,55 @@ FUZZ_S = 10
 SEPARATE_HOST_PARTS = ("move", "backups", "pools", "windows", "networks")
 
 
+def hash_of_code(commit):
+    entries = git("ls-tree", "-r", "-z", commit).split("\0")
+    code = [entry for entry in entries if not is_page(entry.partition("\t")[2])]
+    return hashlib.sha256("\0".join(code).encode()).hexdigest()
+
+
+def hash_of_code_and_pages(commit):
+    return git("rev-parse", f"{commit}^{{tree}}")
+
+
+def hash_of_commit(commit):
+    return commit
+
+
 @dataclass(frozen=True)
 class Step:
     name: str
     command: str
     resumes: bool = False
     """Whether it remembers single tests. Otherwise an interrupted step starts again."""
+    inputs: Callable[[str], str] = hash_of_code
+    """Returns the hash of all that the step reads of a commit. Commits with the same hash share a result."""
+    overlaps: "Step | None" = None
+    """An earlier step that runs some of the same tests. Those that have passed there are left out."""
+    advisory: bool = False
+    """Whether its failure counts only if the step was asked for by name. A bench also fails on a busy machine."""
 
 
 def release_steps():
     """Return the steps, those first that find the most faults for their time."""
     latest = git("rev-list", "--max-count=1", "--abbrev-commit", *RELEASES)
     readme = ".ci/fresh make demo test ONCE=1"
+    pages = Step("pages", "make test-pages", resumes=True, inputs=hash_of_code_and_pages)
     return [
         Step("fresh-user", readme),
         Step("fresh-root", f"env AS=root {readme}"),
         Step("fresh-debian13", f"env SUITE=trixie {readme}"),
         Step("quick", "make test", resumes=True),
-        Step("system", "make test-system", resumes=True),
-        Step("packages", "make release"),
+        pages,
+        Step("system", "make test-system", resumes=True, overlaps=pages),
+        Step("packages", "make release", inputs=hash_of_commit),  # their `--version` names the commit
         Step("tpm", "make test-tpm"),
         Step("ceph", "make test-ceph"),
-        Step("long", "make test-long", resumes=True),
+        Step("long", "make test-long", resumes=True, overlaps=pages),
         *host_steps(),
         Step("rack", "make rack-setup test-rack", resumes=True),
         Step("fuzz", f"make fuzz SECONDS={FUZZ_S}"),
-        Step("bench-timings", "make bench BENCHES=timings"),
-        *(Step(f"bench-{part}", f"make bench-peers AGAINST={latest} ONLY={part}") for part in FIGURES),
+        Step("bench-timings", "make bench BENCHES=timings", advisory=True),
+        *(Step(f"bench-{part}", f"make bench-peers AGAINST={latest} ONLY={part}", advisory=True) for part in FIGURES),
     ]
 
 
@@ -64,17 +89,16 @@ def host_steps():
 
 
 class Check:
-    """The records of the commits that count, each in a folder of its own."""
+    """The records that count for this commit. Each hash of inputs has a folder."""
 
     def __init__(self, records, *, since):
-        self.commit = git("rev-parse", "HEAD")
-        commits = [self.commit]
+        self.records, self.commit = records.resolve(), git("rev-parse", "HEAD")
+        self.commits, self.hashes = [self.commit], {}
         if since:
             first = git("rev-parse", "--revs-only", f"{since}^{{commit}}")
             if first not in git("rev-list", "HEAD").split():
                 sys.exit(f"error: SINCE={since} is not in the history of this commit: name an earlier commit")
-            commits = [*git("rev-list", f"{first}..HEAD").split(), first]
-        self.folders = [records.resolve() / commit for commit in commits]
+            self.commits = [*git("rev-list", f"{first}..HEAD").split(), first]
 
     def has_passed(self, step):
         """The newest verdict counts: an earlier commit's success does not hide a failure."""
@@ -82,20 +106,28 @@ class Check:
 
     def describe(self, step):
         tests = {name for path in self._test_records(step) for name in resuming.read(path)}
-        commits = [folder.name[:8] for folder in self._folders_of(step) if any(folder.glob(f"{step.name}.*"))]
+        with_results = [folder for folder in self._folders_of(step) if any(folder.glob(f"{step.name}.*"))]
+        commits = [name for folder in with_results for name in resuming.read(folder / f"commits-of-{step.name}")]
+        commits = list(dict.fromkeys(commits))
         notes = [f"{len(tests)} tests passed"] if tests else []
         if commits not in ([], [self.commit[:8]]):
-            notes.append(f"on {', '.join(commits)}")
-        return f"{step.name:18}{self._verdict(step):8}{step.command}" + (f"  ({' '.join(notes)})" if notes else "")
+            notes.append(f"on {' '.join(commits)}")
+        if step.advisory:
+            notes.append("advisory")
+        return f"{step.name:18}{self._verdict(step):8}{step.command}" + (f"  ({', '.join(notes)})" if notes else "")
 
     def run(self, step):
         if not self._is_unchanged():
-            sys.exit("error: the checkout has changes, and results count for a commit: commit or remove them")
+            sys.exit(
+                "error: the checkout has changes, and results count only for what is committed: commit or remove them"
+            )
         command = shlex.split(step.command)
         if step.resumes:
-            command.append(f"PYTEST_ARGS={shlex.join(f'--passed={path}' for path in self._test_records(step))}")
+            records = self._test_records(step) + (self._test_records(step.overlaps)[:1] if step.overlaps else [])
+            command.append(f"PYTEST_ARGS={shlex.join(f'--passed={path}' for path in records)}")
         own_tests = self._test_records(step)[0]
-        before = resuming.read(own_tests)
+        folder, before = own_tests.parent, resuming.read(own_tests)
+        resuming.note(folder / f"commits-of-{step.name}", self.commit[:8])
         say(f"--- {step.name}: {step.command}")
         try:
             code = _run_to_its_end(command)
@@ -104,15 +136,17 @@ class Check:
                 if own_tests.exists():
                     own_tests.write_text("".join(f"{name}\n" for name in before))
                 sys.exit(f"error: the checkout changed during the step {step.name}, which does not count: use a clone")
-        resuming.note(self.folders[0] / f"{step.name}.verdicts", "FAILED" if code else "passed")
+        resuming.note(folder / f"{step.name}.verdicts", "FAILED" if code else "passed")
 
     def _is_unchanged(self):
         return git("rev-parse", "HEAD") == self.commit and not git("status", "--porcelain")
 
     def _folders_of(self, step):
         """Return the folders that count for a step. Once it has run again after a success, that success is void."""
+        if step.inputs not in self.hashes:
+            self.hashes[step.inputs] = list(dict.fromkeys(map(step.inputs, self.commits)))
         counted, has_newer_run = [], False
-        for folder in self.folders:
+        for folder in (self.records / name for name in self.hashes[step.inputs]):
             if has_newer_run and "passed" in resuming.read(folder / f"{step.name}.verdicts"):
                 break
             counted.append(folder)
@@ -179,7 +213,7 @@ def main(steps, arguments):
         say("\nInterrupted. The same command goes on from here.")
     say("\n".join(map(check.describe, steps)))
     say(f"{sum(map(check.has_passed, steps))} of {len(steps)} steps have passed for {check.commit[:8]}")
-    return 0 if all(map(check.has_passed, wanted)) else 1
+    return 0 if all(check.has_passed(step) for step in wanted if options.only or not step.advisory) else 1
 
 
 if __name__ == "__main__":

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import argparse
+import re
 from collections.abc import Container, Iterable
 from pathlib import Path
 
@@ -127,9 +129,20 @@ def long_unless(cases: Iterable[str], in_every_run: Container[str]) -> list[obje
     return [pytest.param(case, marks=() if case in in_every_run else pytest.mark.long) for case in cases]
 
 
+def parse_slice(text: str) -> tuple[int, int]:
+    """Return the number of a slice, and how many slices there are."""
+    if found := re.fullmatch(r"([0-9]+)(?:/([0-9]+))?", text):
+        number, count = int(found[1]), int(found[2] or SLICES)
+        if 1 <= number <= count:
+            return number, count
+    raise argparse.ArgumentTypeError(f"{text!r} is no slice: write 2/4 for the second of four, or 1 to {SLICES}")
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=("quick", "system"), help="run only the files of `make test` or `test-system`")
-    parser.addoption("--slice", type=int, choices=range(1, SLICES + 1), help="run only this part of the long tests")
+    parser.addoption(
+        "--slice", type=parse_slice, metavar="K[/N]", help="run this part of a suite, or of the long tests"
+    )
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

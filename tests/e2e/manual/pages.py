@@ -131,8 +131,9 @@ EXCEPTIONS = {
     ("joining.md", "bcd join # on the machine"): "needs Debian 13; `make test-tpm` joins with a TPM",
     **{
         ("releasing.md", words): "runs the tests themselves; test_release_check.py tries it on a small project"
-        for words in (".ci/run", "# go on", "LIST=1", "ONLY=tpm", "ONLY=quick", "SINCE=")
+        for words in (".ci/run", "# go on", "# show each", "ONLY=tpm", "ONLY=quick", "SINCE=")
     },
+    **{("releasing.md", words): "publishes a release" for words in ("results.txt # ", "git tag", "git push")},
     ("scripts.md", "apt-get"): "changes the host",
     ("switches.md", "site.httpProxy"): "needs a switch",
     ("testing.md", "SEED=1..200"): "tests/sim/test_seeds.py runs as many seeds",

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import release_check
-from tests.release_check import Step, git
+from tests import nginx_store, release_check, resuming
+from tests.page_readers import ROOT, is_page, page_readers
+from tests.release_check import Step, git, hash_of_code_and_pages, hash_of_commit
 from tests.seeds import seeds
 from tests.suites import TESTS
 
@@ -18,6 +19,8 @@ tests:
 \t{sys.executable} -m pytest -p xdist.plugin -p tests.resuming $(WORKERS) $(PYTEST_ARGS)
 other:
 \techo other$(ONLY) >>../ran
+pages packages bench:
+\techo $@ >>../ran; [ "$$FAULT" != $@ ]
 """
 THREE_TESTS = """
 import os, pathlib, pytest
@@ -39,7 +42,9 @@ def test(name):
 """
 
 
-def commit():
+def commit(changed="code.py"):
+    if changed:
+        resuming.note(Path(changed), "# one more line")
     git("add", ".")
     git("-c", "user.name=test", "-c", "user.email=test@localhost", "commit", "--no-gpg-sign", "--allow-empty", "-m.")
 
@@ -57,10 +62,10 @@ def check(tmp_path, monkeypatch):
     git("init")
     commit()
 
-    def run(*arguments, fault=""):
+    def run(*arguments, fault="", steps=STEPS):
         monkeypatch.setenv("FAULT", fault)
         (tmp_path / "ran").write_text("")
-        code = release_check.main(STEPS, ["--records", str(tmp_path / "my records"), *arguments])
+        code = release_check.main(steps, ["--records", str(tmp_path / "my records"), *arguments])
         return code, " ".join(sorted((tmp_path / "ran").read_text().split()))
 
     return run
@@ -81,13 +86,86 @@ def test_an_earlier_commit_counts_only_on_request_and_hides_no_failure(check, ca
     first = git("rev-parse", "HEAD")
     commit()
     assert check("--since", first) == (0, "")
-    assert f"3 tests passed on {first[:8]}" in capsys.readouterr().out
+    assert f"3 tests passed, on {first[:8]}" in capsys.readouterr().out
     assert check("--only", "tests", fault="fail b") == (1, "a b c")
     assert check("--since", first, fault="fail b") == (1, "b")
     commit()
     assert check("--since", first) == (0, "b")
     with pytest.raises(SystemExit, match="SINCE=nope is not in the history"):
         check("--since", "nope")
+
+
+def test_a_result_lasts_as_long_as_its_inputs(check, capsys):
+    steps = [
+        *STEPS,
+        Step("pages", "make pages", inputs=hash_of_code_and_pages),
+        Step("packages", "make packages", inputs=hash_of_commit),
+    ]
+    everything = (0, "a b c other packages pages")
+    assert check(steps=steps) == everything
+    first = git("rev-parse", "HEAD")
+    commit(changed=None)
+    assert check(steps=steps) == (0, "packages")
+    commit("docs/vms/new page.md")
+    assert check(steps=steps, fault="pages") == (1, "packages pages")
+    assert f"make other  (on {first[:8]})" in capsys.readouterr().out
+    assert check("--since", first, steps=steps, fault="pages") == (1, "pages")
+    commit("docs/examples/bcd.toml")
+    assert check(steps=steps) == everything
+    Path("code.py").chmod(0o755)
+    commit(changed=None)
+    assert check(steps=steps) == everything
+
+
+def test_a_test_that_two_steps_share_runs_once_unless_it_fails(check):
+    pages = Step("pages", "make tests", resumes=True, inputs=hash_of_code_and_pages)
+    steps = [pages, Step("tests", "make tests", resumes=True, overlaps=pages)]
+    assert check(steps=steps, fault="fail b") == (1, "a b b c")
+    commit("README.md")
+    assert check(steps=steps) == (0, "a b c")
+
+
+def test_a_changed_page_hides_no_failure_of_the_code(check):
+    assert check(fault="fail b") == (1, "a b c other")
+    commit("README.md")
+    assert check(fault="fail b") == (1, "b")
+
+
+def test_a_bench_reports_and_decides_only_if_it_is_named(check, capsys):
+    steps = [Step("bench", "make bench", advisory=True)]
+    assert check(steps=steps, fault="bench") == (0, "bench")
+    assert re.search(r"bench +FAILED +make bench +\(advisory\)", capsys.readouterr().out)
+    assert check("--only", "bench", steps=steps, fault="bench") == (1, "bench")
+
+
+def test_only_text_pictures_and_their_tables_are_pages():
+    pages = ["README.md", "bench/README.md", "bench/results.toml", "docs/vms/iso.md", "docs/pictures/nodes.png"]
+    code = [
+        "docs/examples/bcd.toml",
+        "docs/generate.py",
+        "docs/reference/openapi.json",
+        "src/a.md",
+        "tests/results.toml",
+    ]
+    assert list(filter(is_page, [*pages, *code, str(nginx_store.PAGE.relative_to(ROOT))])) == pages
+
+
+def test_a_test_reads_pages_by_itself_or_through_what_it_uses(tmp_path):
+    readers = {
+        "tests/below/deep/test_fixture.py": "",
+        "tests/test_imports.py": "def test():\n    from tests import second",
+        "tests/test_names.py": "open(f'docs/{name}.md')",
+        "tests/tidy/test_repository.py": "",
+    }
+    others = {
+        "docs/first.py": "PAGES = glob('*.md')",
+        "tests/second.py": "import docs.first",
+        "tests/below/conftest.py": "from docs.first import PAGES",
+        "tests/test_other.py": "'See docs/index.md'\nfrom tests import third",
+    }
+    for name, source in (readers | others).items():
+        resuming.note(tmp_path / name, source)
+    assert list(map(str, page_readers(tmp_path))) == list(readers)
 
 
 def test_what_ran_on_a_changed_checkout_does_not_count(check):

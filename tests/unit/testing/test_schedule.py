@@ -1,5 +1,6 @@
-"""The longest files start first, and the slices hold each long test once."""
+"""The longest files start first, and the slices hold each test once."""
 
+import argparse
 import json
 import os
 import subprocess
@@ -9,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests import durations, schedule
-from tests.suites import SLICES, TESTS
+from tests.suites import SLICES, TESTS, parse_slice
 
 
 class Item:
@@ -27,7 +28,7 @@ def test_slices_are_balanced_and_hold_each_test_once(tmp_path, monkeypatch):
     seeds = [Item(f"b.py::test_seed[{seed}]") for seed in range(300)]
     plans = [Item(f"c.py::test_new[{number}]", scope="module") for number in range(50)]
     items = [*seeds, *plans, Item("a.py::test_boot"), Item("d.py::test_new")]
-    slices, seconds = schedule.slices(items), durations.expected_s(items)
+    slices, seconds = schedule.slices(items, SLICES, together=schedule.shared_setup), durations.expected_s(items)
     assert sorted(item.nodeid for one in slices for item in one) == sorted(item.nodeid for item in items)
     loads = [sum(map(seconds.get, one)) for one in slices]
     assert max(loads) - min(loads) <= 20
@@ -69,6 +70,28 @@ def test_a_run_begins_with_its_longest_file_and_notes_its_durations(run, tmp_pat
 
 def test_a_keyword_moves_no_test_to_another_slice(run):
     assert run("--slice", "10", "-k", "test_seed[19]") == ["test_seed[19]"]
+
+
+def test_the_slices_of_a_suite_hold_whole_files(run):
+    suite = ("--suite", "quick", "-m", "not long")
+    assert [run(*suite, "--slice", part) for part in ("1/2", "2/2")] == [["test_one"], ["test_b", "test_a"]]
+    assert run(*suite, "--slice", "2/2", "-k", "test_a") == ["test_a"]
+
+
+@pytest.mark.parametrize("text", ["0", "11", "3/2", "0/2", "1/0", "1/", "-1", "one"])
+def test_a_slice_that_does_not_exist_is_refused(text):
+    with pytest.raises(argparse.ArgumentTypeError, match="is no slice"):
+        parse_slice(text)
+
+
+def test_make_test_names_a_new_slow_file():
+    seconds = {"new.py::a": 6, "new.py::b": 6, "fast.py::a": 6, "tests/tidy/test_docs.py::recorded": 60}
+    reports = [
+        pytest.TestReport(name, ("", 0, ""), {}, "passed", None, "call", duration=s) for name, s in seconds.items()
+    ]
+    [line] = durations.new_slow_files(SimpleNamespace(getoption={"suite": "quick"}.get), reports)
+    assert "new.py took 12 s" in line
+    assert durations.new_slow_files(SimpleNamespace(getoption={"suite": "system"}.get), reports) == []
 
 
 def test_a_record_lasts_until_its_tests_run_again_or_are_gone():
